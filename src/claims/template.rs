@@ -12,11 +12,14 @@
 //!   user is refused.
 //! - Where all allowed subjects are left out, everything is denied.
 //! - As in nats-server, a list with a template loses its entries with queue groups.
+//! - A shard does this within one turn, and an account writes its own templates. So all work for a
+//!   user has one limit, also the work for results that are left out.
 
 use super::token::Signed;
 use super::user::{Rights, Rules, User};
 use crate::base::go_text::go_quote;
 use crate::subject::Pattern;
+use std::cell::Cell;
 
 /// What templates may say about the user's account.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +37,11 @@ pub fn expand(
     user: &Signed<User>,
     account: AccountNames<'_>,
 ) -> Result<Rights, String> {
-    let values = TemplateValues { user, account };
+    let values = TemplateValues {
+        user,
+        account,
+        work_left: Cell::new(WORK_MAX),
+    };
     Ok(Rights {
         subscribe: values.rules(&template.subscribe)?,
         publish: values.rules(&template.publish)?,
@@ -45,6 +52,7 @@ pub fn expand(
 struct TemplateValues<'a> {
     user: &'a Signed<User>,
     account: AccountNames<'a>,
+    work_left: Cell<usize>,
 }
 
 /// What becomes of a subject that is invalid.
@@ -55,6 +63,13 @@ enum Invalid {
 }
 
 impl TemplateValues<'_> {
+    /// Pays for reading or writing a text of this length.
+    fn pay(&self, bytes: usize) -> Result<(), String> {
+        let left = self.work_left.get().checked_sub(bytes + WORK_OF_TEXT);
+        self.work_left.set(left.ok_or(TOO_MANY)?);
+        Ok(())
+    }
+
     fn rules(&self, rules: &Rules) -> Result<Rules, String> {
         let mut allow = None;
         if let Some(written) = &rules.allow {
@@ -70,6 +85,9 @@ impl TemplateValues<'_> {
     }
 
     fn list(&self, subjects: &[String], invalid: Invalid) -> Result<Vec<String>, String> {
+        subjects
+            .iter()
+            .try_for_each(|subject| self.pay(subject.len()))?;
         if !subjects
             .iter()
             .any(|subject| next_template(subject).is_some())
@@ -101,11 +119,13 @@ impl TemplateValues<'_> {
         let mut pieces = Vec::new();
         let mut rest = subject;
         while let Some((before, operation, after)) = next_template(rest) {
+            self.pay(templates.len())?;
             let known = templates.iter().position(|(known, _)| *known == operation);
             let place = match known {
                 Some(place) => place,
                 None => {
                     let values = self.values(subject, operation.trim(), invalid)?;
+                    values.iter().try_for_each(|value| self.pay(value.len()))?;
                     templates.push((operation, values));
                     templates.len() - 1
                 }
@@ -119,7 +139,6 @@ impl TemplateValues<'_> {
             return Err(TOO_MANY.to_owned());
         }
         let mut results = Vec::with_capacity(count);
-        let mut bytes = 0;
         for combination in 0..count {
             let mut left = combination;
             let chosen = templates.iter().map(|(_, values)| {
@@ -130,14 +149,12 @@ impl TemplateValues<'_> {
             let chosen: Vec<&str> = chosen.collect();
             let mut result = String::new();
             for (before, place) in &pieces {
+                self.pay(before.len() + chosen[*place].len())?;
                 result.push_str(before);
                 result.push_str(chosen[*place]);
             }
+            self.pay(rest.len())?;
             result.push_str(rest);
-            bytes += result.len();
-            if bytes > RESULT_BYTES_MAX {
-                return Err(TOO_MANY.to_owned());
-            }
             results.push(result);
         }
         Ok(results)
@@ -180,6 +197,7 @@ impl TemplateValues<'_> {
                 ));
             }
         };
+        self.pay(tags.len())?;
         let beginning = format!("{}:", tag.to_lowercase());
         let values = tags.iter().filter_map(|tag| tag.strip_prefix(&beginning));
         let values: Vec<String> = values.map(str::to_owned).collect();
@@ -206,12 +224,14 @@ fn next_template(text: &str) -> Option<(&str, &str, &str)> {
         if end > inside && text[end..].starts_with("}}") {
             return Some((&text[..start], &text[inside..end], &text[end + 2..]));
         }
-        from = start + 1;
+        from = end;
     }
 }
 
 /// Subjects of one list.
 const RESULTS_MAX: usize = 4096;
+/// Bytes that are read and written for one user, and what each text counts besides its bytes.
 /// nats-server has no such limit.
-const RESULT_BYTES_MAX: usize = 1024 * 1024;
+const WORK_MAX: usize = 1024 * 1024;
+const WORK_OF_TEXT: usize = 16;
 const TOO_MANY: &str = "template expansion exceeds limit: 4096";

@@ -424,3 +424,38 @@ proptest! {
         prop_assert!(Token::decode(&text).is_err());
     }
 }
+
+/// Each of these took a shard minutes, or gigabytes.
+#[test]
+fn templates_have_one_limit_for_all_their_work() {
+    let key = KeyPair::new_account();
+    let user = Token::user(&token(
+        &key,
+        &KeyPair::new_user(),
+        "user",
+        json!({}),
+        json!({}),
+    ));
+    let user = user.expect("valid");
+    let tags: Vec<String> = (0..4096).map(|number| format!("t:{number}")).collect();
+    let name = "n".repeat(100_000);
+    for allow in [
+        vec!["left..out.{{account-tag(t)}}".to_owned(); 20_000],
+        vec!["{{account-name()}}".repeat(40_000)],
+        vec!["{{account-name()}}".to_owned(); 4000],
+    ] {
+        let mut template = Rights::default();
+        template.publish.allow = Some(allow);
+        assert!(
+            expand(
+                &template,
+                &user,
+                AccountNames {
+                    name: &name,
+                    tags: &tags
+                }
+            )
+            .is_err()
+        );
+    }
+}
