@@ -11,6 +11,7 @@
 //! | [`claims`] | signed tokens of operators, accounts and users |
 //! | [`model`] | accounts and users as plain values |
 //! | [`config`] | options, typed and checked; one table drives flags, defaults, help and reload |
+//! | [`registry`] | operator mode: which accounts are loaded, and what their tokens make of them |
 //! | [`protocol`] | bytes to operations and back |
 //! | [`wire`] | byte stages between a socket and its session: PROXY protocol, TLS |
 //! | [`account`] | accounts, compiled: what crosses between them |
@@ -28,6 +29,7 @@
 //! | [`runtime`] | the world outside: threads, io_uring, sockets, clocks, files |
 //! | [`monitor`] | HTTP monitoring: pages and metrics from what the shards answer |
 //! | [`system`] | the services of the system account, from what the monitor knows |
+//! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`top`] | the view of `trunkline top`: it uses no other room |
 #![deny(unsafe_code)]
@@ -41,10 +43,12 @@ pub mod events;
 pub mod interest;
 pub mod jetstream;
 pub mod logger;
+pub mod lookup;
 pub mod mesh;
 pub mod model;
 pub mod monitor;
 pub mod protocol;
+pub mod registry;
 pub mod router;
 pub mod runtime;
 pub mod services;

@@ -10,7 +10,7 @@ use trunkline::runtime::probe;
 use trunkline::runtime::store::{check, measure};
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
-use trunkline::supervisor::{self, jwt_command, signal_command};
+use trunkline::supervisor::{self, config_file, explain_command, jwt_command, signal_command};
 use trunkline::top;
 
 // Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
@@ -48,6 +48,7 @@ fn main() -> ExitCode {
             ExitCode::from(check::run(&identity.program, &words, say))
         }
         Action::Top(words) => ExitCode::from(top::run(&words)),
+        Action::Explain(words) => ExitCode::from(explain_command::run(&identity, &words)),
         Action::Jwt(words) => ExitCode::from(jwt_command::run(&identity, &words)),
         Action::Signal(request) => match signal_command::send_signal(&identity, &request) {
             Ok(()) => ExitCode::SUCCESS,
@@ -67,8 +68,7 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     let configured = match request.configure(&ProcessSurroundings) {
         Ok(configured) => configured,
         Err(faults) => {
-            let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-            eprintln!("{program}: {}", faults.join("\n"));
+            eprintln!("{program}: {}", config_file::lines(&faults));
             return ExitCode::FAILURE;
         }
     };

@@ -61,6 +61,8 @@ mod actors;
 mod accounts_stay_apart;
 #[path = "behaviour/acknowledged_messages_survive_a_kill.rs"]
 mod acknowledged_messages_survive_a_kill;
+#[path = "behaviour/auth_callout.rs"]
+mod auth_callout;
 #[path = "behaviour/bystanders_are_unaffected.rs"]
 mod bystanders_are_unaffected;
 #[path = "behaviour/cause_before_effect.rs"]
@@ -117,6 +119,8 @@ mod ordinary_user;
 mod out_of_file_descriptors;
 #[path = "behaviour/password_checks_do_not_block.rs"]
 mod password_checks_do_not_block;
+#[path = "behaviour/permissions_are_explained.rs"]
+mod permissions_are_explained;
 #[path = "behaviour/proxy_protocol.rs"]
 mod proxy_protocol;
 #[path = "behaviour/queue_group_one_copy.rs"]
@@ -141,6 +145,8 @@ mod reload_takes_effect;
 mod repeated_errors_are_counted;
 #[path = "behaviour/reports_to_the_service_manager.rs"]
 mod reports_to_the_service_manager;
+#[path = "behaviour/resolvers.rs"]
+mod resolvers;
 #[path = "behaviour/restricted_systems.rs"]
 mod restricted_systems;
 #[path = "behaviour/runs_of_messages.rs"]

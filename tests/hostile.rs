@@ -75,6 +75,8 @@ mod repeated_connects;
 mod reply_floods;
 #[path = "hostile/reply_subjects.rs"]
 mod reply_subjects;
+#[path = "hostile/silent_callouts.rs"]
+mod silent_callouts;
 #[path = "hostile/slow_consumers.rs"]
 mod slow_consumers;
 #[path = "hostile/slow_page_readers.rs"]
@@ -85,6 +87,8 @@ mod stream_requests;
 mod subscription_floods;
 #[path = "hostile/system_requests.rs"]
 mod system_requests;
+#[path = "hostile/token_logins.rs"]
+mod token_logins;
 #[path = "hostile/trace_destinations.rs"]
 mod trace_destinations;
 #[path = "hostile/trace_recipients.rs"]

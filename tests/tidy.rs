@@ -53,23 +53,37 @@ const FENCES: &[Fence] = &[
     },
     Fence {
         word: "async",
-        rooms: &["runtime", "supervisor", "monitor", "system"],
+        rooms: &[
+            "runtime",
+            "supervisor",
+            "monitor",
+            "system",
+            "lookup",
+            "gateway",
+        ],
         why: "turns do not await: a shard takes bytes and time and gives back effects",
     },
     Fence {
         word: "await",
-        rooms: &["runtime", "supervisor", "monitor", "system"],
+        rooms: &[
+            "runtime",
+            "supervisor",
+            "monitor",
+            "system",
+            "lookup",
+            "gateway",
+        ],
         why: "turns do not await: a shard takes bytes and time and gives back effects",
     },
     Fence {
         word: "TcpStream",
-        rooms: &["logger", "runtime", "monitor"],
-        why: "the ring has the sockets of clients; the monitor and the log have their own",
+        rooms: &["logger", "runtime", "monitor", "gateway"],
+        why: "the ring has the sockets of clients; HTTP servers and the log have their own",
     },
     Fence {
         word: "TcpListener",
-        rooms: &["logger", "runtime", "monitor"],
-        why: "the ring has the sockets of clients; the monitor and the log have their own",
+        rooms: &["logger", "runtime", "monitor", "gateway"],
+        why: "the ring has the sockets of clients; HTTP servers and the log have their own",
     },
     Fence {
         word: "std::fs",

@@ -140,7 +140,7 @@ impl Accounts {
         account: &model::Account,
     ) -> Result<(Vec<Arc<StreamImport>>, ServiceImports), AccountError> {
         let (mut streams, mut services) = (Vec::new(), ServiceImports::default());
-        for import in &account.imports {
+        let mut add = |import: &model::Import| {
             let refused = |why: &str| AccountError::new(account, import, why);
             let exporter = self.get(import.from);
             let exporter = exporter.ok_or_else(|| refused("there is no such account"))?;
@@ -162,6 +162,15 @@ impl Accounts {
                     let service = ServiceImport::compile(import, to.as_deref(), *share, export);
                     services.add(service.map_err(|error| refused(&error.to_string()))?);
                 }
+            }
+            Ok(())
+        };
+        for import in &account.imports {
+            let added = add(import);
+            match account.token {
+                // The registry has checked it. A mistake there must not stop other accounts.
+                Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
+                None => added?,
             }
         }
         Ok((streams, services))

@@ -154,6 +154,11 @@ impl Accounts {
 }
 
 impl Account {
+    /// The account before it was compiled.
+    pub fn model(&self) -> &model::Account {
+        &self.model
+    }
+
     /// The account for people ([`model::Account::tag`]).
     pub fn tag(&self) -> &str {
         self.model.tag()

@@ -2,6 +2,7 @@
 //!
 //! The order of the checks and the names of the refusals are nats-server's (`auth.go`).
 
+use super::callout::{CalloutRules, Delegation};
 use super::certificate::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
@@ -10,23 +11,27 @@ use super::password::{Compared, Password, PasswordCheck};
 use super::permissions::Permissions;
 use super::signature::{verify_proxy, verify_user};
 use super::tokens::TokenRules;
-use crate::base::ids::ClientNumber;
+use crate::base::ids::{AccountId, ClientNumber};
 use crate::base::peer_address::Peer;
+use crate::claims::Token;
+use crate::claims::authorization::Grant;
 use crate::model::{
     self, Access, Auth, ConnectionType, Credentials, PeerRule, Secret, is_default_user,
 };
 use crate::protocol::connect::ConnectOptions;
 use nkeys::KeyPair;
 use std::collections::HashMap;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use subtle::ConstantTimeEq;
 
 /// The users that may connect, compiled.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Directory {
     pub(super) rules: LoginRules,
+    pub(super) callout: Option<Arc<CalloutRules>>,
     /// The user that clients without credentials become.
     anonymous: Option<Box<str>>,
     /// Users with a name log in by their certificates, and in no other way.
@@ -43,7 +48,7 @@ pub struct Directory {
 }
 
 /// Which clients may connect.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum LoginRules {
     AllClients,
     Token(Password),
@@ -105,6 +110,8 @@ pub enum Verdict {
     Refused(Refusal),
     /// The client gets this identity if the check succeeds, and is refused otherwise.
     Check(PasswordCheck, Identity),
+    /// A service decides: [`Directory::accept`] judges its answer.
+    Delegated(Box<Delegation>),
 }
 
 /// Why a client is refused. The client itself does not learn the reason.
@@ -116,9 +123,31 @@ pub enum Refusal {
     Token(String),
     /// The user may not connect now, or from there. The text is for the error log.
     Forbidden(String),
+    /// The user's account is not loaded, or its token does not hold. With a `key`, the resolver may
+    /// have a token that does.
+    NoAccount {
+        key: Option<String>,
+        why: String,
+    },
     ProxyNotTrusted,
     ProxyRequired,
 }
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Refusal::Credentials(text) => f.write_str(text),
+            Refusal::Token(text) | Refusal::Forbidden(text) => f.write_str(text),
+            Refusal::NoAccount { why, .. } => write!(f, "Account JWT lookup error: {why}"),
+            Refusal::ProxyNotTrusted => f.write_str("proxy is not trusted"),
+            Refusal::ProxyRequired => f.write_str("proxy connection required"),
+        }
+    }
+}
+
+/// Why a configuration alone cannot tell the identity of a user.
+pub(super) const DELEGATED: Refusal =
+    Refusal::Credentials("an auth callout decides about this user: ask the running server");
 
 /// nats-server logs nothing about most refusals.
 const SILENT: Verdict = Verdict::Refused(Refusal::Credentials(""));
@@ -132,11 +161,27 @@ impl Directory {
     /// The users that may connect from now on. `key` must be the same as before: clients may still
     /// sign the nonces that they have.
     pub fn renewed(&self, access: &Access<'_>, key: NonceKey) -> Directory {
-        Directory::compile(access, key, Some(&self.rules))
+        Directory::compile(access, key, Some(self))
     }
 
-    fn compile(access: &Access<'_>, key: NonceKey, old: Option<&LoginRules>) -> Directory {
-        let rules = LoginRules::new(access.auth, old);
+    /// The same directory with these new, changed or removed accounts, in operator mode.
+    pub fn with_accounts<'a>(
+        &self,
+        accounts: impl Iterator<Item = (AccountId, &'a model::Account)>,
+    ) -> Directory {
+        let mut next = self.clone();
+        if let LoginRules::Tokens(rules) = &mut next.rules {
+            accounts.for_each(|(id, account)| rules.set(id, account));
+        }
+        next
+    }
+
+    fn compile(access: &Access<'_>, key: NonceKey, old: Option<&Directory>) -> Directory {
+        let rules = LoginRules::new(access.auth, old.map(|old| &old.rules));
+        let callout = access.callout.map(|callout| {
+            let old = old.and_then(|old| old.callout.as_deref());
+            Arc::new(CalloutRules::new(callout, access.accounts, old))
+        });
         // The keys were checked before.
         let proxies: Vec<KeyPair> = access
             .trusted_proxies
@@ -149,6 +194,7 @@ impl Directory {
         Directory {
             hash_cost_max: rules.hash_cost_max(),
             rules,
+            callout,
             anonymous: access.no_auth_user.map(Box::from),
             maps_certificates: access.maps_certificates,
             proxies,
@@ -163,9 +209,9 @@ impl Directory {
         !matches!(self.rules, LoginRules::AllClients)
     }
 
-    /// Whether users log in with tokens.
+    /// Whether users are made of tokens: in operator mode, or by an auth callout.
     pub fn takes_tokens(&self) -> bool {
-        matches!(self.rules, LoginRules::Tokens(_))
+        matches!(self.rules, LoginRules::Tokens(_)) || self.callout.is_some()
     }
 
     /// Whether the first `INFO` asks for credentials. It does not if the configuration names a user
@@ -188,6 +234,94 @@ impl Directory {
         {
             return Verdict::Refused(Refusal::ProxyNotTrusted);
         }
+        if let Some(verdict) = self.delegate(claim, is_proxied) {
+            return verdict;
+        }
+        match self.examine_here(claim, is_proxied) {
+            Verdict::Granted(identity) => Verdict::Granted(self.guard(identity)),
+            Verdict::Check(check, identity) => Verdict::Check(check, self.guard(identity)),
+            other => other,
+        }
+    }
+
+    /// Judges the answer of the service to which a client was delegated.
+    ///
+    /// # Errors
+    /// Why the client is not let in.
+    pub fn accept(
+        &self,
+        grant: &Grant,
+        delegation: &Delegation,
+        claim: &Claim<'_>,
+    ) -> Result<Identity, Refusal> {
+        match (&self.rules, &self.callout) {
+            (LoginRules::Tokens(rules), _) => rules.accept(grant, delegation, claim),
+            (_, Some(callout)) => callout.accept(grant, claim, delegation.is_proxied),
+            (_, None) => Err(Refusal::Credentials("There is no auth callout")),
+        }
+    }
+
+    /// The identity that a user has when it has logged in. `user` is a name or an nkey; in operator
+    /// mode, a token. This checks no credentials: it is for explanations.
+    ///
+    /// # Errors
+    /// If there is no such user, or a service decides about it.
+    pub fn identity_of(&self, user: &str, now: Duration) -> Result<Identity, Refusal> {
+        let identity = match &self.rules {
+            LoginRules::Tokens(rules) => {
+                let user = Token::user(user).map_err(|error| Refusal::Token(error.to_string()))?;
+                return rules.identity_of(&user, now);
+            }
+            LoginRules::Users {
+                by_name, by_key, ..
+            } => by_name
+                .get(user)
+                .or_else(|| by_key.get(user))
+                .map(|user| user.identity.clone()),
+            LoginRules::Single { user: known, .. } => (**known == *user).then(Identity::default),
+            LoginRules::AllClients | LoginRules::Token(_) => Some(Identity::default()),
+        };
+        let identity = identity.filter(|identity| self.checks_itself(user, identity.account));
+        identity
+            .map(|identity| self.guard(identity))
+            .ok_or(match self.callout {
+                Some(_) => DELEGATED,
+                None => Refusal::Credentials("the configuration has no such user"),
+            })
+    }
+
+    /// The verdict for a client about which the configured callout decides.
+    fn delegate(&self, claim: &Claim<'_>, is_proxied: bool) -> Option<Verdict> {
+        let callout = self.callout.as_ref()?;
+        let (name, account, proxy_required) = match self.find(claim, &mut |_| {}) {
+            Some((user, _)) => (
+                user.written.name(),
+                user.identity.account,
+                user.proxy_required,
+            ),
+            None => (&*claim.connect.user, AccountId::GLOBAL, self.proxy_required),
+        };
+        (!callout.exempts(name, account)).then(|| match proxy_required && !is_proxied {
+            true => Verdict::Refused(Refusal::ProxyRequired),
+            false => Verdict::Delegated(Box::new(callout.delegation(is_proxied))),
+        })
+    }
+
+    fn checks_itself(&self, name: &str, account: AccountId) -> bool {
+        self.callout
+            .as_ref()
+            .is_none_or(|callout| callout.exempts(name, account))
+    }
+
+    pub(super) fn guard(&self, identity: Identity) -> Identity {
+        match &self.callout {
+            Some(callout) => callout.guard(identity),
+            None => identity,
+        }
+    }
+
+    fn examine_here(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
+        let connect = claim.connect;
         match &self.rules {
             LoginRules::AllClients => Verdict::Granted(Identity::default()),
             LoginRules::Token(_) | LoginRules::Single { .. }
@@ -210,10 +344,9 @@ impl Directory {
                 }
             }
             LoginRules::Users { .. } => self.examine_user(claim, is_proxied),
-            LoginRules::Tokens(rules) => match rules.examine(claim, is_proxied) {
-                Ok(identity) => Verdict::Granted(identity),
-                Err(refusal) => Verdict::Refused(refusal),
-            },
+            LoginRules::Tokens(rules) => rules
+                .examine(claim, is_proxied)
+                .unwrap_or_else(Verdict::Refused),
         }
     }
 
@@ -241,7 +374,8 @@ impl Directory {
         let user = by_name.get(self.anonymous.as_deref()?)?;
         let is_process = matches!(user.proof, Proof::Process(_));
         let may = !user.proxy_required && !is_process && user.may_come_by(connection_type);
-        may.then(|| user.identity.clone())
+        let may = may && self.checks_itself(user.written.name(), user.identity.account);
+        may.then(|| self.guard(user.identity.clone()))
     }
 
     pub(super) fn has_proxies(&self) -> bool {

@@ -21,7 +21,7 @@ pub enum Name {
     User(Arc<str>),
     /// A public user nkey.
     Nkey(Arc<str>),
-    /// In operator mode.
+    /// In operator mode, or from an auth callout.
     Token(Arc<TokenUser>),
 }
 
@@ -32,7 +32,7 @@ pub struct TokenUser {
     pub key: Box<str>,
     pub name: Box<str>,
     pub tags: Vec<String>,
-    /// The public nkey of the account.
+    /// The name of the account. In operator mode, that is its public nkey.
     pub account: Box<str>,
     /// The signing key that has signed the token, unless that was the key of the account.
     pub signer: Option<Box<str>>,
@@ -40,8 +40,9 @@ pub struct TokenUser {
     pub issued_at: i64,
     /// The user need not sign a nonce.
     pub is_bearer: bool,
-    /// Otherwise those of the account hold.
-    pub has_own_permissions: bool,
+    /// The service of an auth callout has made the token.
+    pub is_delegated: bool,
+    pub permission_source: PermissionSource,
     /// `None` means no limit but those of the account and the server.
     pub subscriptions_max: Option<usize>,
     pub payload_max: Option<usize>,
@@ -51,7 +52,37 @@ pub struct TokenUser {
     pub account_ends_at: Duration,
 }
 
+/// Where the permissions of a user with a token are written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PermissionSource {
+    Token,
+    /// In the template of the signing key with this role.
+    Role(Box<str>),
+    /// In the default permissions of the account.
+    Account,
+}
+
 impl TokenUser {
+    /// What logs and pages call the user. The key of a delegated user is only a random one.
+    pub fn label(&self) -> &str {
+        match self.is_delegated && !self.name.is_empty() {
+            true => &self.name,
+            false => &self.key,
+        }
+    }
+
+    /// The user as the service of a callout has made it. As in nats-server, the limits in its token
+    /// do not count: many services leave them out, which would allow nothing.
+    pub(super) fn delegated(self) -> TokenUser {
+        TokenUser {
+            is_delegated: true,
+            is_bearer: false,
+            subscriptions_max: None,
+            payload_max: None,
+            ..self
+        }
+    }
+
     /// The public nkey that vouches for the user.
     pub fn issuer(&self) -> &str {
         self.signer.as_deref().unwrap_or(&self.account)

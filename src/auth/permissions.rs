@@ -64,6 +64,13 @@ impl Permissions {
         Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
     }
 
+    /// How many entries all lists have.
+    pub fn rule_count(&self) -> usize {
+        let count =
+            |rules: &SubjectRules| rules.allow.as_ref().map_or(0, Vec::len) + rules.deny.len();
+        count(&self.written.publish) + count(&self.written.subscribe)
+    }
+
     /// The permissions before they were compiled.
     pub fn written(&self) -> &model::Permissions {
         &self.written
@@ -84,7 +91,7 @@ impl Rules {
     }
 }
 
-fn set(entries: &[String]) -> PatternSet {
+pub(super) fn set(entries: &[String]) -> PatternSet {
     let mut set = PatternSet::default();
     for entry in entries {
         let mut words = entry.split_ascii_whitespace().map(str::as_bytes);

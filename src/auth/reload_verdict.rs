@@ -90,6 +90,9 @@ impl Directory {
         {
             return now.verdict(before, identity, user);
         }
+        if let (Some(callout), Some(Name::Token(user))) = (&self.callout, &identity.name) {
+            return callout.verdict(identity, user);
+        }
         if self.rules.lets_in_like(&before.rules) && self.asks_for_proxy_like(before) {
             return ReloadVerdict::Same;
         }
@@ -116,7 +119,7 @@ impl Directory {
                     && user.may_come_by(claim.connection_type)
                     && (!user.proxy_required || used_proxy) =>
             {
-                ReloadVerdict::Changed(user.identity.clone())
+                ReloadVerdict::Changed(self.guard(user.identity.clone()))
             }
             _ => ReloadVerdict::Unproven,
         }

@@ -56,6 +56,7 @@ fn ask(directory: &Directory, json: &str) -> Verdict {
 
 fn granted(directory: &Directory, json: &str) -> Option<Identity> {
     match ask(directory, json) {
+        Verdict::Delegated(_) => panic!("there is no callout"),
         Verdict::Granted(identity) => Some(identity),
         Verdict::Refused(_) => None,
         Verdict::Check(check, identity) => check.run().then_some(identity),
@@ -434,6 +435,7 @@ fn a_certificate_takes_the_place_of_a_name() {
             now: Duration::ZERO,
         });
         match verdict {
+            Verdict::Delegated(_) => panic!("there is no callout"),
             Verdict::Granted(identity) => identity.name,
             Verdict::Refused(_) | Verdict::Check(..) => None,
         }

@@ -3,49 +3,126 @@
 //! The order of the checks and their texts are nats-server's (`processClientOrLeafAuthentication`).
 //! The client learns none of them.
 
-use super::directory::{Claim, Refusal};
-use super::identity::{Identity, Name, TokenUser};
+use super::callout::{Delegation, without_requests};
+use super::directory::{Claim, DELEGATED, Refusal, Verdict};
+use super::identity::{Identity, Name, PermissionSource, TokenUser};
 use super::permissions::Permissions;
 use super::reload_verdict::{Eviction, ReloadVerdict};
 use super::signature::verify_user;
 use crate::base::ids::AccountId;
+use crate::claims::authorization::Grant;
 use crate::claims::{AccountNames, Rights, Signed, Token, User, expand, is_from, time_left};
-use crate::model::{self, ConnectionType, Trust, TrustedAccount};
+use crate::model::{self, ConnectionType, Resolver, Trust, TrustedAccount};
+use rpds::HashTrieMapSync;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The accounts that may let users in, compiled.
-#[derive(Debug)]
+/// The accounts that may let users in. A clone shares them, and is cheap.
+#[derive(Clone, Debug)]
 pub(super) struct TokenRules {
     trust: Arc<Trust>,
-    /// What users may do that have no permissions of their own. Accounts without such permissions
-    /// are not here.
-    defaults: BTreeMap<AccountId, Arc<Permissions>>,
+    /// The loaded accounts, by public nkey.
+    accounts: HashTrieMapSync<String, (KnownAccount, Arc<TrustedAccount>)>,
 }
 
-impl TokenRules {
-    /// Keeps what accounts have in common with those of `old`.
-    pub(super) fn new(trust: &Arc<Trust>, old: Option<&TokenRules>) -> TokenRules {
-        let compile = |account: &Arc<TrustedAccount>| {
-            let permissions = default_permissions(account)?;
-            let known = old.and_then(|old| old.defaults.get(&account.id));
-            let known = known.filter(|known| *known.written() == permissions);
-            let compiled =
-                known.map_or_else(|| Arc::new(Permissions::new(&permissions)), Arc::clone);
-            Some((account.id, compiled))
+/// What an account means for its users.
+#[derive(Debug)]
+pub(super) struct KnownAccount {
+    id: AccountId,
+    /// For users without permissions of their own.
+    defaults: Option<Arc<Permissions>>,
+    /// The service of an auth callout listens in it.
+    has_callout: bool,
+}
+
+impl KnownAccount {
+    /// Keeps the permissions of `old` if they are the same.
+    pub(super) fn new(
+        id: AccountId,
+        account: &model::Account,
+        has_callout: bool,
+        old: Option<&KnownAccount>,
+    ) -> KnownAccount {
+        let mut known = KnownAccount {
+            id,
+            defaults: None,
+            has_callout,
         };
-        TokenRules {
-            trust: Arc::clone(trust),
-            defaults: trust.accounts.values().filter_map(compile).collect(),
+        let old = old.and_then(|old| old.defaults.as_ref());
+        known.defaults = known.compile(account.default_permissions.clone(), old);
+        known
+    }
+
+    /// A new user of the account, with permissions of its `own` or without.
+    pub(super) fn identity(&self, user: TokenUser, own: Option<model::Permissions>) -> Identity {
+        self.identity_like(user, own, None)
+    }
+
+    /// A connected user, after the account has changed.
+    pub(super) fn renewed(&self, before: &Identity, user: TokenUser) -> Identity {
+        let old = before.permissions.as_ref();
+        let own = old.filter(|_| user.permission_source != PermissionSource::Account);
+        self.identity_like(user, own.map(|own| own.written().clone()), old)
+    }
+
+    fn identity_like(
+        &self,
+        user: TokenUser,
+        own: Option<model::Permissions>,
+        old: Option<&Arc<Permissions>>,
+    ) -> Identity {
+        Identity {
+            account: self.id,
+            permissions: match own {
+                Some(_) => self.compile(own, old),
+                None => self.defaults.clone(),
+            },
+            name: Some(Name::Token(Arc::new(user))),
         }
     }
 
-    /// The user whose token the client has sent.
+    fn compile(
+        &self,
+        written: Option<model::Permissions>,
+        old: Option<&Arc<Permissions>>,
+    ) -> Option<Arc<Permissions>> {
+        let written = match self.has_callout {
+            true => without_requests(written),
+            false => written?,
+        };
+        let same = old.filter(|old| *old.written() == written);
+        Some(same.map_or_else(|| Arc::new(Permissions::new(&written)), Arc::clone))
+    }
+}
+
+impl TokenRules {
+    /// Keeps the accounts of `old`.
+    pub(super) fn new(trust: &Arc<Trust>, old: Option<&TokenRules>) -> TokenRules {
+        TokenRules {
+            trust: Arc::clone(trust),
+            accounts: old.map_or_else(HashTrieMapSync::new_sync, |old| old.accounts.clone()),
+        }
+    }
+
+    /// Adds, replaces or removes an account.
+    pub(super) fn set(&mut self, id: AccountId, account: &model::Account) {
+        let Some(token) = &account.token else {
+            self.accounts.remove_mut(&account.name);
+            return;
+        };
+        let has_callout = !token.claims.claims.authorization.auth_users.is_empty();
+        let old = self.accounts.get(&account.name).map(|(old, _)| old);
+        let known = KnownAccount::new(id, account, has_callout, old);
+        self.accounts
+            .insert_mut(account.name.clone(), (known, Arc::clone(token)));
+    }
+
+    /// Judges the token that the client has sent.
     ///
     /// # Errors
     /// Why the client is not let in.
-    pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Identity, Refusal> {
+    pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
         let refused = |why: String| Err(Refusal::Token(why));
         let sent = Token::user(claim.connect.jwt.expose()).ok();
         let sentinel = self.trust.default_sentinel.as_deref();
@@ -59,117 +136,126 @@ impl TokenRules {
         if issues.are_blocking() {
             return refused(format!("User JWT no longer valid: {issues}"));
         }
-        let account = self.account_of(user, claim.now)?;
-        let rights = rights(user, account)?;
-        if rights.proxy_required && !is_proxied {
-            return Err(Refusal::ProxyRequired);
-        }
+        let (known, account) = self.account(user.account(), claim.now)?;
+        let (rights, source) = rights(user, account)?;
         if rights.bearer_token && account.claims.claims.limits.disallow_bearer {
             return refused("Account does not allow bearer tokens".to_owned());
         }
-        check_connection_type(&rights.allowed_connection_types, claim.connection_type)?;
         if !rights.bearer_token {
-            let signature = &claim.connect.signature;
-            verify_user(&user.base.subject, claim.nonce, signature)
+            verify_user(&user.base.subject, claim.nonce, &claim.connect.signature)
                 .map_err(Refusal::Credentials)?;
         }
-        if account
-            .claims
-            .has_revoked(&user.base.subject, user.base.issued_at)
-        {
-            return refused("User authentication revoked".to_owned());
+        check_revocation(user, account)?;
+        let (mut shown, own) = admit(user, &rights, source, claim, is_proxied)?;
+        shown.account_ends_at = end_of(account);
+        let authorization = &account.claims.claims.authorization;
+        if !known.has_callout || authorization.auth_users.contains(&user.base.subject) {
+            return Ok(Verdict::Granted(known.identity(shown, own)));
         }
-        if !is_from(&rights.sources, claim.address) {
-            let address = claim
-                .address
-                .map(|address| address.to_canonical().to_string());
-            let address = address.unwrap_or_default();
-            return Err(Refusal::Forbidden(format!("Bad src Ip {address}")));
-        }
-        let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
-            return Err(Refusal::Forbidden("Outside connect times".to_owned()));
-        };
-        Ok(self.identity(user, &rights, account, claim.now.saturating_add(left)))
+        Ok(Verdict::Delegated(Box::new(Delegation {
+            account: known.id,
+            issuer: account.key().to_owned(),
+            xkey: Some(authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
+            shown: Some(Arc::new(shown)),
+            is_proxied,
+        })))
     }
 
-    /// The user's account, if its own token holds now.
-    fn account_of(&self, user: &Signed<User>, now: Duration) -> Result<&TrustedAccount, Refusal> {
-        let key = user.account();
-        let refused = |why: String| Err(Refusal::Token(why));
-        let pinned = self.trust.pinned_accounts.as_ref();
-        if pinned.is_some_and(|pinned| !pinned.contains(key)) {
-            return refused(format!(
-                "Account {key} not listed as operator pinned account"
+    /// The user that the service of a callout has made of a client. The user's own account must
+    /// have signed it, so a service cannot put clients into accounts whose keys it does not have.
+    pub(super) fn accept(
+        &self,
+        grant: &Grant,
+        delegation: &Delegation,
+        claim: &Claim<'_>,
+    ) -> Result<Identity, Refusal> {
+        let (_, service) = self.account(&delegation.issuer, claim.now)?;
+        let is_known = |signer: &String| signer == service.key() || service.knows(signer);
+        if !grant.signer.as_ref().is_none_or(is_known) {
+            return Err(Refusal::Token(
+                "Auth callout signing key is unknown".to_owned(),
             ));
         }
-        let Some(account) = self.trust.accounts.get(key) else {
-            let why = match self.trust.refused_accounts.contains(key) {
-                true => "account validation failed",
-                false => "account missing",
-            };
-            return refused(format!("Account JWT lookup error: {why}"));
-        };
-        let base = &account.claims.base;
-        if base.expires > 0 && base.expires <= seconds(now) {
-            return refused("Account JWT lookup error: account expired".to_owned());
+        let (user, key) = (&grant.user, grant.user.account());
+        let mut allowed = service.claims.claims.authorization.allowed_accounts.iter();
+        if key != service.key() && !allowed.any(|allowed| allowed == key || allowed == "*") {
+            let why =
+                format!("Account {key:?} not permitted as valid account option for auth callout");
+            return Err(Refusal::Token(why));
         }
-        if base.not_before > seconds(now) {
-            return refused("Account JWT lookup error: account validation failed".to_owned());
-        }
-        Ok(account)
+        let (known, account) = self.account(key, claim.now)?;
+        let (rights, source) = rights(user, account)?;
+        check_revocation(user, account)?;
+        let (mut shown, own) = admit(user, &rights, source, claim, delegation.is_proxied)?;
+        shown.account_ends_at = end_of(account);
+        Ok(known.identity(shown.delegated(), own))
     }
 
-    fn identity(
+    /// What a user would be, if its client proved its key and came at the right time and place.
+    pub(super) fn identity_of(
         &self,
         user: &Signed<User>,
-        rights: &Rights,
-        account: &TrustedAccount,
-        ends_at: Duration,
-    ) -> Identity {
-        let own = model::Permissions::of_rights(rights);
-        let has_own_permissions = own.is_some();
-        let permissions = match own {
-            Some(own) => Some(Arc::new(Permissions::new(&own))),
-            None => self.defaults.get(&account.id).cloned(),
-        };
-        let signer = &user.base.issuer;
-        Identity {
-            account: account.id,
-            permissions,
-            name: Some(Name::Token(Arc::new(TokenUser {
-                key: user.base.subject.as_str().into(),
-                name: user.base.name.as_str().into(),
-                tags: user.claims.tags.clone(),
-                account: user.account().into(),
-                signer: (signer != user.account()).then(|| signer.as_str().into()),
-                issued_at: user.base.issued_at,
-                is_bearer: rights.bearer_token,
-                has_own_permissions,
-                subscriptions_max: limit(rights.subs),
-                payload_max: limit(rights.payload),
-                ends_at: match user.base.expires {
-                    0 => ends_at,
-                    expires => ends_at.min(time_of(expires)),
-                },
-                account_ends_at: end_of(account),
-            }))),
+        now: Duration,
+    ) -> Result<Identity, Refusal> {
+        let (known, account) = self.account(user.account(), now)?;
+        let (rights, source) = rights(user, account)?;
+        check_revocation(user, account)?;
+        if known.has_callout
+            && !account
+                .claims
+                .claims
+                .authorization
+                .auth_users
+                .contains(&user.base.subject)
+        {
+            return Err(DELEGATED);
         }
+        let (shown, own) = describe(user, &rights, source, Duration::MAX);
+        Ok(known.identity(shown, own))
     }
 
-    /// The accounts that are not the same as in `before`. `None` if all clients are concerned.
+    /// An account, if its token holds now.
+    fn account(
+        &self,
+        key: &str,
+        now: Duration,
+    ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Refusal> {
+        if !self.allows(key) {
+            return Err(Refusal::Token(format!(
+                "Account {key} not listed as operator pinned account"
+            )));
+        }
+        let why = match self.accounts.get(key) {
+            None if self.trust.preloads.contains_key(key) => "account validation failed",
+            None => "account missing",
+            Some((_, account)) if account.claims.base.has_expired(seconds(now)) => {
+                "account expired"
+            }
+            Some((_, account)) if account.claims.base.not_before > seconds(now) => {
+                "account validation failed"
+            }
+            Some(account) => return Ok(account),
+        };
+        let key = (self.trust.resolver != Resolver::Memory).then(|| key.to_owned());
+        Err(Refusal::NoAccount {
+            key,
+            why: why.to_owned(),
+        })
+    }
+
+    fn allows(&self, key: &str) -> bool {
+        self.trust
+            .pinned_accounts
+            .as_ref()
+            .is_none_or(|pinned| pinned.contains(key))
+    }
+
+    /// The accounts whose users a reload concerns: none, or all (`None`).
     pub(super) fn accounts_changed_since(
         &self,
         before: &TokenRules,
     ) -> Option<BTreeSet<AccountId>> {
-        let (old, new) = (&before.trust, &self.trust);
-        if old.pinned_accounts != new.pinned_accounts {
-            return None;
-        }
-        let has_changed = |account: &&Arc<TrustedAccount>| {
-            new.accounts.get(&account.claims.base.subject) != Some(*account)
-        };
-        let changed = old.accounts.values().filter(has_changed);
-        Some(changed.map(|account| account.id).collect())
+        (before.trust.pinned_accounts == self.trust.pinned_accounts).then(BTreeSet::new)
     }
 
     /// Judges a client that is connected with its token. The order is that of nats-server's
@@ -181,14 +267,11 @@ impl TokenRules {
         user: &TokenUser,
     ) -> ReloadVerdict {
         let key: &str = &user.account;
-        let pinned = self.trust.pinned_accounts.as_ref();
-        let account = self.trust.accounts.get(key);
-        let account = account.filter(|_| pinned.is_none_or(|pinned| pinned.contains(key)));
-        let Some(account) = account else {
+        let Some((known, account)) = self.accounts.get(key).filter(|_| self.allows(key)) else {
             return ReloadVerdict::Evicted(Eviction::AccountGone);
         };
-        let was = before.trust.accounts.get(key);
-        if was == Some(account) {
+        let was = before.accounts.get(key).map(|(_, was)| was);
+        if was.is_some_and(|was| Arc::ptr_eq(was, account)) {
             return ReloadVerdict::Same;
         }
         if user.is_bearer && account.claims.claims.limits.disallow_bearer {
@@ -198,23 +281,90 @@ impl TokenRules {
             return ReloadVerdict::Evicted(Eviction::Revoked);
         }
         let signer = user.signer.as_deref().unwrap_or(key);
-        let scope = |account: &TrustedAccount| signing_keys(account).get(signer).cloned();
-        let has_same_scope = was.is_none_or(|was| scope(was) == scope(account));
+        let scope = signing_keys(account).get(signer);
+        let has_same_scope = was.is_none_or(|was| signing_keys(was).get(signer) == scope);
         if !account.knows(signer) || !has_same_scope {
             return ReloadVerdict::Evicted(Eviction::SignerGone);
         }
-        let permissions = match user.has_own_permissions {
-            true => identity.permissions.clone(),
-            false => self.defaults.get(&account.id).cloned(),
+        let user = TokenUser {
+            account_ends_at: end_of(account),
+            ..user.clone()
         };
-        ReloadVerdict::Changed(Identity {
-            account: account.id,
-            permissions,
-            name: Some(Name::Token(Arc::new(TokenUser {
-                account_ends_at: end_of(account),
-                ..user.clone()
-            }))),
-        })
+        ReloadVerdict::Changed(known.renewed(identity, user))
+    }
+}
+
+/// Checks how, from where and when a user connects. Returns the user and its own permissions.
+pub(super) fn admit(
+    user: &Signed<User>,
+    rights: &Rights,
+    source: PermissionSource,
+    claim: &Claim<'_>,
+    is_proxied: bool,
+) -> Result<(TokenUser, Option<model::Permissions>), Refusal> {
+    if rights.proxy_required && !is_proxied {
+        return Err(Refusal::ProxyRequired);
+    }
+    check_connection_type(&rights.allowed_connection_types, claim.connection_type)?;
+    if !is_from(&rights.sources, claim.address) {
+        let address = claim
+            .address
+            .map(|address| address.to_canonical().to_string());
+        return Err(Refusal::Forbidden(format!(
+            "Bad src Ip {}",
+            address.unwrap_or_default()
+        )));
+    }
+    let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
+        return Err(Refusal::Forbidden("Outside connect times".to_owned()));
+    };
+    Ok(describe(
+        user,
+        rights,
+        source,
+        claim.now.saturating_add(left),
+    ))
+}
+
+fn describe(
+    user: &Signed<User>,
+    rights: &Rights,
+    source: PermissionSource,
+    ends_at: Duration,
+) -> (TokenUser, Option<model::Permissions>) {
+    let own = model::Permissions::of_rights(rights);
+    let signer = &user.base.issuer;
+    let user = TokenUser {
+        key: user.base.subject.as_str().into(),
+        name: user.base.name.as_str().into(),
+        tags: user.claims.tags.clone(),
+        account: user.account().into(),
+        signer: (signer != user.account()).then(|| signer.as_str().into()),
+        issued_at: user.base.issued_at,
+        is_bearer: rights.bearer_token,
+        is_delegated: false,
+        permission_source: match own {
+            Some(_) => source,
+            None => PermissionSource::Account,
+        },
+        subscriptions_max: limit(rights.subs),
+        payload_max: limit(rights.payload),
+        ends_at: match user.base.expires {
+            0 => ends_at,
+            expires => ends_at.min(time_of(expires)),
+        },
+        account_ends_at: Duration::MAX,
+    };
+    (user, own)
+}
+
+fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(), Refusal> {
+    match account
+        .claims
+        .has_revoked(&user.base.subject, user.base.issued_at)
+    {
+        true => Err(Refusal::Credentials("User authentication revoked")),
+        false => Ok(()),
     }
 }
 
@@ -223,7 +373,10 @@ fn signing_keys(account: &TrustedAccount) -> &BTreeMap<String, Option<crate::cla
 }
 
 /// What a user may do: what its own token says, or the signing key that has signed it.
-fn rights(user: &Signed<User>, account: &TrustedAccount) -> Result<Rights, Refusal> {
+fn rights(
+    user: &Signed<User>,
+    account: &TrustedAccount,
+) -> Result<(Rights, PermissionSource), Refusal> {
     let issuer = &user.base.issuer;
     if !account.knows(issuer) {
         let why = "User JWT issuer is not known".to_owned();
@@ -232,7 +385,7 @@ fn rights(user: &Signed<User>, account: &TrustedAccount) -> Result<Rights, Refus
     let is_own = *issuer == account.claims.base.subject;
     let scope = signing_keys(account).get(issuer).filter(|_| !is_own);
     let Some(Some(scope)) = scope else {
-        return Ok(user.claims.rights.clone());
+        return Ok((user.claims.rights.clone(), PermissionSource::Token));
     };
     if user.claims.rights != Rights::default() {
         let why = "User JWT is not valid: scoped users require no permissions or limits set";
@@ -243,6 +396,7 @@ fn rights(user: &Signed<User>, account: &TrustedAccount) -> Result<Rights, Refus
         tags: &account.claims.claims.tags,
     };
     expand(&scope.template, user, names)
+        .map(|rights| (rights, PermissionSource::Role(scope.role.as_str().into())))
         .map_err(|why| Refusal::Token(format!("User JWT generated invalid permissions: {why}")))
 }
 
@@ -264,11 +418,6 @@ fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(),
         }
         false => Err(Refusal::Credentials("Connection type not allowed")),
     }
-}
-
-fn default_permissions(account: &TrustedAccount) -> Option<model::Permissions> {
-    let defaults = &account.claims.claims.default_permissions;
-    model::Permissions::claimed(&defaults.publish, &defaults.subscribe, defaults.responses)
 }
 
 /// When the account's token expires, as time since the Unix epoch.

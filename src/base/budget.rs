@@ -111,6 +111,10 @@ pub mod price {
     pub const TRACE_STEP: usize = 64;
     /// Parsing a `CONNECT` and compiling the permissions of its user.
     pub const CONNECT: usize = 1024;
+    /// Expanding and compiling one entry of the permissions in a token.
+    pub const PERMISSION: usize = 64;
+    /// Templates that may have been expanded for a client that is not let in now.
+    pub const TEMPLATES: usize = 32_768;
     /// A session that begins or ends.
     pub const SESSION: usize = 1024;
     /// Checking an Ed25519 signature: 37 µs.

@@ -13,6 +13,7 @@
 
 mod account;
 mod activation;
+pub mod authorization;
 mod checks;
 mod decorated;
 mod exchange;
@@ -43,5 +44,7 @@ pub use report::report;
 pub use sources::is_from;
 pub use template::{AccountNames, expand};
 pub use times::{Window, time_left};
-pub use token::{Base, Body, Signed, TOKEN_BYTES_MAX, Token, TokenError};
+pub use token::{
+    Base, Body, Signed, TOKEN_BYTES_MAX, TOKEN_PREFIX, Token, TokenError, unverified_claims,
+};
 pub use user::{Responses, Rights, Rules, User};

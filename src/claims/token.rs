@@ -19,6 +19,8 @@ use std::sync::LazyLock;
 
 /// Longer tokens are refused.
 pub const TOKEN_BYTES_MAX: usize = 1024 * 1024;
+/// All tokens begin like this: it is `{"` in base64.
+pub const TOKEN_PREFIX: &str = "eyJ";
 /// The newest version of claims.
 const VERSION_MAX: i64 = 2;
 
@@ -201,6 +203,11 @@ impl Token {
 }
 
 impl Base {
+    /// Whether the token has ended at `now`, in seconds since the Unix epoch.
+    pub fn has_expired(&self, now: i64) -> bool {
+        self.expires > 0 && self.expires <= now
+    }
+
     /// Whether the claims hold at `now`, in seconds since the Unix epoch.
     pub(super) fn check_times(&self, now: i64, issues: &mut Issues) {
         if self.expires > 0 && now > self.expires {
@@ -225,10 +232,14 @@ impl Body {
     }
 }
 
-/// The claims of a token as JSON for people.
+/// The claims of a token, to be shown. Its signature is not verified.
+pub fn unverified_claims(text: &str) -> Option<Value> {
+    json(&decoded(text.split('.').nth(1)?).ok()?).ok()
+}
+
+/// The same as text for people.
 pub(super) fn payload(text: &str) -> Option<String> {
-    let claims = json(&decoded(text.split('.').nth(1)?).ok()?).ok()?;
-    serde_json::to_string_pretty(&claims).ok()
+    serde_json::to_string_pretty(&unverified_claims(text)?).ok()
 }
 
 /// Checks a header. Returns whether it is that of a token of version 1.

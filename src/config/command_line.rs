@@ -54,6 +54,8 @@ pub enum Action {
     Top(Vec<String>),
     /// Show the tokens that these words are, or that they name as files.
     Jwt(Vec<String>),
+    /// Explain a permission, with these arguments.
+    Explain(Vec<String>),
 }
 
 /// `--signal command[=target]`.
@@ -161,6 +163,7 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
         }
         Some("store") => return Ok(Action::Store(words.split_off(1))),
         Some("top") => return Ok(Action::Top(words.split_off(1))),
+        Some("explain") => return Ok(Action::Explain(words.split_off(1))),
         Some("jwt") => return Ok(Action::Jwt(words.split_off(1))),
         Some(_) => {
             return Err(format!("unrecognized command: {}", go_quote(&words[0])));

@@ -28,7 +28,7 @@ type Exported = Patterns<usize>;
 
 /// The exports of all accounts, by kind.
 #[derive(Debug)]
-pub(super) struct Crossings {
+pub(crate) struct Crossings {
     streams: BTreeMap<AccountId, Exported>,
     services: BTreeMap<AccountId, Exported>,
     /// Bounds the search for the exports that decide about imports.
@@ -38,26 +38,26 @@ pub(super) struct Crossings {
 
 /// An import before it is checked.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wanted<'a> {
-    pub(super) importer: AccountId,
-    pub(super) exporter: AccountId,
+pub(crate) struct Wanted<'a> {
+    pub(crate) importer: AccountId,
+    pub(crate) exporter: AccountId,
     /// The subject in the exporting account.
-    pub(super) subject: &'a str,
+    pub(crate) subject: &'a str,
     /// The tokens before the subject of a stream. Then the kind's `to` is `None`.
-    pub(super) prefix: Option<&'a str>,
-    pub(super) kind: &'a ImportKind,
-    pub(super) allow_trace: bool,
+    pub(crate) prefix: Option<&'a str>,
+    pub(crate) kind: &'a ImportKind,
+    pub(crate) allow_trace: bool,
 }
 
 /// An import without faults of its own.
 #[derive(Debug)]
-pub(super) struct Resolved {
+pub(crate) struct Resolved {
     import: Import,
     link: Link,
 }
 
 impl Crossings {
-    pub(super) fn new(has_system_account: bool) -> Crossings {
+    pub(crate) fn new(has_system_account: bool) -> Crossings {
         Crossings {
             streams: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -66,12 +66,23 @@ impl Crossings {
         }
     }
 
+    /// Forgets the exports of an account.
+    pub(crate) fn forget(&mut self, account: AccountId) {
+        self.streams.remove(&account);
+        self.services.remove(&account);
+    }
+
+    /// Begins the work for another account, which must not pay for the one before.
+    pub(crate) fn renew_effort(&mut self) {
+        self.effort = Effort::new(EFFORT_OF_ACCOUNT);
+    }
+
     /// Adds an export to its account.
     ///
     /// # Errors
     /// nats-server's text. If the fault is in the latency measurements, the export is there without
     /// them.
-    pub(super) fn add_export(
+    pub(crate) fn add_export(
         &mut self,
         accounts: &mut [Account],
         account: AccountId,
@@ -114,7 +125,7 @@ impl Crossings {
     ///
     /// # Errors
     /// If there are too many exports to compare.
-    pub(super) fn deciding(&mut self, wanted: &Wanted<'_>) -> Result<Option<usize>, String> {
+    pub(crate) fn deciding(&mut self, wanted: &Wanted<'_>) -> Result<Option<usize>, String> {
         let offered = match wanted.kind {
             ImportKind::Stream { .. } => &self.streams,
             ImportKind::Service { .. } => &self.services,
@@ -139,7 +150,7 @@ impl Crossings {
     ///
     /// # Errors
     /// The reason why the account cannot have it.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         &mut self,
         accounts: &[Account],
         wanted: &Wanted<'_>,
@@ -176,51 +187,84 @@ impl Crossings {
 
 /// Stores imports in their accounts. Returns those that are duplicates or close a cycle, each with
 /// the reason.
-pub(super) fn add_imports<T>(
+pub(crate) fn add_imports<T>(
     accounts: &mut [Account],
     resolved: Vec<(T, Resolved)>,
 ) -> Vec<(T, String)> {
-    let is_stream = |import: &Import| matches!(import.kind, ImportKind::Stream { .. });
     let links = |of_streams: bool| -> Vec<Link> {
         let all = resolved.iter().map(|(_, one)| one);
         let of_kind = all.filter(|one| is_stream(&one.import) == of_streams);
         of_kind.map(|one| one.link.clone()).collect()
     };
-    let mut streams = Cycles::new(&links(true));
-    let mut services = Cycles::new(&links(false));
-    let mut taken = BTreeSet::new();
-    let mut refused = Vec::new();
-    for (origin, Resolved { import, link }) in resolved {
-        let (importer, is_stream) = (link.importer, is_stream(&import));
-        // A stream can be imported once, and a service once for each subject.
-        let name = if is_stream { &link.remote } else { &link.local };
-        if !taken.insert((is_stream, importer, import.from, name.clone())) {
-            let reason = match is_stream {
-                true => "stream import already exists".to_owned(),
-                false => format!("duplicate service import subject {}", shown(name)),
-            };
-            refused.push((origin, reason));
-            continue;
-        }
-        let cycles = if is_stream {
-            &mut streams
-        } else {
-            &mut services
-        };
-        let reason = match cycles.add(link) {
-            Ok(()) => {
-                accounts[importer.index()].imports.push(import);
-                continue;
-            }
-            Err(Cycle::Found) => "import forms a cycle",
-            Err(Cycle::TooDeep) => "search cycle depth exhausted",
-        };
-        refused.push((origin, reason.to_owned()));
-    }
-    refused
+    let (streams, services) = (Cycles::new(&links(true)), Cycles::new(&links(false)));
+    Imports { streams, services }.add(accounts, resolved)
 }
 
-pub(super) fn what(kind: &ImportKind) -> &'static str {
+fn is_stream(import: &Import) -> bool {
+    matches!(import.kind, ImportKind::Stream { .. })
+}
+
+/// The imports of all accounts, by kind.
+#[derive(Debug, Default)]
+pub(crate) struct Imports {
+    streams: Cycles,
+    services: Cycles,
+}
+
+impl Imports {
+    /// As [`add_imports`], for one account, whose former imports go.
+    pub(crate) fn replace<T>(
+        &mut self,
+        accounts: &mut [Account],
+        importer: AccountId,
+        resolved: Vec<(T, Resolved)>,
+    ) -> Vec<(T, String)> {
+        accounts[importer.index()].imports.clear();
+        for cycles in [&mut self.streams, &mut self.services] {
+            cycles.forget(importer, Effort::new(EFFORT_OF_ACCOUNT));
+        }
+        self.add(accounts, resolved)
+    }
+
+    fn add<T>(
+        &mut self,
+        accounts: &mut [Account],
+        resolved: Vec<(T, Resolved)>,
+    ) -> Vec<(T, String)> {
+        let mut taken = BTreeSet::new();
+        let mut refused = Vec::new();
+        for (origin, Resolved { import, link }) in resolved {
+            let (importer, is_stream) = (link.importer, is_stream(&import));
+            // A stream can be imported once, and a service once for each subject.
+            let name = if is_stream { &link.remote } else { &link.local };
+            if !taken.insert((is_stream, importer, import.from, name.clone())) {
+                let reason = match is_stream {
+                    true => "stream import already exists".to_owned(),
+                    false => format!("duplicate service import subject {}", shown(name)),
+                };
+                refused.push((origin, reason));
+                continue;
+            }
+            let cycles = if is_stream {
+                &mut self.streams
+            } else {
+                &mut self.services
+            };
+            let reason = match cycles.add(link) {
+                Ok(()) => {
+                    accounts[importer.index()].imports.push(import);
+                    continue;
+                }
+                Err(Cycle::Found) => "import forms a cycle",
+                Err(Cycle::TooDeep) => "search cycle depth exhausted",
+            };
+            refused.push((origin, reason.to_owned()));
+        }
+        refused
+    }
+}
+
+pub(crate) fn what(kind: &ImportKind) -> &'static str {
     match kind {
         ImportKind::Stream { .. } => "stream",
         ImportKind::Service { .. } => "service",
@@ -370,3 +414,5 @@ const TOO_MANY: &str = "there are too many exports with wildcards to compare";
 /// Bounds the time for all imports and latency settings to some seconds. Real configurations stay
 /// far below.
 const EFFORT: usize = 5_000_000;
+/// The same for the token of one account, which changes while the server runs.
+const EFFORT_OF_ACCOUNT: usize = 500_000;

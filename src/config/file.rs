@@ -14,6 +14,7 @@
 
 mod accounts;
 mod blocks;
+mod callout;
 mod crossings;
 mod exports;
 mod gathered;
@@ -43,7 +44,7 @@ use gathered::Gathered;
 use std::fmt;
 use values::wrong_type;
 
-pub(super) use values::shown;
+pub(crate) use values::shown;
 
 /// A configuration file, and the flags that win over it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +65,15 @@ pub struct Configured {
 }
 
 impl FileRequest {
+    /// A file without flags.
+    pub fn of(path: &str) -> FileRequest {
+        FileRequest {
+            path: path.to_owned(),
+            check_only: false,
+            flags: Flags::default(),
+        }
+    }
+
     /// Reads the file at the start of a server.
     ///
     /// # Errors
@@ -132,7 +142,7 @@ pub struct Reader<'a> {
     warnings: Vec<Fault>,
 }
 
-/// The files and the clock of this machine.
+/// The files of this machine.
 struct Machine<'a>(&'a dyn Surroundings);
 
 impl fmt::Debug for Machine<'_> {
@@ -151,21 +161,6 @@ impl Machine<'_> {
     fn text(&self, path: &str) -> Result<String, String> {
         let bytes = self.0.read(path)?;
         String::from_utf8(bytes).map_err(|_| format!("{path} is no text"))
-    }
-
-    /// The tokens in a directory, by the public nkeys of their accounts.
-    fn tokens(&self, directory: &str) -> Result<Vec<(String, String)>, String> {
-        let keys = self.0.accounts_in(directory)?;
-        let token = |key: String| {
-            let text = self.text(&format!("{directory}/{key}.jwt"))?;
-            Ok((key, text))
-        };
-        keys.into_iter().map(token).collect()
-    }
-
-    /// Seconds since the Unix epoch.
-    fn seconds(&self) -> i64 {
-        self.0.seconds()
     }
 }
 

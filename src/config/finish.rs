@@ -145,7 +145,7 @@ fn give_jetstream_to_global_account(options: &mut Options) {
 }
 
 /// Lets accounts with JetStream reach it by the server's domain too.
-pub(super) fn map_domain(options: &mut Options) {
+fn map_domain(options: &mut Options) {
     let Some(jetstream) = &options.jetstream else {
         return;
     };
@@ -251,8 +251,29 @@ fn check(options: &Options) -> Result<(), Contradiction> {
         let text = "trusted operators or trusted keys configuration is required for JWT authentication via cookie";
         return contradiction(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
+    check_callout(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
+}
+
+/// The service of a callout needs a way in, or no client can ever connect.
+fn check_callout(options: &Options) -> Result<(), Contradiction> {
+    let Some(callout) = &options.auth_callout else {
+        return Ok(());
+    };
+    let is_listed = |name: &str| callout.auth_users.iter().any(|user| user == name);
+    let text = match &options.auth {
+        Auth::UserPassword { user, .. } if is_listed(user) => return Ok(()),
+        Auth::Users(users) if users.iter().any(|user| is_listed(user.name())) => return Ok(()),
+        Auth::Operators(_) => {
+            "operators do not allow authorization callouts to be configured directly"
+        }
+        _ => "auth_callout: none of the auth_users is a user of this configuration",
+    };
+    Err(Contradiction {
+        keys: &["authorization.auth_callout"],
+        text: text.to_owned(),
+    })
 }
 
 /// Checks the user of clients without credentials.

@@ -7,7 +7,7 @@ use super::table::{Draft, Row};
 use std::fmt;
 
 /// Valid flags for options, in the order of the command line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct Flags(pub(super) Vec<Flag>);
 
 impl Flags {

@@ -115,7 +115,7 @@ impl Jetstream {
     }
 
     /// Mappings for `$JS.<domain>.API`, by which clients reach the JetStream of a domain.
-    pub(super) fn mappings_of_domain(&self) -> impl Iterator<Item = Mapping> + '_ {
+    pub(crate) fn mappings_of_domain(&self) -> impl Iterator<Item = Mapping> + '_ {
         let subjects = API_SUBJECTS.iter().filter(|_| !self.domain.is_empty());
         subjects.map(|(beginning, subject)| Mapping {
             source: format!("$JS.{}.API.{subject}", self.domain),

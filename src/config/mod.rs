@@ -7,7 +7,7 @@
 //! - An option of nats-server that Trunkline does not support is refused by name, never ignored.
 
 pub mod command_line;
-mod crossings;
+pub(crate) mod crossings;
 pub mod duration;
 pub mod file;
 mod finish;
@@ -26,11 +26,10 @@ pub mod reference;
 pub mod reload;
 pub mod size;
 mod source;
-mod subjects;
+pub(crate) mod subjects;
 pub mod system_names;
 pub mod table;
 pub mod tls;
-mod trust;
 pub mod websocket;
 
 #[cfg(test)]
@@ -39,6 +38,7 @@ mod tests;
 pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
+pub(crate) use file::shown;
 pub use file::{Configured, FileRequest};
 pub use host_port::{HostPort, host_port};
 pub use identity::{Identity, JETSTREAM_API_LEVEL, NATS_SERVER_VERSION};

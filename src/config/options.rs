@@ -7,7 +7,8 @@ use super::duration::GoDuration;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use crate::base::go_text::go_quote;
 use crate::base::ids::AccountId;
-use crate::model::{Access, Auth, Credentials, User, is_default_user};
+use crate::model::{Access, Auth, Credentials, Trust, User, is_default_user};
+use std::sync::Arc;
 
 impl Options {
     /// Who may connect.
@@ -18,6 +19,16 @@ impl Options {
             maps_certificates: self.tls.as_ref().is_some_and(|tls| tls.map),
             trusted_proxies: &self.trusted_proxies,
             proxy_required: self.proxy_required,
+            callout: self.auth_callout.as_ref(),
+            accounts: &self.accounts,
+        }
+    }
+
+    /// The operators, in operator mode.
+    pub fn trust(&self) -> Option<&Arc<Trust>> {
+        match &self.auth {
+            Auth::Operators(trust) => Some(trust),
+            _ => None,
         }
     }
 
@@ -101,11 +112,8 @@ impl Options {
                 "Temporary storage directory used, data could be lost on system reboot".to_owned(),
             );
         }
-        if let Auth::Operators(trust) = &self.auth {
-            if self.system_account == AccountId::SYSTEM {
-                warnings.push("Trusted Operators should utilize a System Account".to_owned());
-            }
-            warnings.extend(trust.omissions.iter().cloned());
+        if self.trust().is_some() && self.system_account == AccountId::SYSTEM {
+            warnings.push("Trusted Operators should utilize a System Account".to_owned());
         }
         if self.lame_duck_duration < LAME_DUCK_DURATION_MIN {
             warnings.push(format!(

@@ -7,12 +7,12 @@ use crate::subject::Pattern;
 
 /// nats-server's `IsValidSubject`: no token is empty or has white space, and `>` is only at the
 /// end.
-pub(super) fn is_pattern(text: &str) -> bool {
+pub(crate) fn is_pattern(text: &str) -> bool {
     pattern(text).is_some()
 }
 
 /// nats-server's `IsValidPublishSubject`: a pattern without wildcards.
-pub(super) fn is_literal(text: &str) -> bool {
+pub(crate) fn is_literal(text: &str) -> bool {
     pattern(text).is_some_and(Pattern::is_literal)
 }
 

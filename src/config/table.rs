@@ -32,7 +32,7 @@ use super::tls::Tls;
 use super::websocket::Websocket;
 use crate::base::ids::AccountId;
 use crate::base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
-use crate::model::{Account, Auth, Secret};
+use crate::model::{Account, Auth, Callout, Secret};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -320,6 +320,11 @@ options! {
             keys: &["authorization.default_permissions", "authorization.default_permission", "authorization.permissions"],
             reload: Elsewhere(Effect::Applied),
         }
+        auth_callout: Option<Callout> = block(MAP) {
+            help: "A service that decides about logins; its keys are below",
+            keys: &["authorization.auth_callout", "authorization.auth_hook"],
+            reload: Compared("AuthCallout", Effect::Refused, compare::auth_callout),
+        }
         proxy_required: bool = switch() {
             help: "Whether clients with the single user or the token must come through a trusted proxy",
             keys: &["authorization.proxy_required"], reload: Refused("ProxyRequired"),
@@ -357,9 +362,13 @@ options! {
             keys: &["trusted_keys", "trusted"], reload: Compared("TrustedKeys", Effect::Refused, compare::trusted_keys),
         }
         _ = block(TEXT_OR_MAP) {
-            help: "Where the tokens of accounts are: `MEMORY` knows those in `resolver_preload`; or a map, for a directory",
+            help: "Where the tokens of accounts are: `MEMORY` knows those in `resolver_preload`; `URL(…)`; or a map, for a directory",
             keys: &["resolver", "account_resolver", "accounts_resolver"],
             reload: Compared("AccountResolver", Effect::Refused, compare::resolver),
+        }
+        _ = block(MAP) {
+            help: "TLS for a resolver with an `https` URL; its keys are below",
+            keys: &["resolver_tls"], reload: Elsewhere(Effect::Refused),
         }
         _ = block(MAP) {
             help: "Tokens of accounts, by the public nkey of the account",

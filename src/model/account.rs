@@ -3,9 +3,10 @@
 //! *Control path.* Subjects and patterns are checked texts. `account` compiles them. After
 //! nats-server's `opts.go` and `accounts.go`.
 
-use super::Permissions;
+use super::{Permissions, TrustedAccount};
 use crate::base::ids::AccountId;
 use serde::Serialize;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// One account.
@@ -29,6 +30,10 @@ pub struct Account {
     pub message_trace: Option<MessageTrace>,
     /// The account was removed. It keeps its number, so that no later account gets it.
     pub is_former: bool,
+    /// In operator mode: the token that the account was made of.
+    pub token: Option<Arc<TrustedAccount>>,
+    /// What the token asks for and the account does not have, as lines for the log.
+    pub omissions: Vec<String>,
 }
 
 impl Account {

@@ -14,12 +14,12 @@ mod secret;
 mod trust;
 mod user;
 
-pub use access::{Access, DEFAULT_USER, is_default_user};
+pub use access::{Access, Callout, DEFAULT_USER, is_default_user};
 pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, JetstreamLimits,
     Mapping, MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
 };
-pub use permissions::{AllowResponses, Permissions, SubjectRules};
+pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
 pub use secret::Secret;
-pub use trust::{Deletion, TokenDirectory, Trust, TrustedAccount};
+pub use trust::{Deletion, Resolver, ResolverTls, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};

@@ -2,6 +2,8 @@
 //!
 //! *Control path.* Patterns are checked texts. `auth` compiles them.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -10,6 +12,20 @@ pub struct Permissions {
     /// An entry may name a queue group: `subject queue`.
     pub subscribe: SubjectRules,
     pub responses: Option<AllowResponses>,
+    pub places: Places,
+}
+
+/// Where rules stand in a configuration file, as `file:line`. A key is a list (`publish.allow`), or
+/// a list and one of its entries with a space between them.
+///
+/// All values are equal: a rule that moves to another line changes nothing for its user.
+#[derive(Clone, Debug, Default, Eq)]
+pub struct Places(pub Option<Arc<BTreeMap<String, String>>>);
+
+impl PartialEq for Places {
+    fn eq(&self, _: &Places) -> bool {
+        true
+    }
 }
 
 /// Patterns that are allowed and denied. A denied subject stays denied if `allow` has it too.

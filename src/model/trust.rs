@@ -1,12 +1,10 @@
 //! Operator mode: accounts are those that trusted operators have signed, and users show tokens that
 //! their accounts have signed.
 //!
-//! *Control path.* The tokens of accounts were checked when the [`Trust`] was made. Those of users
-//! are checked when clients log in.
+//! *Control path.* `registry` knows the accounts that are in use.
 
-use super::{AllowResponses, Permissions, SubjectRules};
-use crate::base::ids::AccountId;
-use crate::claims::{Account, Operator, Responses, Rights, Rules, Signed, User};
+use super::{AllowResponses, Permissions, Places, SubjectRules};
+use crate::claims::{Account, Operator, Responses, Rights, Rules, Signed, Token, User};
 use crate::subject::Pattern;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -19,22 +17,58 @@ pub struct Trust {
     pub operators: Vec<Signed<Operator>>,
     /// Public nkeys of operators without a token.
     pub trusted_keys: Vec<String>,
-    /// By public nkey.
-    pub accounts: BTreeMap<String, Arc<TrustedAccount>>,
-    /// Accounts whose tokens are invalid, or not signed by an operator.
-    pub refused_accounts: BTreeSet<String>,
+    /// The tokens of operators, as they were written.
+    pub operator_tokens: Vec<String>,
+    pub resolver: Resolver,
+    /// Tokens of accounts in the configuration, by public nkey.
+    pub preloads: BTreeMap<String, String>,
     /// Only users of these accounts may connect. `None` means all accounts.
     pub pinned_accounts: Option<BTreeSet<String>>,
     /// The user that clients without a token become.
     pub default_sentinel: Option<Arc<Signed<User>>>,
-    /// What was left out of the accounts, as lines for the log.
-    pub omissions: Vec<String>,
-    /// Where the tokens of accounts are kept. `None` means only in memory.
-    pub directory: Option<TokenDirectory>,
-    /// Accounts of the configuration whose tokens are not in the directory yet, or are newer.
-    pub unsaved_accounts: BTreeSet<String>,
-    /// When the first token expires that activates an import, in seconds since the Unix epoch.
-    pub relink_at: Option<i64>,
+}
+
+/// Where the server finds the token of an account.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Resolver {
+    /// In [`Trust::preloads`].
+    #[default]
+    Memory,
+    /// At `<base><public nkey>`.
+    Url { base: String, tls: ResolverTls },
+    /// In a directory that has all of them.
+    Full(TokenDirectory),
+    /// In a directory. If it is not there, the server asks in the system account.
+    Cache {
+        directory: TokenDirectory,
+        /// How long a file stays after its last use. Zero means without end.
+        ttl: Duration,
+        /// How long the server waits for an answer.
+        timeout: Duration,
+    },
+}
+
+/// How the server speaks HTTPS to a resolver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ResolverTls {
+    /// `None` means the authorities of the system.
+    pub ca_file: Option<PathBuf>,
+    /// The files of the server's own certificate and key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// The resolver's certificate is not verified.
+    pub insecure: bool,
+}
+
+impl Resolver {
+    /// How long a fetch may take by default: a little less than a login (nats-server).
+    pub const TIMEOUT: Duration = Duration::from_millis(1900);
+
+    pub fn directory(&self) -> Option<&TokenDirectory> {
+        match self {
+            Resolver::Full(directory) | Resolver::Cache { directory, .. } => Some(directory),
+            Resolver::Memory | Resolver::Url { .. } => None,
+        }
+    }
 }
 
 /// A directory with the tokens of accounts, each in a file.
@@ -57,7 +91,6 @@ pub enum Deletion {
 /// An account with a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustedAccount {
-    pub id: AccountId,
     pub token: String,
     pub claims: Signed<Account>,
     /// Only signing keys may sign users, not the account's own key.
@@ -65,6 +98,30 @@ pub struct TrustedAccount {
 }
 
 impl Trust {
+    /// Checks the token of the account `key`, except for its times: each login checks those.
+    ///
+    /// # Errors
+    /// If the token is invalid, of another account, or not signed by a trusted operator.
+    pub fn verify(&self, key: &str, token: &str) -> Result<Arc<TrustedAccount>, String> {
+        let claims = Token::account(token).map_err(|error| error.to_string())?;
+        let invalid = |why: &str| Err(format!("account validation failed: {why}"));
+        if claims.base.subject != key {
+            return invalid("the token is that of another account");
+        }
+        let Some(is_strict) = self.signer(&claims.base.issuer) else {
+            return invalid("the token is not signed by a trusted operator");
+        };
+        let issues = claims.issues(0);
+        if issues.has_errors() {
+            return invalid(&issues.to_string());
+        }
+        Ok(Arc::new(TrustedAccount {
+            token: token.to_owned(),
+            claims,
+            is_strict,
+        }))
+    }
+
     /// Whether this key may sign accounts. Says also whether its operator is strict about signing
     /// keys.
     pub fn signer(&self, key: &str) -> Option<bool> {
@@ -81,6 +138,17 @@ impl Trust {
 }
 
 impl TrustedAccount {
+    /// The public nkey.
+    pub fn key(&self) -> &str {
+        &self.claims.base.subject
+    }
+
+    /// The public nkeys of the accounts that it wants to import from.
+    pub fn exporters(&self) -> BTreeSet<&str> {
+        let imports = self.claims.claims.imports.iter();
+        imports.map(|import| import.account.as_str()).collect()
+    }
+
     /// Whether this key may sign users and activation tokens for the account.
     pub fn knows(&self, key: &str) -> bool {
         let is_own = key == self.claims.base.subject && !self.is_strict;
@@ -116,6 +184,7 @@ impl Permissions {
             publish: read(publish),
             subscribe: read(subscribe),
             responses: responses.map(AllowResponses::claimed),
+            places: Places::default(),
         };
         // As in nats-server, an empty list means none for publishing, and all for subscribing.
         if !has_allowed(subscribe) {

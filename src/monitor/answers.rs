@@ -175,7 +175,7 @@ impl MonitorContext {
     pub async fn run_for(
         &self,
         client: ClientNumber,
-        command: fn(ClientNumber) -> Command,
+        command: impl Fn(ClientNumber) -> Command,
     ) -> Result<Outcome, String> {
         for shard in self.shards_twice() {
             match self.surveyor.run(shard, command(client)).await {

@@ -111,12 +111,16 @@ impl MonitorContext {
         self.load.get().percent
     }
 
-    /// The configured accounts with their numbers. `$SYS` always has a number, but is an account
+    /// The accounts with their numbers. `$SYS` always has a number, but is an account
     /// only if it is the system account.
     pub(super) fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         let options = &self.server_state.options;
         let has_its_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
-        let all = (0..).map(AccountId).zip(&options.accounts);
+        let all = self
+            .server_state
+            .accounts
+            .iter()
+            .map(|(id, account)| (id, account.model()));
         all.filter(move |(id, account)| {
             !account.is_former && (has_its_own || *id != AccountId::SYSTEM)
         })

@@ -205,6 +205,15 @@ impl Running {
         Ok(())
     }
 
+    /// Accounts have changed, in operator mode.
+    pub fn tell_accounts(&self, accounts: Arc<Accounts>) {
+        self.server_state.send_modify(|server_state| {
+            let server_state = Arc::make_mut(server_state);
+            server_state.accounts = accounts;
+            server_state.accounts_at = server_state.clock.now();
+        });
+    }
+
     /// The shards are no longer pinned, for this reason, or are again.
     pub fn tell_unpinned(&self, unpinned: Option<String>) {
         self.server_state.send_modify(|server_state| {

@@ -12,7 +12,7 @@ use super::server_state::ServerState;
 use super::targets::Escaped;
 use super::{CompanionTask, HTTP2};
 use crate::base::log::{Level, Record};
-use crate::runtime::machine::scheduler;
+use crate::runtime::tasks;
 use futures_lite::future::or;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
@@ -30,7 +30,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
-use tokio::task::LocalSet;
 use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
@@ -47,9 +46,6 @@ const TLS_HANDSHAKE: u8 = 22;
 const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
 const PLAIN_REFUSAL: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
-/// Pages may wait, messages may not. Where this thread shares a core with a shard, the shard gets
-/// nearly all of it.
-const NICENESS: i32 = 10;
 
 /// Starts the thread.
 ///
@@ -61,36 +57,22 @@ pub(super) fn spawn(
     companion: Option<CompanionTask>,
     stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build()?;
-    std::thread::Builder::new()
-        .name("monitor".to_owned())
-        .spawn(move || {
-            scheduler::be_polite(NICENESS);
-            let logger = server_state.borrow().logger.clone();
-            let context = Rc::new(MonitorContext::new(server_state));
-            let local = LocalSet::new();
-            if let Some(companion) = companion {
-                local.spawn_local(companion(Rc::clone(&context)));
-            }
-            let served = local.block_on(&runtime, async {
-                match port {
-                    Some((socket, tls)) => serve(socket, tls, context, stop).await,
-                    None => {
-                        // Returns when the monitor stops.
-                        let _ = stop.await;
-                        Ok(())
-                    }
-                }
-            });
-            if let Err(error) = served {
-                let text = format!("Error starting monitor: {error}");
-                logger.log(Record::new(Level::Error, text));
-            }
-        })?;
-    Ok(())
+    tasks::spawn_thread("monitor", async move || {
+        let logger = server_state.borrow().logger.clone();
+        let context = Rc::new(MonitorContext::new(server_state));
+        if let Some(companion) = companion {
+            tokio::task::spawn_local(companion(Rc::clone(&context)));
+        }
+        let Some((socket, tls)) = port else {
+            // Returns when the monitor stops.
+            let _ = stop.await;
+            return;
+        };
+        if let Err(error) = serve(socket, tls, context, stop).await {
+            let text = format!("Error starting monitor: {error}");
+            logger.log(Record::new(Level::Error, text));
+        }
+    })
 }
 
 async fn serve(

@@ -1,183 +1,93 @@
-//! Operator mode: makes accounts of what their tokens claim.
-//!
-//! *Control path.* Pure.
+//! Makes an account of what its token claims.
 //!
 //! - An account gets the same values as one of a configuration file, and passes the same checks.
-//! - As in nats-server, what is invalid in an account is left out, and the rest of it holds. The
-//!   log says what was left out ([`Trust::omissions`]).
-//! - Tokens of accounts are judged here except for their times, which `auth` judges at each login.
+//! - As in nats-server, what is invalid in an account is left out, and the rest of it holds.
 
-use super::crossings::{Crossings, Resolved, Wanted, add_imports};
-use super::file::shown;
-use super::finish::map_domain;
-use super::subjects;
-use super::table::Options;
 use crate::base::ids::AccountId;
 use crate::claims::{self, Activation, Kind, ResponseType, Signed, Token};
+use crate::config::crossings::{Crossings, Imports, Resolved, Wanted};
+use crate::config::{Jetstream, Options, shown, subjects};
 use crate::model::{
-    Account, AccountLimits, Auth, Destination, Export, ExportKind, ImportKind, JetstreamLimits,
-    Mapping, MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency,
-    Trust, TrustedAccount,
+    Account, AccountLimits, Destination, Export, ExportKind, ImportKind, JetstreamLimits, Mapping,
+    MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency,
+    TrustedAccount,
 };
 use crate::subject::{self, Mappings};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Adds an account to those that the server trusts, if its token is valid and an operator has
-/// signed it. `number` gives the account its number.
-///
-/// # Errors
-/// If there are too many accounts.
-pub(super) fn add_account(
-    trust: &mut Trust,
-    key: &str,
-    token: &str,
-    claims: Signed<claims::Account>,
-    number: impl FnOnce() -> Result<AccountId, String>,
-) -> Result<(), String> {
-    let issues = claims.issues(0);
-    let signer = trust.signer(&claims.base.issuer);
-    let why = match signer {
-        _ if claims.base.subject != key => Some("the token is that of another account".to_owned()),
-        None => Some("the token is not signed by a trusted operator".to_owned()),
-        Some(_) if issues.has_errors() => Some(issues.to_string()),
-        Some(_) => None,
-    };
-    if let Some(why) = why {
-        let line = format!("Account [{key}] has validation issues: {why}");
-        trust.omissions.push(line);
-        trust.refused_accounts.insert(key.to_owned());
-        return Ok(());
-    }
-    let account = TrustedAccount {
-        id: number()?,
-        token: token.to_owned(),
-        claims,
-        is_strict: signer == Some(true),
-    };
-    trust.accounts.insert(key.to_owned(), Arc::new(account));
-    Ok(())
+/// Makes one account. The others stay as they are.
+pub(super) struct Maker<'a> {
+    pub(super) id: AccountId,
+    pub(super) token: &'a Arc<TrustedAccount>,
+    /// All accounts by number, and their numbers by public nkey.
+    pub(super) accounts: &'a mut [Account],
+    pub(super) ids: &'a HashMap<String, AccountId>,
+    pub(super) crossings: &'a mut Crossings,
+    /// In seconds since the Unix epoch.
+    pub(super) now: i64,
 }
 
-impl Options {
-    /// Trusts another token of an account from now on. The accounts change when they are made
-    /// again. After an error the account is not trusted: the caller keeps the former options.
-    ///
-    /// # Errors
-    /// If the token is invalid, or not signed by a trusted operator.
-    pub fn replace_token(&mut self, key: &str, token: &str) -> Result<(), String> {
-        let claims = Token::account(token).map_err(|error| error.to_string())?;
-        let Auth::Operators(trust) = &mut self.auth else {
-            return Err("the server has no operator".to_owned());
-        };
-        let trust = Arc::make_mut(trust);
-        trust.omissions.clear();
-        let accounts = &mut self.accounts;
-        let number = || -> Result<AccountId, String> {
-            let known = accounts.iter().position(|account| account.name == key);
-            let index = known.unwrap_or(accounts.len());
-            let id = AccountId::at(index).ok_or("there are too many accounts")?;
-            if known.is_none() {
-                accounts.push(Account {
-                    name: key.to_owned(),
-                    ..Account::default()
-                });
-            }
-            Ok(id)
-        };
-        trust.accounts.remove(key);
-        trust.refused_accounts.remove(key);
-        add_account(trust, key, token, claims, number)?;
-        match trust.accounts.contains_key(key) {
-            true => Ok(()),
-            false => Err("account validation failed".to_owned()),
-        }
-    }
-
-    /// Forgets an account.
-    pub fn remove_token(&mut self, key: &str) {
-        let Auth::Operators(trust) = &mut self.auth else {
-            return;
-        };
-        if let Some(account) = Arc::make_mut(trust).accounts.remove(key) {
-            self.accounts[account.id.index()] = Account {
-                name: key.to_owned(),
-                is_former: true,
-                ..Account::default()
-            };
-        }
-    }
-
-    /// Makes all accounts of their tokens again. Returns what was left out, as lines for the log.
-    /// `now` is in seconds since the Unix epoch.
-    pub fn make_accounts(&mut self, now: i64) -> Vec<String> {
-        let Auth::Operators(trust) = &mut self.auth else {
-            return Vec::new();
-        };
-        let trust = Arc::make_mut(trust);
-        trust.omissions.clear();
-        make_accounts(trust, &mut self.accounts, !self.no_system_account, now);
-        let omissions = trust.omissions.clone();
-        map_domain(self);
-        omissions
-    }
-}
-
-/// Makes the accounts of their tokens, each at its number. `now` is in seconds since the Unix
-/// epoch.
-pub(super) fn make_accounts(
-    trust: &mut Trust,
-    accounts: &mut [Account],
-    has_system_account: bool,
-    now: i64,
-) {
-    let mut maker = Maker {
-        trusted: &trust.accounts,
-        crossings: Crossings::new(has_system_account),
-        omissions: Vec::new(),
-        relink_at: None,
-        now,
-    };
-    for account in trust.accounts.values() {
-        accounts[account.id.index()] = maker.own(account);
-    }
-    for account in trust.accounts.values() {
-        maker.add_exports(account, accounts);
-    }
-    let mut resolved = Vec::new();
-    for account in trust.accounts.values() {
-        for import in &account.claims.claims.imports {
-            match maker.import(account, import, accounts) {
-                Ok(one) => resolved.push(((account, import), one)),
-                Err(why) => maker.omit_import(account, import, &why),
-            }
-        }
-    }
-    for ((account, import), why) in add_imports(accounts, resolved) {
-        maker.omit_import(account, import, &why);
-    }
-    let Maker {
-        omissions,
-        relink_at,
-        ..
-    } = maker;
-    trust.omissions.extend(omissions);
-    trust.relink_at = relink_at;
-}
-
-struct Maker<'a> {
-    trusted: &'a BTreeMap<String, Arc<TrustedAccount>>,
-    crossings: Crossings,
-    omissions: Vec<String>,
-    relink_at: Option<i64>,
-    now: i64,
-}
+/// Seconds after which the server looks again for an exporter that it has not found.
+const RETRY_SECONDS: i64 = 30;
 
 impl Maker<'_> {
-    /// An account without exports and imports.
-    fn own(&mut self, account: &TrustedAccount) -> Account {
-        let Signed { base, claims } = &account.claims;
+    /// Makes the account with its exports, and without imports.
+    pub(super) fn without_imports(&mut self, options: &Options) {
+        self.accounts[self.id.index()] = self.own();
+        if self.id == options.system_account && self.account().jetstream.take().is_some() {
+            self.omit(
+                "JetStream",
+                "Not allowed to enable JetStream on the system account",
+            );
+        }
+        self.add_mappings();
+        if self.account().jetstream.is_some() {
+            let of_domain = options
+                .jetstream
+                .iter()
+                .flat_map(Jetstream::mappings_of_domain);
+            self.account().mappings.extend(of_domain);
+        }
+        self.crossings.renew_effort();
+        self.add_exports();
+    }
+
+    /// Adds the imports. Returns when they may have another outcome.
+    pub(super) fn add_imports(&mut self, imports: &mut Imports) -> Option<i64> {
+        self.crossings.renew_effort();
+        let (mut resolved, mut refused, mut times) = (Vec::new(), Vec::new(), Vec::new());
+        for import in &self.token.claims.claims.imports {
+            match self.import(import, &mut times) {
+                Ok(one) => resolved.push((import, one)),
+                Err(why) => refused.push((import, why)),
+            }
+        }
+        refused.extend(imports.replace(self.accounts, self.id, resolved));
+        for (import, why) in refused {
+            let kind = import.kind.map(|kind| kind.to_string()).unwrap_or_default();
+            let (subject, from) = (shown(&import.subject), &import.account);
+            self.omit(&format!("{kind} import {subject} from [{from}]"), &why);
+        }
+        times.into_iter().filter(|time| *time > self.now).min()
+    }
+
+    fn account(&mut self) -> &mut Account {
+        &mut self.accounts[self.id.index()]
+    }
+
+    fn omit(&mut self, what: &str, why: &str) {
+        let line = format!(
+            "Error adding {what} to account [{:.200}]: {why}",
+            self.token.label()
+        );
+        self.account().omissions.push(line);
+    }
+
+    /// The account without mappings, exports and imports.
+    fn own(&self) -> Account {
+        let Signed { base, claims } = &self.token.claims;
         let limits = &claims.limits;
         let defaults = &claims.default_permissions;
         let trace = claims.trace.as_ref();
@@ -193,7 +103,7 @@ impl Maker<'_> {
                 leafnodes_max: limit(limits.leaf),
             },
             jetstream: jetstream(limits),
-            mappings: self.mappings(account),
+            token: Some(Arc::clone(self.token)),
             default_permissions: Permissions::claimed(
                 &defaults.publish,
                 &defaults.subscribe,
@@ -210,9 +120,8 @@ impl Maker<'_> {
         }
     }
 
-    fn mappings(&mut self, account: &TrustedAccount) -> Vec<Mapping> {
-        let mut mappings = Vec::new();
-        for (source, destinations) in &account.claims.claims.mappings {
+    fn add_mappings(&mut self) {
+        for (source, destinations) in &self.token.claims.claims.mappings {
             let destinations = destinations.iter().map(|to| Destination {
                 subject: to.subject.clone(),
                 weight: to.weight(),
@@ -223,51 +132,48 @@ impl Maker<'_> {
                 destinations: destinations.collect(),
             };
             match check_mapping(&mapping) {
-                Ok(()) => mappings.push(mapping),
-                Err(why) => {
-                    let (source, label) = (shown(source), account.label());
-                    self.omissions.push(format!(
-                        "Error adding subject mapping {source} for account [{label}]: {why}"
-                    ));
-                }
+                Ok(()) => self.account().mappings.push(mapping),
+                Err(why) => self.omit(&format!("subject mapping {}", shown(source)), &why),
             }
         }
-        mappings
     }
 
-    fn add_exports(&mut self, account: &TrustedAccount, accounts: &mut [Account]) {
-        for claimed in &account.claims.claims.exports {
+    fn add_exports(&mut self) {
+        for claimed in &self.token.claims.claims.exports {
             let Some(kind) = export_kind(claimed) else {
                 continue;
             };
             let export = Export {
                 subject: claimed.subject.clone(),
-                // Importers with a valid token are added later.
-                accounts: needs_token(claimed).then(Vec::new),
+                // Activation tokens are checked with each import. So a new importer does not change
+                // the exporter.
+                accounts: None,
                 account_token_position: claimed.account_token_position,
                 kind,
                 allow_trace: claimed.allow_trace,
             };
             let added = match subjects::is_pattern(&claimed.subject) {
-                true => self.crossings.add_export(accounts, account.id, export),
+                true => self.crossings.add_export(self.accounts, self.id, export),
                 false => Err(format!("{} is no subject", shown(&claimed.subject))),
             };
             if let Err(why) = added {
-                let label = account.label();
-                let line = format!("Error adding export to account [{label}]: {why}");
-                self.omissions.push(line);
+                self.omit("export", &why);
             }
         }
     }
 
+    /// Checks an import. Adds the times at which the outcome may change to `times`.
     fn import(
         &mut self,
-        importer: &TrustedAccount,
         import: &claims::Import,
-        accounts: &mut [Account],
+        times: &mut Vec<i64>,
     ) -> Result<Resolved, String> {
-        let exporter = self.trusted.get(&import.account);
-        let exporter = exporter.ok_or("the account is not known")?;
+        let from = self.ids.get(&import.account);
+        let found = from.and_then(|id| Some((*id, self.accounts[id.index()].token.clone()?)));
+        let Some((from, exporter)) = found else {
+            times.push(self.now.saturating_add(RETRY_SECONDS));
+            return Err("the account is not known".to_owned());
+        };
         let text = |text: &String| (!text.is_empty()).then(|| text.clone());
         let local = text(&import.local_subject);
         let (kind, prefix) = match import.kind {
@@ -285,36 +191,34 @@ impl Maker<'_> {
             None => return Err("it is neither a stream nor a service".to_owned()),
         };
         let wanted = Wanted {
-            importer: importer.id,
-            exporter: exporter.id,
+            importer: self.id,
+            exporter: from,
             subject: import.exported_subject(),
             prefix: prefix.as_deref(),
             kind: &kind,
             allow_trace: import.allow_trace,
         };
         if let Some(place) = self.crossings.deciding(&wanted)? {
-            let export = &mut accounts[exporter.id.index()].exports[place];
+            let export = &self.accounts[from.index()].exports[place];
             let exports = &exporter.claims.claims.exports;
-            let mut claimed = exports.iter().filter(|one| one.kind == import.kind);
-            let claimed = claimed.find(|claimed| claimed.subject == export.subject);
-            if let Some(claimed) = claimed.filter(|claimed| needs_token(claimed)) {
-                self.check_activation(import, exporter, claimed)?;
-                let approved = export.accounts.get_or_insert_default();
-                if !approved.contains(&importer.id) {
-                    approved.push(importer.id);
-                }
+            let mut claimed = exports
+                .iter()
+                .filter(|one| one.kind == import.kind && needs_token(one));
+            if let Some(claimed) = claimed.find(|claimed| claimed.subject == export.subject) {
+                self.check_activation(import, &exporter, claimed, times)?;
             }
         }
-        self.crossings.resolve(accounts, &wanted)
+        self.crossings.resolve(self.accounts, &wanted)
     }
 
     /// Checks the token that the exporting account has given to the importing one. That it fits the
     /// import was checked with the claims of the importing account.
     fn check_activation(
-        &mut self,
+        &self,
         import: &claims::Import,
         exporter: &TrustedAccount,
         export: &claims::Export,
+        times: &mut Vec<i64>,
     ) -> Result<(), String> {
         if import.token.is_empty() {
             return Err("it needs an activation token".to_owned());
@@ -325,6 +229,7 @@ impl Maker<'_> {
         if !is_known {
             return Err("the exporting account has not signed the activation token".to_owned());
         }
+        times.extend([token.base.not_before, token.base.expires.saturating_add(1)]);
         let issues = token.issues(self.now);
         if issues.are_blocking() {
             return Err(format!("activation token: {issues}"));
@@ -332,21 +237,7 @@ impl Maker<'_> {
         if is_revoked(export, &token) {
             return Err("the activation token is revoked".to_owned());
         }
-        if token.base.expires > 0 {
-            let earliest = self.relink_at.unwrap_or(i64::MAX);
-            self.relink_at = Some(earliest.min(token.base.expires));
-        }
         Ok(())
-    }
-
-    fn omit_import(&mut self, account: &TrustedAccount, import: &claims::Import, why: &str) {
-        let kind = import.kind.map(|kind| kind.to_string());
-        let kind = kind.unwrap_or_default();
-        let (subject, label) = (shown(&import.subject), account.label());
-        let from = &import.account;
-        self.omissions.push(format!(
-            "Error adding {kind} import {subject} from [{from}] to account [{label}]: {why}"
-        ));
     }
 }
 

@@ -20,6 +20,13 @@ pub struct Clock {
     origin: Instant,
 }
 
+/// The time of day, in seconds since the Unix epoch.
+pub fn unix_seconds() -> i64 {
+    let clock = Clock::start();
+    let now = clock.wall().at(clock.now());
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}
+
 impl Clock {
     pub fn start() -> Clock {
         Clock {

@@ -1,11 +1,14 @@
-//! The client side of the protocol: a connection of the services to shard 0, over a private pair of
-//! sockets.
+//! The client side of the protocol: a connection of another thread to a shard, over a private pair
+//! of sockets.
 //!
 //! Invariants
 //! - An invalid message ends the connection. Only a mistake in this program can cause one.
 //! - [`Conversation::hear`] and [`Conversation::flush`] can be cancelled at any time without losing
 //!   data.
 
+use super::directive::Directive;
+use super::doorbell::Doorbells;
+use crate::base::ids::{AccountId, ShardId};
 use crate::protocol::message::write_tail;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::io;
@@ -15,7 +18,7 @@ use tokio::net::UnixStream;
 
 /// The client's end of the connection.
 #[derive(Debug)]
-pub(super) struct Conversation {
+pub(crate) struct Conversation {
     stream: UnixStream,
     incoming: Vec<u8>,
     /// Bytes of it that were parsed.
@@ -30,7 +33,7 @@ pub(super) struct Conversation {
 
 /// An event on the connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(crate) enum Heard {
     Message(ReceivedMessage),
     /// The shard has handled everything before the last `PING`.
     Pong,
@@ -40,14 +43,14 @@ pub(super) enum Heard {
 
 /// A message to one of the subscriptions.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ReceivedMessage {
+pub(crate) struct ReceivedMessage {
     /// The subscription, counted from zero.
-    pub(super) subscription: usize,
-    pub(super) subject: String,
+    pub(crate) subscription: usize,
+    pub(crate) subject: String,
     /// Empty for none.
-    pub(super) reply: String,
-    pub(super) headers: Vec<u8>,
-    pub(super) body: Vec<u8>,
+    pub(crate) reply: String,
+    pub(crate) headers: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl Conversation {
@@ -55,7 +58,7 @@ impl Conversation {
     ///
     /// # Errors
     /// When the process is out of descriptors.
-    pub(super) fn open() -> io::Result<(Conversation, OwnedFd)> {
+    pub(crate) fn open() -> io::Result<(Conversation, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         let conversation = Conversation {
@@ -69,8 +72,23 @@ impl Conversation {
         Ok((conversation, theirs))
     }
 
+    /// Connects the server to itself, as a client of `account`.
+    ///
+    /// # Errors
+    /// When the process is out of descriptors.
+    pub(crate) async fn internal(
+        bells: &Doorbells,
+        account: AccountId,
+    ) -> io::Result<Conversation> {
+        let (conversation, theirs) = Conversation::open()?;
+        bells
+            .tell_when_ready(ShardId(0), Directive::Host(theirs, account))
+            .await;
+        Ok(conversation)
+    }
+
     /// Subscribes to all of these subjects. The numbers continue those of earlier calls.
-    pub(super) async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
+    pub(crate) async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
         let mut lines = String::new();
         for subject in subjects {
             lines.push_str(&format!("SUB {subject} {}\r\n", self.sids));
@@ -80,7 +98,7 @@ impl Conversation {
     }
 
     /// Publishes a message and waits until it is written.
-    pub(super) async fn publish(
+    pub(crate) async fn publish(
         &mut self,
         subject: &str,
         headers: &[u8],
@@ -92,7 +110,18 @@ impl Conversation {
 
     /// Publishes a message, which is written by the next [`Conversation::flush`] or
     /// [`Conversation::hear`].
-    pub(super) fn publish_later(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
+    pub(crate) fn publish_later(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
+        self.request_later(subject, "", headers, body);
+    }
+
+    /// The same with a reply subject.
+    pub(crate) fn request_later(
+        &mut self,
+        subject: &str,
+        reply: &str,
+        headers: &[u8],
+        body: &[u8],
+    ) {
         let verb: &[u8] = if headers.is_empty() {
             b"PUB "
         } else {
@@ -101,16 +130,16 @@ impl Conversation {
         self.outgoing.extend_from_slice(verb);
         self.outgoing.extend_from_slice(subject.as_bytes());
         self.outgoing.push(b' ');
-        write_tail(&mut self.outgoing, b"", headers, body);
+        write_tail(&mut self.outgoing, reply.as_bytes(), headers, body);
     }
 
     /// Bytes that are not written yet.
-    pub(super) fn unwritten(&self) -> usize {
+    pub(crate) fn unwritten(&self) -> usize {
         self.outgoing.len() - self.written
     }
 
     /// Asks for a [`Heard::Pong`].
-    pub(super) async fn ping(&mut self) -> io::Result<()> {
+    pub(crate) async fn ping(&mut self) -> io::Result<()> {
         self.send(b"PING\r\n").await
     }
 
@@ -123,7 +152,7 @@ impl Conversation {
     ///
     /// # Errors
     /// When the connection is lost.
-    pub(super) async fn flush(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
         while self.unwritten() > 0 {
             self.stream.writable().await?;
             self.write_some()?;
@@ -132,7 +161,7 @@ impl Conversation {
     }
 
     /// Writes as much as the socket accepts now.
-    pub(super) fn write_some(&mut self) -> io::Result<()> {
+    pub(crate) fn write_some(&mut self) -> io::Result<()> {
         match self.stream.try_write(&self.outgoing[self.written..]) {
             Ok(written) => self.written += written,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -151,7 +180,7 @@ impl Conversation {
     ///
     /// # Errors
     /// When the connection is lost, or the shard sends an invalid message.
-    pub(super) async fn hear(&mut self) -> io::Result<Heard> {
+    pub(crate) async fn hear(&mut self) -> io::Result<Heard> {
         loop {
             if self.unwritten() > 0 {
                 self.write_some()?;
@@ -241,7 +270,9 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
 /// Parses the line of a message. Returns the message without headers and body, the length of the
 /// headers, and the total length.
 fn announced(verb: &[u8], arguments: &[u8]) -> Option<(ReceivedMessage, usize, usize)> {
-    let words: Vec<&str> = std::str::from_utf8(arguments).ok()?.split(' ').collect();
+    // Other clients choose the subjects, which need not be UTF-8.
+    let arguments = String::from_utf8_lossy(arguments);
+    let words: Vec<&str> = arguments.split(' ').collect();
     let sizes = if verb == b"HMSG" { 2 } else { 1 };
     let (named, sizes) = words.split_at(words.len().checked_sub(sizes)?);
     let (subject, sid, reply) = match named {

@@ -6,7 +6,8 @@
 use super::machine::cores::ThreadId;
 use super::pulse::Pulse;
 use super::pump::moving::MovedConnection;
-use crate::base::ids::{ClientNumber, ConnectionId, ShardId};
+use crate::auth::{CalloutRequest, CheckResult};
+use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use crate::base::peer_address::PeerAddress;
 use crate::session::moving::Immovable;
 use crate::session::role::FileDone;
@@ -24,8 +25,8 @@ use std::sync::Arc;
 pub enum Directive {
     /// Take in a new connection.
     Adopt(Arrival),
-    /// A worker has compared the password of this connection. The flag says whether it is right.
-    PasswordChecked(ConnectionId, bool),
+    /// The check of this connection has ended.
+    Checked(ConnectionId, CheckResult),
     /// Workers have done some work on files.
     FilesDone(Vec<FileDone>),
     /// Change to another configuration. Send [`Report::Reloaded`] when the other shards know what
@@ -41,8 +42,8 @@ pub enum Directive {
     /// Tell the clients that the server is about to stop, and close them one by one after the grace
     /// period. No client comes after this.
     LameDuck,
-    /// Take in the server's own connection.
-    Host(OwnedFd),
+    /// Take in a connection of the server itself, as a client of this account.
+    Host(OwnedFd, AccountId),
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
@@ -137,6 +138,16 @@ pub struct Reload {
     pub connections_max: u32,
 }
 
+/// A connection that waits for [`Directive::Checked`].
+#[derive(Clone, Copy, Debug)]
+pub struct WaitingLogin {
+    pub shard: ShardId,
+    pub connection: ConnectionId,
+}
+
+/// A login that the service of an auth callout has to decide.
+pub type CalloutJob = (WaitingLogin, Box<CalloutRequest>);
+
 /// What a shard reports to the supervisor.
 #[derive(Debug)]
 pub enum Report {
@@ -150,6 +161,8 @@ pub enum Report {
     Alive(ShardId),
     /// In lame duck mode: the last client of the shard has gone.
     Deserted(ShardId),
+    /// A login needs the account with this public nkey.
+    AccountWanted(WaitingLogin, String),
     Stopped(ShardId),
     Failed(ShardId, String),
 }

@@ -107,6 +107,17 @@ impl Doorbells {
         }
     }
 
+    /// The same from a task of tokio.
+    pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
+        for _ in 0..MAILBOX_TRIES {
+            match self.tell(shard, directive) {
+                Some(returned) => directive = returned,
+                None => return,
+            }
+            tokio::time::sleep(MAILBOX_WAIT).await;
+        }
+    }
+
     /// Wakes those of `shards` that sleep, after something was put on their lanes.
     #[inline]
     pub(super) fn wake(&self, shards: ShardSet) {

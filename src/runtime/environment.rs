@@ -3,7 +3,7 @@
 use super::account_changes::AccountChanges;
 use super::balance::Loads;
 use super::clock::Clock;
-use super::directive::Reports;
+use super::directive::{CalloutJob, Reports};
 use super::doorbell::Doorbells;
 use super::idle::IdlePolicy;
 use super::password_worker::PasswordWorkers;
@@ -18,6 +18,7 @@ pub struct Environment {
     pub reports: Reports,
     pub logger: Logger,
     pub passwords: PasswordWorkers,
+    pub callouts: tokio::sync::mpsc::Sender<CalloutJob>,
     /// With JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,

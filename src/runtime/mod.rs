@@ -22,6 +22,8 @@
 //! | [`doorbell`] | the mailbox of a shard, and how to wake it |
 //! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
+//! | [`tasks`] | threads beside the shards that run tokio |
+//! | `conversation` | another thread as a client of a shard |
 //! | **the machine** | |
 //! | [`machine`] | cores, scheduler, locked memory, what the process uses |
 //! | [`clock`] | the one place that reads the time |
@@ -33,6 +35,7 @@ pub mod acceptor;
 pub mod account_changes;
 pub mod balance;
 pub mod clock;
+pub(crate) mod conversation;
 pub mod directive;
 pub mod doorbell;
 mod engine;
@@ -50,6 +53,7 @@ mod pump;
 mod ring;
 mod socket;
 pub mod store;
+pub mod tasks;
 pub mod thread;
 pub mod unix_listener;
 mod work_queue;

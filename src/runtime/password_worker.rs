@@ -19,7 +19,7 @@ use super::directive::Directive;
 use super::doorbell::Doorbells;
 use super::machine::scheduler;
 use super::work_queue::WorkQueue;
-use crate::auth::PasswordCheck;
+use crate::auth::{CheckResult, PasswordCheck};
 use crate::base::ids::{ConnectionId, ShardId};
 use crate::base::limits::PASSWORD_CHECKS_MAX;
 use crate::base::peer_address::Source;
@@ -104,7 +104,7 @@ impl PasswordWorkers {
         Ok(workers)
     }
 
-    /// Queues a check. The shard gets [`Directive::PasswordChecked`]. Returns whether there was
+    /// Queues a check. The shard gets [`Directive::Checked`]. Returns whether there was
     /// room.
     pub(super) fn submit(
         &self,
@@ -231,7 +231,7 @@ fn work(queue: &Queue, mut done: impl FnMut(Job, bool)) {
 }
 
 fn report(bells: &Doorbells, job: &Job, is_right: bool) {
-    let answer = Directive::PasswordChecked(job.connection, is_right);
+    let answer = Directive::Checked(job.connection, CheckResult::Password(is_right));
     bells.tell_patiently(job.shard, answer);
 }
 
@@ -395,9 +395,9 @@ mod tests {
         let answer = mailboxes[1].recv_timeout(Duration::from_secs(30));
         assert!(matches!(
             answer,
-            Ok(Directive::PasswordChecked(
+            Ok(Directive::Checked(
                 ConnectionId { slot: Slot(7), .. },
-                true
+                CheckResult::Password(true)
             ))
         ));
     }

@@ -27,14 +27,16 @@ mod unarmed;
 
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;
-use super::directive::{Arrival, Directive, Report, Reports};
+use super::directive::{Arrival, CalloutJob, Directive, Report, Reports, WaitingLogin};
 use super::environment::Environment;
 use super::idle::Idle;
 use super::machine::cores::ThreadId;
 use super::password_worker::PasswordWorkers;
 use super::ring::{Event, Ring};
 use super::store::workers::StoreWorkers;
+use crate::auth::Check;
 use crate::base::clock::Now;
+use crate::base::ids::ConnectionId;
 use crate::base::limits::{CHORE_STEPS, DRAIN_STEPS};
 use crate::base::log::{Level, Record};
 use crate::logger::Logger;
@@ -71,6 +73,7 @@ pub(super) struct Pump {
     reports: Reports,
     logger: Logger,
     passwords: PasswordWorkers,
+    callouts: tokio::sync::mpsc::Sender<CalloutJob>,
     store: Option<StoreWorkers>,
     account_changes: AccountChanges,
     moving: Moving,
@@ -94,6 +97,7 @@ impl Pump {
             reports,
             logger,
             passwords,
+            callouts,
             store,
             clock,
             idle_policy,
@@ -111,6 +115,7 @@ impl Pump {
             mailbox: Mailbox::new(directives),
             reports,
             passwords,
+            callouts,
             store,
             account_changes,
             moving: Moving::default(),
@@ -296,11 +301,7 @@ impl Pump {
             Effect::Drain(id) => self.io.drain(id),
             Effect::PauseReading(id) => self.io.pause_reading(id),
             Effect::ResumeReading(id) => self.io.resume_reading(id),
-            Effect::CheckPassword(id, check) => {
-                if !self.passwords.submit(self.io.id(), id, check) {
-                    self.io.shard.password_unchecked(id);
-                }
-            }
+            Effect::Check(id, check) => self.begin_check(id, check),
             // Newcomers are clients too. The shard reports again when it has closed them.
             Effect::Deserted if !self.newcomers.is_empty() => {}
             Effect::Deserted => self.report(Report::Deserted),
@@ -315,6 +316,20 @@ impl Pump {
                     store.submit(self.io.id(), work);
                 }
             }
+        }
+    }
+
+    /// Hands a check to the thread that does this kind.
+    fn begin_check(&mut self, connection: ConnectionId, check: Check) {
+        let shard = self.io.id();
+        let login = WaitingLogin { shard, connection };
+        let has_room = match check {
+            Check::Password(check) => self.passwords.submit(shard, connection, check),
+            Check::Callout(request) => self.callouts.try_send((login, request)).is_ok(),
+            Check::Account(key) => return self.reports.send(Report::AccountWanted(login, key)),
+        };
+        if !has_room {
+            self.io.shard.unchecked(connection);
         }
     }
 

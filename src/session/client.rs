@@ -9,6 +9,7 @@
 //!
 //! Invariant: a client that has not logged in can neither publish nor subscribe.
 
+mod callout;
 mod info;
 mod login;
 mod reload;

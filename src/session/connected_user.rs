@@ -215,8 +215,26 @@ impl ConnectedUser {
     /// The credentials are wrong.
     #[cold]
     pub(super) fn refuse_claim(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
-        events::report_refused_in_account(self, reason_of(&refusal), context);
+        let reason = reason_of(&refusal).to_string();
+        events::report_refused_in_account(self, self.account(), &reason, context);
         self.refuse(refusal, context)
+    }
+
+    /// An auth callout has not let the client in. The `account` of its service learns why.
+    #[cold]
+    pub(super) fn refuse_delegated(
+        &self,
+        refusal: Refusal,
+        account: AccountId,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        let why = format!("{:.1200}", refusal.to_string());
+        context.log.add(Level::Warn, self.endpoint.line(&why));
+        events::report_refused_in_account(self, account, &why, context);
+        match refusal {
+            Refusal::ProxyRequired => self.refuse(refusal, context),
+            _ => self.refuse(Refusal::Credentials(""), context),
+        }
     }
 
     /// Logs why the client is not let in. The client hears no reason.
@@ -224,19 +242,10 @@ impl ConnectedUser {
     pub(super) fn refuse(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
         let reason = reason_of(&refusal);
         events::report_refused(self, reason, context);
-        let detail = match &refusal {
-            Refusal::Credentials(detail) => detail,
-            Refusal::Token(detail) => detail.as_str(),
-            Refusal::Forbidden(detail) => {
-                let line = self.endpoint.line(detail);
-                context.log.add(Level::Error, line);
-                ""
-            }
-            Refusal::ProxyNotTrusted => "proxy is not trusted",
-            Refusal::ProxyRequired => "proxy connection required",
-        };
-        if !detail.is_empty() {
-            context.log.debug(|| self.endpoint.line(detail));
+        match &refusal {
+            Refusal::Credentials("") => {}
+            Refusal::Forbidden(detail) => context.log.add(Level::Error, self.endpoint.line(detail)),
+            other => context.log.debug(|| self.endpoint.line(&other.to_string())),
         }
         let user = self.profile.claimed_user();
         let user = user.map_or_else(String::new, |user| format!(" - {user}"));
@@ -335,11 +344,7 @@ impl ConnectedUser {
             lang: options.lang.clone(),
             version: options.version.clone(),
             server: settings.info.server_name.clone(),
-            // The token of a bearer is as good as a password.
-            jwt: match token_user {
-                Some(user) if !user.is_bearer => options.jwt.expose().to_owned(),
-                _ => String::new(),
-            },
+            jwt: self.profile.shown_token().to_owned(),
             issuer_key,
             name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
@@ -352,9 +357,10 @@ impl ConnectedUser {
 
 fn reason_of(refusal: &Refusal) -> CloseReason {
     match refusal {
-        Refusal::Credentials(_) | Refusal::Token(_) | Refusal::Forbidden(_) => {
-            CloseReason::AuthenticationFailure
-        }
+        Refusal::Credentials(_)
+        | Refusal::Token(_)
+        | Refusal::Forbidden(_)
+        | Refusal::NoAccount { .. } => CloseReason::AuthenticationFailure,
         Refusal::ProxyNotTrusted => CloseReason::ProxyNotTrusted,
         Refusal::ProxyRequired => CloseReason::ProxyRequired,
     }

@@ -3,6 +3,7 @@
 use super::connected_user::ConnectedUser;
 use super::intake::Intake;
 use super::record::ConnectionRecord;
+use crate::auth::Identity;
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
 use crate::base::log::Line;
@@ -100,6 +101,10 @@ impl<'a> Description<'a> {
         Some(granted.permissions().written())
     }
 
+    pub fn identity(self) -> &'a Identity {
+        &self.user.profile.identity
+    }
+
     /// A log line about this client.
     pub fn line(self, text: &str) -> Line {
         self.user.endpoint.line(text)
@@ -116,6 +121,7 @@ impl<'a> Description<'a> {
             account: self.account(),
             user: self.user().into(),
             has_nkey: self.has_nkey(),
+            token: self.user.profile.shown_token().into(),
             token_user: self.user.profile.token_user().cloned(),
             name: self.name().into(),
             language: self.language().into(),

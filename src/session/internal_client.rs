@@ -1,5 +1,5 @@
-//! The server as a client of its own system account. It answers requests there (`system`), over a
-//! connection that never leaves the process.
+//! The server as its own client, over a connection that never leaves the process. It answers
+//! requests in the system account (`system`), and asks services in any account (`lookup`).
 //!
 //! Its subscriptions and its messages take the same ways as those of other clients. But it does not
 //! log in, gets no pings, is never paused, and has limits of its own; and nothing that it does is
@@ -190,7 +190,7 @@ impl Role for InternalClient {
             CloseReason::ServerShutdown | CloseReason::ClientClosed | CloseReason::ReadError
         );
         if !is_expected {
-            let text = format!("The connection of the system services was closed: {reason}");
+            let text = format!("An internal connection of the server was closed: {reason}");
             context.log.add(Level::Warn, text);
         }
         self.end_subscriptions(context)

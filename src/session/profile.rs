@@ -28,10 +28,14 @@ impl Profile {
     /// `getRawAuthUser`).
     pub(super) fn user(&self) -> &str {
         match &self.identity.name {
-            Some(Name::User(name) | Name::Nkey(name)) => return name,
-            Some(Name::Token(user)) => return &user.key,
-            None => {}
+            Some(Name::User(name) | Name::Nkey(name)) => name,
+            Some(Name::Token(user)) => user.label(),
+            None => self.named_user(),
         }
+    }
+
+    /// The user that its `CONNECT` names, without any secret.
+    pub(super) fn named_user(&self) -> &str {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
         }
@@ -51,6 +55,14 @@ impl Profile {
         match &self.identity.name {
             Some(Name::Token(user)) => Some(user),
             _ => None,
+        }
+    }
+
+    /// The user's token for pages and events. That of a bearer is as good as a password.
+    pub(super) fn shown_token(&self) -> &str {
+        match self.token_user() {
+            Some(user) if !user.is_bearer && !user.is_delegated => self.options.jwt.expose(),
+            _ => "",
         }
     }
 
@@ -106,6 +118,9 @@ impl Profile {
         match &self.identity.name {
             Some(Name::User(name)) => format!("User {}", quoted(name.as_bytes())),
             Some(Name::Nkey(key)) => format!("Nkey {}", quoted(key.as_bytes())),
+            Some(Name::Token(user)) if user.is_delegated => {
+                format!("User {}", quoted(user.label().as_bytes()))
+            }
             Some(Name::Token(user)) => format!("JWT User {}", quoted(user.key.as_bytes())),
             None => self
                 .claimed_user()
@@ -120,6 +135,9 @@ impl Profile {
         let (kind, user) = match (&self.identity.name, &*options.nkey, &*options.user) {
             (Some(Name::User(name)), ..) => ("user:", name.to_string()),
             (Some(Name::Nkey(key)), ..) => ("nkey:", key.to_string()),
+            (Some(Name::Token(user)), ..) if user.is_delegated => {
+                ("user:", user.label().to_owned())
+            }
             (Some(Name::Token(user)), ..) => ("jwt:", user.key.to_string()),
             (None, "", "") if options.token.is_empty() => ("", String::new()),
             (None, "", "") => ("token", String::new()),

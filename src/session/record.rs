@@ -28,6 +28,8 @@ pub struct ConnectionRecord {
     pub has_nkey: bool,
     /// In operator mode.
     pub token_user: Option<Arc<TokenUser>>,
+    /// The user's token, unless it is a secret.
+    pub token: Box<str>,
     pub name: Box<str>,
     pub language: Box<str>,
     pub version: Box<str>,
@@ -53,7 +55,7 @@ impl ConnectionRecord {
         let texts = [&self.user, &self.name, &self.language, &self.version];
         let texts: usize = texts.iter().map(|text| text.len()).sum();
         let secured = self.secured.as_ref().map_or(0, |secured| secured.bytes());
-        let token = self.token_user.as_ref().map_or(0, |user| user.bytes());
+        let token = self.token.len() + self.token_user.as_ref().map_or(0, |user| user.bytes());
         size_of::<ConnectionRecord>() + texts + secured + token
     }
 

@@ -12,7 +12,7 @@ use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
 use crate::account::Change;
-use crate::auth::PasswordCheck;
+use crate::auth::{Check, CheckResult};
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ConnectionId};
 use crate::base::log::Log;
@@ -117,8 +117,8 @@ pub trait Role: fmt::Debug {
         Ok(())
     }
 
-    /// A password that the session has given to [`Requests::checks`] has been compared.
-    fn password_checked(&mut self, _is_right: bool, _context: &mut Context<'_>) -> Handled {
+    /// A check that the session has given to [`Requests::checks`] has ended.
+    fn checked(&mut self, _result: CheckResult, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
@@ -201,8 +201,8 @@ pub struct Context<'a> {
 /// What sessions want from their shard. The shard sees to it when the session has returned.
 #[derive(Debug, Default)]
 pub struct Requests {
-    /// Passwords to compare. That takes too long for a shard.
-    pub checks: Vec<(ConnectionId, PasswordCheck)>,
+    /// What logins need from other threads.
+    pub checks: Vec<(ConnectionId, Check)>,
     /// Accounts that have one client more or less.
     pub account_changes: Vec<Change>,
     /// Work on the files of streams.

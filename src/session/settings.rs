@@ -9,7 +9,7 @@ use crate::base::ids::AccountId;
 use crate::config::reload::changes_accounts_only;
 use crate::config::{Options, Websocket};
 use crate::jetstream::capacity::Capacity;
-use crate::model::{Access, ConnectionType};
+use crate::model::{self, Access, ConnectionType};
 use crate::protocol::info::ServerInfo;
 use crate::router::OutboxLimits;
 use std::collections::BTreeSet;
@@ -103,7 +103,11 @@ impl Settings {
             let before = self.directory(ConnectionType::Websocket);
             before.renewed(&access, key)
         });
-        let changes = self.accounts.changes(&options.accounts);
+        let changes = match options.trust() {
+            // These accounts come from the registry.
+            Some(_) => Vec::new(),
+            None => self.accounts.changes(&options.accounts),
+        };
         let accounts = self.accounts.with(&changes)?;
         let of_users = directory.accounts_changed_since(&self.directory);
         let concerned = match of_users {
@@ -124,6 +128,31 @@ impl Settings {
             concerned,
             Arc::clone(&self.capacity),
         ))
+    }
+
+    /// The settings that follow these after a step of the registry ([`crate::registry::Changes`]).
+    /// The cost does not depend on the accounts that stay as they are.
+    ///
+    /// # Errors
+    /// What is wrong with an account.
+    pub fn with_accounts(
+        &self,
+        changed: &[(AccountId, model::Account)],
+        logins: &[AccountId],
+    ) -> Result<Settings, AccountError> {
+        let changed: Vec<_> = changed.iter().map(|(id, account)| (*id, account)).collect();
+        let accounts = self.accounts.with(&changed)?;
+        let logins = logins
+            .iter()
+            .filter_map(|id| Some((*id, accounts.get(*id)?.model())));
+        let next = |directory: &Arc<Directory>| Arc::new(directory.with_accounts(logins.clone()));
+        Ok(Settings {
+            concerned: Concerned::Accounts(accounts.changed_since(&self.accounts)),
+            directory: next(&self.directory),
+            websocket_directory: self.websocket_directory.as_ref().map(next),
+            accounts: Arc::new(accounts),
+            ..self.clone()
+        })
     }
 
     /// The users that clients can be that come this way.

@@ -207,6 +207,7 @@ mod tests {
                 user: "".into(),
                 has_nkey: false,
                 token_user: None,
+                token: "".into(),
                 name: "".into(),
                 language: "".into(),
                 version: "".into(),

@@ -2,6 +2,7 @@
 //! path, between the steps of a turn.*
 
 use super::sessions::Sessions;
+use crate::auth::{Explanation, Operation, explain};
 use crate::base::ids::{ClientNumber, ConnectionId};
 use crate::model;
 use crate::session::close::CloseReason;
@@ -16,6 +17,8 @@ pub enum Command {
     Warn(ClientNumber),
     /// What this client may do.
     Permissions(ClientNumber),
+    /// Why this client may do something, or may not.
+    Explain(ClientNumber, Operation),
     /// Which of these subjects of the system account have subscribers.
     Wanted(Vec<Box<[u8]>>),
 }
@@ -30,6 +33,7 @@ pub enum Outcome {
     NotReady,
     /// `None` is everything.
     Permissions(Option<model::Permissions>),
+    Explained(Box<Explanation>),
     /// For each of the subjects.
     Wanted(Vec<bool>),
 }
@@ -52,6 +56,9 @@ impl Sessions {
                 Some(client) => Outcome::Permissions(client.permissions().cloned()),
                 None => Outcome::NoSuchClient,
             },
+            Command::Explain(number, operation) => self
+                .explain(*number, operation)
+                .unwrap_or(Outcome::NoSuchClient),
             Command::Wanted(subjects) => {
                 let system = self.settings.system;
                 let is_wanted = |subject: &[u8]| {
@@ -62,6 +69,13 @@ impl Sessions {
         };
         self.settle();
         outcome
+    }
+
+    fn explain(&self, number: ClientNumber, operation: &Operation) -> Option<Outcome> {
+        let identity = self.numbered(number)?.identity();
+        let account = self.settings.accounts.get(identity.account)?.model();
+        let explanation = explain(identity, account, &self.settings.options.auth, operation);
+        Some(Outcome::Explained(Box::new(explanation)))
     }
 
     fn warn(&mut self, id: ConnectionId) -> Outcome {

@@ -12,6 +12,7 @@ use super::Shard;
 use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use crate::base::log::Level;
 use crate::base::secrets::Secrets;
 use crate::jetstream::api::Server;
 use crate::jetstream::config::ServerLimits;
@@ -29,6 +30,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Homes {
     by_account: BTreeMap<AccountId, ConnectionId>,
+    /// Streams in the store whose accounts have no home yet, by the name of the account.
+    waiting: BTreeMap<String, Vec<(Arc<StreamDirectory>, Restored)>>,
     /// Work on files that the driver has got and not reported.
     pub(super) files_out: usize,
     secrets: Secrets,
@@ -38,6 +41,7 @@ impl Homes {
     pub(super) fn new(secrets: Secrets) -> Homes {
         Homes {
             by_account: BTreeMap::new(),
+            waiting: BTreeMap::new(),
             files_out: 0,
             secrets,
         }
@@ -70,7 +74,8 @@ impl Streams<'_> {
     }
 
     /// Takes in a stream that was there before a restart. [`home_of`] says which shard gets it.
-    /// This comes before the first turn.
+    /// This comes before the first turn. If its account has no JetStream now, or is not known yet,
+    /// the stream waits for that.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files stay as they are.
@@ -84,7 +89,15 @@ impl Streams<'_> {
         let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
         let mut homes = sessions.members.homes.by_account.iter();
         let home = homes.find_map(|(id, home)| has_name(id).then_some(*home));
-        let home = home.ok_or("its account has no JetStream")?;
+        let Some(home) = home else {
+            let waiting = sessions
+                .members
+                .homes
+                .waiting
+                .entry(directory.account.clone());
+            waiting.or_default().push((Arc::clone(directory), restored));
+            return Err("its account has no JetStream");
+        };
         let mut result = Ok(());
         sessions.step(home, |session, context| {
             result = session.restore_stream(directory, restored, context);
@@ -92,6 +105,17 @@ impl Streams<'_> {
         });
         sessions.enqueue(home);
         result
+    }
+
+    /// As [`Streams::restore`]. An error becomes a line in the log.
+    pub fn restore_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
+        if let Err(why) = self.restore(directory, restored) {
+            let (stream, account) = (&directory.stream, &directory.account);
+            let text = format!(
+                "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
+            );
+            self.0.log.add(Level::Warn, text);
+        }
     }
 
     /// The work of an [`Effect::File`] is done.
@@ -163,6 +187,17 @@ impl Streams<'_> {
         self.0.members.homes.by_account.insert(account, id);
         self.0.router.watch_account(account, true);
         self.0.enqueue(id);
+        let name = self.0.settings.accounts.name(account);
+        for (directory, restored) in self
+            .0
+            .members
+            .homes
+            .waiting
+            .remove(name)
+            .unwrap_or_default()
+        {
+            self.restore_or_warn(&directory, restored);
+        }
     }
 
     fn is_home_of(&self, account: &str) -> bool {

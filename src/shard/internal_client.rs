@@ -1,27 +1,32 @@
-//! The server's own connection to this shard (`session::internal_client`). *Control path.*
+//! The server's own connections to this shard (`session::internal_client`). *Control path.*
 //!
-//! There is at most one. Its subscriptions and messages are left out of all figures.
+//! Their subscriptions and messages are left out of all figures.
 
 use super::sessions::Sessions;
 use crate::base::ids::{AccountId, ConnectionId};
 use crate::router::{Counters, Traffic};
 use crate::session::Session;
+use std::ops::RangeBounds;
 
 impl Sessions {
-    /// Takes the server's own connection in, if the server has a system account and no such
-    /// connection yet.
-    pub(super) fn add_internal(&mut self) -> Option<ConnectionId> {
-        let account = self.settings.system?;
-        if self.internal_session().is_some() {
-            return None;
-        }
+    /// Takes in a connection of the server itself.
+    pub(super) fn add_internal(&mut self, account: AccountId) -> ConnectionId {
         let id = self.add(|id, context| Session::internal(id, account, context));
-        self.internal_client = Some(id);
-        Some(id)
+        let of_account = self.internal_clients.entry(account).or_default();
+        of_account.retain(|id| self.slots.get(*id).is_some());
+        of_account.push(id);
+        id
     }
 
-    fn internal_session(&self) -> Option<&Session> {
-        self.slots.get(self.internal_client?)
+    fn internal_sessions(
+        &self,
+        accounts: impl RangeBounds<AccountId>,
+    ) -> impl Iterator<Item = &Session> {
+        let ids = self
+            .internal_clients
+            .range(accounts)
+            .flat_map(|(_, ids)| ids);
+        ids.filter_map(|id| self.slots.get(*id))
     }
 
     /// Subscriptions of clients in an account.
@@ -31,16 +36,22 @@ impl Sessions {
 
     /// The server's own subscriptions in an account.
     pub(super) fn internal_subscriptions(&self, account: AccountId) -> usize {
-        let is_there = self.settings.system == Some(account);
-        let session = self.internal_session().filter(|_| is_there);
-        session.map_or(0, |session| session.subscription_count())
+        self.internal_sessions(account..=account)
+            .map(|session| session.subscription_count())
+            .sum()
+    }
+
+    pub(super) fn all_internal_subscriptions(&self) -> usize {
+        self.internal_sessions(..)
+            .map(|session| session.subscription_count())
+            .sum()
     }
 
     /// What this shard has routed, without deliveries to the server itself.
     pub(super) fn counters_of_clients(&self) -> Counters {
         let mut counters = self.router.counters;
         let mut others = self.history.delivered_to_others;
-        if let Some(session) = self.internal_session() {
+        for session in self.internal_sessions(..) {
             others.add(self.router.outboxes.traffic(session.id().slot));
         }
         let Traffic { messages, bytes } = &mut counters.delivered;

@@ -60,11 +60,11 @@ mod timers;
 mod waiting;
 
 use crate::account::Change;
-use crate::auth::PasswordCheck;
+use crate::auth::{Check, CheckResult};
 use crate::base::budget::{Budget, price};
 use crate::base::clock::{Now, WallClock};
 use crate::base::histogram::Histogram;
-use crate::base::ids::{ClientNumber, ConnectionId, ShardId, Slot};
+use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use crate::base::limits::CHORE_STEPS;
 use crate::base::log::{Level, Record};
 use crate::base::peer_address::PeerAddress;
@@ -109,9 +109,8 @@ pub enum Effect {
     /// Take nothing more from the socket. Bytes that have arrived already may still be handed in.
     PauseReading(ConnectionId),
     ResumeReading(ConnectionId),
-    /// Compare this password, which takes long, and say [`Shard::password_checked`], or
-    /// [`Shard::password_unchecked`].
-    CheckPassword(ConnectionId, PasswordCheck),
+    /// Do this check, which takes long, and say [`Shard::checked`] or [`Shard::unchecked`].
+    Check(ConnectionId, Check),
     /// Give this to [`moving::Moves::complete`] of that shard, to which its connection has moved.
     SendRest(ShardId, Box<Rest>),
     /// A connection has come from another shard with everything that belongs to it. Read again.
@@ -273,10 +272,9 @@ impl Shard {
         }
     }
 
-    /// Takes the server's own connection in, if the server has a system account and no such
-    /// connection yet.
-    pub fn host(&mut self) -> Option<ConnectionId> {
-        self.sessions.add_internal()
+    /// Takes in a connection of the server itself, as a client of `account`.
+    pub fn host(&mut self, account: AccountId) -> ConnectionId {
+        self.sessions.add_internal(account)
     }
 
     /// Takes a client in only to tell it that there are too many.
@@ -341,17 +339,16 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// The password of a connection has been compared.
-    pub fn password_checked(&mut self, id: ConnectionId, is_right: bool) {
-        self.sessions.step(id, |session, context| {
-            session.password_checked(is_right, context)
-        });
+    /// The check of a connection has ended.
+    pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
+        self.sessions
+            .step(id, |session, context| session.checked(result, context));
         self.sessions.read_on(id);
         self.sessions.settle();
     }
 
-    /// So many passwords wait to be compared that this one would be too late.
-    pub fn password_unchecked(&mut self, id: ConnectionId) {
+    /// So many checks wait that this one would be too late.
+    pub fn unchecked(&mut self, id: ConnectionId) {
         self.sessions.close(id, CloseReason::AuthenticationTimeout);
         self.sessions.settle();
     }
@@ -471,13 +468,10 @@ impl Shard {
             router,
             services,
             traces,
-            settings,
             ..
         } = &self.sessions;
         let interest = router.interest();
-        let of_server = self
-            .sessions
-            .internal_subscriptions(settings.accounts.system());
+        let of_server = self.sessions.all_internal_subscriptions();
         Snapshot {
             connections: self.sessions.client_count(),
             subscriptions: interest.subscription_count() - of_server,

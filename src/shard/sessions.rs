@@ -20,7 +20,7 @@ use super::timers::Timers;
 use super::waiting::Waiting;
 use crate::base::budget::price;
 use crate::base::clock::Now;
-use crate::base::ids::{ConnectionId, ShardId, Slot};
+use crate::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use crate::base::log::Log;
 use crate::interest::SubscriptionId;
 use crate::mesh::{Carried, Mesh, Report, Ticket};
@@ -32,6 +32,7 @@ use crate::session::role::{Context, Ending, Handled, Requests};
 use crate::session::settings::{Concerned, Settings};
 use crate::session::status::ServerStatus;
 use crate::tracing::{Connection, Traces};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(super) struct Sessions {
     pub(super) waiting: Waiting,
     pub(super) history: History,
     /// The server's own connection, if it is here.
-    pub(super) internal_client: Option<ConnectionId>,
+    pub(super) internal_clients: BTreeMap<AccountId, Vec<ConnectionId>>,
     pub(super) log: Log,
     pub(super) now: Now,
     /// What the driver has to do.
@@ -89,7 +90,7 @@ impl Sessions {
             timers: Timers::default(),
             waiting: Waiting::default(),
             history: History::new(settings.closed_connections_max),
-            internal_client: None,
+            internal_clients: BTreeMap::new(),
             log: Log::new(options.debug, options.trace),
             now: Now::ZERO,
             effects: Vec::new(),
@@ -471,7 +472,7 @@ impl Sessions {
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
         for (id, check) in self.requests.checks.drain(..) {
             self.effects.push(Effect::PauseReading(id));
-            self.effects.push(Effect::CheckPassword(id, check));
+            self.effects.push(Effect::Check(id, check));
         }
         let changes = self.requests.account_changes.drain(..);
         self.effects.extend(changes.map(Effect::AccountChanged));

@@ -3,9 +3,8 @@
 //! *Control path*, on the main thread, where it may block.
 
 use crate::base::go_text::go_error;
-use crate::config::language::{FILES_BYTES_MAX, Surroundings};
-use crate::runtime::clock::Clock;
-use crate::runtime::files::{regular_file, token_files};
+use crate::config::language::{FILES_BYTES_MAX, Fault, Surroundings};
+use crate::runtime::files::regular_file;
 use std::io::{Error, Read};
 use std::path::Path;
 
@@ -33,14 +32,10 @@ impl Surroundings for ProcessSurroundings {
         }
         std::env::var(name).ok()
     }
+}
 
-    fn accounts_in(&self, directory: &str) -> Result<Vec<String>, String> {
-        token_files::list(Path::new(directory))
-    }
-
-    fn seconds(&self) -> i64 {
-        let clock = Clock::start();
-        let now = clock.wall().at(clock.now());
-        i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
-    }
+/// All faults of a file as one text.
+pub fn lines(faults: &[Fault]) -> String {
+    let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
+    faults.join("\n")
 }

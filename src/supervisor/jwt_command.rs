@@ -4,9 +4,10 @@
 //! Of a file with a secret key, such as a `.creds` file, only the token is shown.
 
 use super::config_file::ProcessSurroundings;
-use crate::claims::{report, token_in};
+use crate::claims::{TOKEN_PREFIX, report, token_in};
 use crate::config::Identity;
 use crate::config::language::Surroundings;
+use crate::runtime::clock::unix_seconds;
 
 /// Shows the tokens that the words are, or the first one of each file that they name. Returns the
 /// exit code of the process: 0 if all tokens are valid.
@@ -25,18 +26,16 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
         }
     };
     let tokens: Vec<&str> = texts.iter().map(|text| token_in(text)).collect();
-    let (text, are_valid) = report(&tokens, ProcessSurroundings.seconds());
+    let (text, are_valid) = report(&tokens, unix_seconds());
     print!("{text}");
     u8::from(!are_valid)
 }
 
-fn text(word: &str) -> Result<String, String> {
+/// The word if it is a token, or the contents of the file that it names.
+pub(super) fn text(word: &str) -> Result<String, String> {
     if word.starts_with(TOKEN_PREFIX) {
         return Ok(word.to_owned());
     }
     let bytes = ProcessSurroundings.read(word)?;
     String::from_utf8(bytes).map_err(|_| format!("{word} is no text"))
 }
-
-/// All tokens begin like this: it is `{"` in base64.
-const TOKEN_PREFIX: &str = "eyJ";

@@ -2,8 +2,9 @@
 //! it waits for signals and reports, and sends directives to the shards. No message passes through
 //! here.
 
-mod claims;
+mod accounts;
 pub mod config_file;
+pub mod explain_command;
 pub mod jwt_command;
 mod lame_duck;
 pub mod listening;
@@ -22,17 +23,19 @@ use crate::account::Accounts;
 use crate::base::ids::ShardId;
 use crate::base::log::{Level, Record};
 use crate::base::sequence::Sequence;
+use crate::claims::authorization::ServerKeys;
 use crate::config::tls::HandshakeFirst;
 use crate::config::{
     FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port,
 };
 use crate::logger::Logger;
+use crate::lookup::{self, Fetched, Lookups, TokenSource};
 use crate::model::Auth;
 use crate::monitor;
 use crate::protocol::info::ServerInfo;
 use crate::runtime::account_changes::AccountChanges;
 use crate::runtime::clock::Clock;
-use crate::runtime::directive::{Directive, Report};
+use crate::runtime::directive::{CalloutJob, Directive, Report};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::machine::cores::{self, ThreadId};
 use crate::runtime::machine::locked_memory;
@@ -40,6 +43,7 @@ use crate::runtime::probe;
 use crate::session::settings::Settings;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use crate::wire::tls::Acceptor;
+use accounts::{OperatorMode, Waiter};
 use lame_duck::LameDuck;
 use listening::{OpenListeners, ShownSocket, TlsBlocks, shown_host};
 use pinning::{Move, Pinning};
@@ -54,7 +58,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use threads::Spawned;
+use threads::{OpenStore, Spawned};
 use watchdog::{Ticker, Watchdog};
 
 /// How long the shards may take to close their connections at the end.
@@ -99,6 +103,7 @@ pub fn check(options: &Options) -> Result<(), String> {
     // nats-server also reads certificates when it checks a file.
     TlsBlocks::load(options, |_| {})?;
     monitor::Port::check(options)?;
+    options.trust().map(TokenSource::new).transpose()?;
     let compiled = Accounts::compile(&options.accounts, options.system_account);
     compiled.map(|_| ()).map_err(|error| error.to_string())
 }
@@ -113,8 +118,9 @@ struct Broker<'a> {
     kept: VecDeque<Message>,
     running: Running,
     reloading: Option<Reloading>,
-    /// They wait until no reload is under way.
-    claims_requests: Vec<ClaimsRequest>,
+    operator_mode: Option<OperatorMode>,
+    /// In operator mode, or with an auth callout.
+    lookups: Option<Lookups>,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,
     services: Option<system::SystemServices>,
@@ -138,6 +144,7 @@ enum Message {
     ReloadAsked(ReloadReply),
     /// A client of the system account changes the token of an account.
     ClaimsAsked(ClaimsRequest),
+    Fetched(Fetched),
     /// Time to ask every shard for a sign of life.
     Tick,
 }
@@ -150,7 +157,11 @@ impl<'a> Broker<'a> {
         logger: &'a Logger,
         inbox: Inbox,
     ) -> Result<Self, String> {
-        let server_id = nkeys::KeyPair::new_server().public_key();
+        let keys = ServerKeys {
+            signing: nkeys::KeyPair::new_server(),
+            encryption: nkeys::XKey::new(),
+        };
+        let server_id = keys.signing.public_key();
         let server_name = options
             .server_name
             .clone()
@@ -199,7 +210,11 @@ impl<'a> Broker<'a> {
         for line in jetstream.flat_map(Jetstream::announcement) {
             logger.log(Record::new(Level::Info, line));
         }
-        let settings = Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
+        let mut settings =
+            Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
+        let store = OpenStore::open(options, logger)?;
+        let with_streams = store.iter().flat_map(OpenStore::accounts);
+        let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
         let settings = Arc::new(settings);
         let clock = Clock::start();
         let Inbox {
@@ -211,12 +226,13 @@ impl<'a> Broker<'a> {
             account_changes,
             shards,
             ticker,
+            callouts,
             events,
             store,
             unpinned,
         } = threads::spawn(
-            options,
             &settings,
+            store,
             listener_policies.clone(),
             listening_sockets,
             logger,
@@ -241,7 +257,8 @@ impl<'a> Broker<'a> {
                 tls: tls.clients.clone(),
             },
             reloading: None,
-            claims_requests: Vec::new(),
+            operator_mode,
+            lookups: None,
             ports_file: None,
             monitor: None,
             services: None,
@@ -253,6 +270,7 @@ impl<'a> Broker<'a> {
             ticker,
             lame_duck: LameDuck::default(),
         };
+        broker.start_lookups(keys, callouts, sender.clone())?;
         let threads = broker.wait_until_ready()?;
         if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
@@ -281,10 +299,35 @@ impl<'a> Broker<'a> {
         };
         broker.start_services(monitor, server_state, sender, account_changes, events)?;
         broker.write_files(options)?;
-        broker.save_tokens();
         broker.info("Server is ready");
         broker.service_manager.ready();
         Ok(broker)
+    }
+
+    /// Starts the thread for resolvers and callouts, if the server may need it.
+    fn start_lookups(
+        &mut self,
+        keys: ServerKeys,
+        callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+        sender: Sender<Message>,
+    ) -> Result<(), String> {
+        let options = &self.running.settings.options;
+        if options.trust().is_none() && options.auth_callout.is_none() {
+            return Ok(());
+        }
+        let dependencies = lookup::Dependencies {
+            bells: self.bells.clone(),
+            keys,
+            secrets: process::secrets()?,
+            callouts,
+            system_account: options.system_account,
+        };
+        // The main thread reads no more messages when the server stops.
+        let lookups = Lookups::start(dependencies, move |fetched| {
+            drop(sender.send(Message::Fetched(fetched)))
+        });
+        self.lookups = Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+        Ok(())
     }
 
     /// Starts the monitor if it has a port, and the system services if there is a system account.
@@ -376,12 +419,14 @@ impl<'a> Broker<'a> {
                     early @ (Message::Signal(_)
                     | Message::ReloadAsked(_)
                     | Message::ClaimsAsked(_)
+                    | Message::Fetched(_)
                     | Message::Tick
                     | Message::Report(
                         Report::Alive(_)
                         | Report::Reloaded(_)
                         | Report::StoppedAccepting(_)
                         | Report::Deserted(_)
+                        | Report::AccountWanted(..)
                         | Report::Stopped(_),
                     )),
                 ) => self.kept.push_back(early),
@@ -393,25 +438,20 @@ impl<'a> Broker<'a> {
         Ok(ready.into_iter().map(|(_, thread)| thread).collect())
     }
 
-    /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and imports
-    /// when their tokens expire.
+    /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and goes on
+    /// with changes of accounts.
     fn next_message(&mut self) -> Result<Message, RecvError> {
         loop {
+            self.advance_accounts();
             if let Some(kept) = self.kept.pop_front() {
                 return Ok(kept);
             }
             let cores_in = self.pinning.as_ref().map(|one| one.wait(self.clock.now()));
-            let relink_in = self.relink_in();
-            let Some(wait) = cores_in.into_iter().chain(relink_in).min() else {
+            let Some(wait) = cores_in.into_iter().chain(self.accounts_due_in()).min() else {
                 return self.messages.recv();
             };
             if cores_in.is_some_and(|wait| wait.is_zero()) {
                 self.check_cores();
-                continue;
-            }
-            if wait.is_zero() {
-                let options = Options::clone(&self.running.settings.options);
-                self.relink(options, Vec::new());
                 continue;
             }
             match self.messages.recv_timeout(wait) {
@@ -468,9 +508,18 @@ impl<'a> Broker<'a> {
                 }
                 Ok(Message::ReloadAsked(reply)) => self.reload(Some(reply)),
                 Ok(Message::ClaimsAsked(request)) => {
-                    self.claims_requests.push(request);
-                    if self.reloading.is_none() {
-                        self.change_claims();
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.change(request, &self.running.settings.options);
+                    }
+                }
+                Ok(Message::Fetched(fetched)) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.fetched(fetched);
+                    }
+                }
+                Ok(Message::Report(Report::AccountWanted(login, key))) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.registry().want(&key, Waiter::Login(login));
                     }
                 }
                 Ok(Message::Tick) => self.ask_shards_for_signs_of_life(),
@@ -548,6 +597,7 @@ impl<'a> Broker<'a> {
                     Message::Signal(_)
                     | Message::ReloadAsked(_)
                     | Message::ClaimsAsked(_)
+                    | Message::Fetched(_)
                     | Message::Tick,
                 ) => {}
                 Ok(Message::Report(
@@ -555,7 +605,8 @@ impl<'a> Broker<'a> {
                     | Report::Alive(_)
                     | Report::Reloaded(_)
                     | Report::StoppedAccepting(_)
-                    | Report::Deserted(_),
+                    | Report::Deserted(_)
+                    | Report::AccountWanted(..),
                 )) => {}
                 Err(_) => {
                     self.log(Level::Warn, "Not all connections could be closed in time");

@@ -14,8 +14,8 @@
 //! - Flags win over the file, as at the start.
 //! - If the kernel has chosen the port, a reload keeps it.
 
-use super::claims::{self, Answers};
-use super::config_file::ProcessSurroundings;
+use super::accounts::Waiter;
+use super::config_file::{self, ProcessSurroundings};
 use super::listening::{self, TlsBlocks};
 use super::process_files::{self, PortsFile};
 use super::{Broker, server_info, store_limits};
@@ -26,6 +26,8 @@ use crate::config::language::Fault;
 use crate::config::reload::changes;
 use crate::config::{FileRequest, Identity, Jetstream, Options};
 use crate::logger::{LogChange, Logger};
+use crate::lookup::TokenSource;
+use crate::registry::Outcome;
 use crate::runtime::directive::{Directive, Reload};
 use crate::session::settings::Settings;
 use crate::system::ReloadReply;
@@ -65,8 +67,8 @@ pub(super) struct Reloading {
     /// Requests that wait for the outcome of this reload, and of the next one.
     askers: Vec<ReloadReply>,
     askers_of_next: Vec<ReloadReply>,
-    /// Only the tokens of accounts have changed, and these requests wait.
-    claims: Option<Answers>,
+    /// Only the tokens of accounts have changed, and these wait for that.
+    waiters: Option<Vec<(Waiter, Outcome)>>,
 }
 
 /// A configuration that is ready to take effect.
@@ -74,6 +76,7 @@ struct Prepared {
     reload: Reload,
     tls: Option<Arc<Acceptor>>,
     log: Option<LogChange>,
+    resolver: Option<TokenSource>,
     /// The changes, as lines for the log.
     lines: Vec<String>,
     warnings: Vec<Fault>,
@@ -121,23 +124,29 @@ impl Broker<'_> {
         let is_asked_again = reloading.again;
         let askers = std::mem::take(&mut reloading.askers);
         let askers_of_next = std::mem::take(&mut reloading.askers_of_next);
-        let claims = reloading.claims.take();
+        let waiters = reloading.waiters.take();
         self.reloading = None;
-        self.tell_monitor();
-        match claims {
-            Some(answers) => claims::send(answers),
-            None => self.end_reload(askers),
+        if let Some(waiters) = waiters {
+            if let Some(monitor) = &self.monitor {
+                monitor.tell_accounts(Arc::clone(&self.running.settings.accounts));
+            }
+            self.release(waiters);
+        } else {
+            self.tell_monitor();
+            match &mut self.operator_mode {
+                // The accounts of the new configuration follow.
+                Some(mode) => mode.registry().after_changes(Waiter::Reload(askers)),
+                None => self.end_reload(askers),
+            }
+            self.advance_accounts();
         }
         if is_asked_again {
             self.reload_for(askers_of_next);
         }
-        if self.reloading.is_none() {
-            self.change_claims();
-        }
     }
 
     /// The configuration holds on all shards.
-    fn end_reload(&mut self, askers: Vec<ReloadReply>) {
+    pub(super) fn end_reload(&mut self, askers: Vec<ReloadReply>) {
         let file = self.running.settings.options.config_file.as_ref();
         let digest = file.map(|file| format!("({})", file.digest));
         let digest = digest.unwrap_or_default();
@@ -178,10 +187,7 @@ impl Broker<'_> {
         let no_file = "can only reload config when a file is provided using -c or --config";
         let request = request.as_ref().ok_or(no_file)?;
         let configured = request.configure_again(&ProcessSurroundings, &old.accounts);
-        let configured = configured.map_err(|faults| {
-            let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-            faults.join("\n")
-        })?;
+        let configured = configured.map_err(|faults| config_file::lines(&faults))?;
         let mut options = configured.options;
         if options.port == 0 {
             options.port = old.port;
@@ -204,6 +210,7 @@ impl Broker<'_> {
             connections_max: options.max_connections,
         };
         Ok(Prepared {
+            resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
             tls: tls.clients,
             log,
@@ -214,6 +221,7 @@ impl Broker<'_> {
 
     fn take_over(&mut self, prepared: Prepared, askers: Vec<ReloadReply>) {
         let Prepared {
+            resolver,
             reload,
             tls,
             log,
@@ -227,7 +235,9 @@ impl Broker<'_> {
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
         self.running.tls = tls;
-        self.save_tokens();
+        if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
+            mode.reload(resolver);
+        }
         self.move_files(&old.options);
         for line in lines {
             self.info(line);
@@ -243,7 +253,7 @@ impl Broker<'_> {
         &mut self,
         reload: Reload,
         askers: Vec<ReloadReply>,
-        claims: Option<Answers>,
+        waiters: Option<Vec<(Waiter, Outcome)>>,
     ) {
         self.reloading = Some(Reloading {
             reload: reload.clone(),
@@ -251,7 +261,7 @@ impl Broker<'_> {
             again: false,
             askers,
             askers_of_next: Vec::new(),
-            claims,
+            waiters,
         });
         let first = std::iter::once(ShardId(0));
         self.send(first, || Directive::Reload(Box::new(reload.clone())));

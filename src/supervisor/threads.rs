@@ -5,16 +5,17 @@ use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
 use super::{Message, process};
 use crate::base::limits::LANE_PARCELS;
-use crate::base::log::{Level, Record};
+use crate::base::log::Record;
 use crate::base::sequence::Sequence;
-use crate::config::{Options, Placement};
+use crate::config::{Jetstream, Options, Placement};
 use crate::logger::Logger;
+use crate::lookup::CALLOUTS_QUEUED_MAX;
 use crate::mesh;
 use crate::runtime::acceptor::ListeningSockets;
 use crate::runtime::account_changes::AccountChanges;
 use crate::runtime::balance::Loads;
 use crate::runtime::clock::Clock;
-use crate::runtime::directive::{Directive, Reports};
+use crate::runtime::directive::{CalloutJob, Directive, Reports};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::environment::Environment;
 use crate::runtime::idle::IdlePolicy;
@@ -39,6 +40,7 @@ pub(super) struct Spawned {
     pub(super) account_changes: AccountChanges,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
+    pub(super) callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
     /// Numbers the events of all shards.
     pub(super) events: Sequence,
     /// With JetStream.
@@ -52,14 +54,15 @@ pub(super) struct Spawned {
 /// # Errors
 /// When a part could not be started.
 pub(super) fn spawn(
-    options: &Options,
     settings: &Arc<Settings>,
+    store: Option<OpenStore>,
     listener_policies: ListenerPolicies,
     listening_sockets: ListeningSockets,
     logger: &Logger,
     clock: Clock,
     sender: &Sender<Message>,
 ) -> Result<Spawned, String> {
+    let options = &settings.options;
     let count = cores::shard_count(options.shards);
     let failed = |what: &str| {
         let what = what.to_owned();
@@ -76,12 +79,18 @@ pub(super) fn spawn(
     let workers = cores::allowed().len() / 2;
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
-    let (store, mut streams) = open_store(options, &bells, logger)?;
+    let (store, streams) = store
+        .map(|store| store.start(&bells, logger))
+        .transpose()?
+        .unzip();
+    let mut streams = streams.unwrap_or_default();
+    let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
     let figures = store.as_ref().map(StoreWorkers::figures).cloned();
     let account_changes = AccountChanges::default();
     let environment = Environment {
         bells: bells.clone(),
         passwords,
+        callouts: to_call_out,
         store,
         reports,
         logger: logger.clone(),
@@ -111,7 +120,7 @@ pub(super) fn spawn(
         .enumerate()
     {
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
-        let (id, events, logger) = (mesh.shard(), events.clone(), logger.clone());
+        let (id, events) = (mesh.shard(), events.clone());
         let is_here =
             |stream: &mut Recovered| home_of(&stream.directory.account, usize::from(count)) == id;
         let streams: Vec<Recovered> = streams.extract_if(.., is_here).collect();
@@ -125,13 +134,7 @@ pub(super) fn spawn(
                 restored,
             } in streams
             {
-                if let Err(why) = Streams::of(&mut shard).restore(&directory, restored) {
-                    let (stream, account) = (&directory.stream, &directory.account);
-                    let text = format!(
-                        "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
-                    );
-                    logger.log(Record::new(Level::Warn, text));
-                }
+                Streams::of(&mut shard).restore_or_warn(&directory, restored);
             }
             shard
         };
@@ -151,28 +154,58 @@ pub(super) fn spawn(
         account_changes,
         shards,
         ticker,
+        callouts,
         events,
         store: figures,
         unpinned,
     })
 }
 
-/// Opens the store of JetStream with its streams, and starts the threads that work on it.
-fn open_store(
-    options: &Options,
-    bells: &Doorbells,
-    logger: &Logger,
-) -> Result<(Option<StoreWorkers>, Vec<Recovered>), String> {
-    let Some(jetstream) = &options.jetstream else {
-        return Ok((None, Vec::new()));
-    };
-    let directory = StoreDirectory::open(jetstream.directory())?;
-    let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
-    let bells = bells.clone();
-    let done = move |shard, works| bells.tell_patiently(shard, Directive::FilesDone(works));
-    let workers = StoreWorkers::start(&Arc::new(directory), jetstream.sync_interval, logger, done);
-    let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
-    Ok((Some(workers), streams))
+/// The store of JetStream with its streams, before any thread works on it.
+pub(super) struct OpenStore {
+    directory: StoreDirectory,
+    streams: Vec<Recovered>,
+    options: Jetstream,
+}
+
+impl OpenStore {
+    /// `None` without JetStream.
+    pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
+        let Some(options) = options.jetstream.clone() else {
+            return Ok(None);
+        };
+        let directory = StoreDirectory::open(options.directory())?;
+        let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
+        Ok(Some(OpenStore {
+            directory,
+            streams,
+            options,
+        }))
+    }
+
+    /// The account of each stream.
+    pub(super) fn accounts(&self) -> impl Iterator<Item = &str> {
+        self.streams
+            .iter()
+            .map(|stream| stream.directory.account.as_str())
+    }
+
+    fn start(
+        self,
+        bells: &Doorbells,
+        logger: &Logger,
+    ) -> Result<(StoreWorkers, Vec<Recovered>), String> {
+        let bells = bells.clone();
+        let done = move |shard, works| bells.tell_patiently(shard, Directive::FilesDone(works));
+        let workers = StoreWorkers::start(
+            &Arc::new(self.directory),
+            self.options.sync_interval,
+            logger,
+            done,
+        );
+        let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
+        Ok((workers, self.streams))
+    }
 }
 
 fn tick(to: Sender<Message>) -> std::io::Result<Option<Ticker>> {

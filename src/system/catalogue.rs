@@ -19,6 +19,8 @@ pub(super) enum Service {
     Warn,
     /// Moves a client to another shard. Only Trunkline has it.
     Move,
+    /// Why a client may publish or subscribe, or may not. Only Trunkline has it.
+    Explain,
     OfAccount(OfAccount),
     /// The statistics of all accounts.
     AllAccounts,
@@ -91,6 +93,7 @@ const COMMANDS: &[(&str, Service)] = &[
     ("KICK", Service::Kick),
     ("LDM", Service::Warn),
     ("MOVE", Service::Move),
+    ("EXPLAIN", Service::Explain),
 ];
 
 const OF_ACCOUNT: &[(&str, OfAccount)] = &[
@@ -167,6 +170,15 @@ pub(super) const MOVE: Form = with(
     &[
         ("cid", OptionType::Unsigned, "cid"),
         ("shard", OptionType::Unsigned, "shard"),
+    ],
+);
+pub(super) const EXPLAIN: Form = with(
+    "ExplainClientReq",
+    &[
+        ("cid", OptionType::Unsigned, "cid"),
+        ("publish", OptionType::Text, "publish"),
+        ("subscribe", OptionType::Text, "subscribe"),
+        ("queue", OptionType::Text, "queue"),
     ],
 );
 pub(super) const FILTER_ONLY: Form = with("EventFilterOptions", &[]);

@@ -3,10 +3,11 @@
 //! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike
 //! nats-server, no service stores a token that no trusted operator has signed.
 
-use super::conversation::ReceivedMessage;
 use super::envelope::{json, object};
 use super::handler::{Publication, RequestHandler};
-use crate::model::{Auth, Trust};
+use crate::model::{Auth, Resolver, TokenDirectory};
+use crate::runtime::conversation::ReceivedMessage;
+use crate::runtime::files::token_files;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -29,28 +30,32 @@ pub(super) enum TokenService {
     Pack,
 }
 
-/// The services of a server that keeps the tokens in memory, and those that one with a directory
-/// has besides.
-const IN_MEMORY: &[(&str, TokenService)] = &[
+/// The services of all resolvers, those of directories, and those of full directories.
+const OF_ALL: &[(&str, TokenService)] = &[
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
     ("$SYS.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
 ];
-const IN_DIRECTORY: &[(&str, TokenService)] = &[
+const OF_DIRECTORY: &[(&str, TokenService)] = &[
     ("$SYS.REQ.CLAIMS.UPDATE", TokenService::Update),
     ("$SYS.REQ.CLAIMS.DELETE", TokenService::Delete),
     ("$SYS.REQ.CLAIMS.LIST", TokenService::List),
+];
+const OF_FULL: &[(&str, TokenService)] = &[
     ("$SYS.REQ.CLAIMS.PACK", TokenService::Pack),
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", TokenService::Lookup),
 ];
 
 /// The services for tokens that a server has.
 pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static str, TokenService)> {
-    let (memory, directory) = match auth {
-        Auth::Operators(trust) if trust.directory.is_some() => (IN_MEMORY, IN_DIRECTORY),
-        Auth::Operators(_) => (IN_MEMORY, &[][..]),
-        _ => (&[][..], &[][..]),
+    let lists: &[&[_]] = match auth {
+        Auth::Operators(trust) => match trust.resolver {
+            Resolver::Memory | Resolver::Url { .. } => &[OF_ALL],
+            Resolver::Cache { .. } => &[OF_ALL, OF_DIRECTORY],
+            Resolver::Full(_) => &[OF_ALL, OF_DIRECTORY, OF_FULL],
+        },
+        _ => &[],
     };
-    memory.iter().chain(directory)
+    lists.iter().copied().flatten()
 }
 
 /// A change of accounts that the supervisor makes.
@@ -154,22 +159,28 @@ pub(super) async fn answer(
     service: TokenService,
     message: &ReceivedMessage,
 ) -> Option<Publication> {
-    let state = handler.context.server_state();
-    let Auth::Operators(trust) = &state.options.auth else {
-        return None;
-    };
     let account = || account_in(&message.subject).map(str::to_owned);
     let body = match service {
         TokenService::List => {
-            let keys: Vec<&String> = trust.accounts.keys().collect();
+            let keys = in_directory(handler, token_files::list).await?;
             let server = handler.envelope.server(&handler.context);
             object(&[("data", json(&keys)), ("server", server)])
         }
         TokenService::Lookup => {
-            let known = account().and_then(|key| trust.accounts.get(&key));
-            known.map_or_else(Vec::new, |account| account.token.clone().into_bytes())
+            let key = account()?;
+            let read =
+                move |directory: &_| Ok(token_files::read(directory, &key).unwrap_or_default());
+            in_directory(handler, read).await?.into_bytes()
         }
-        TokenService::Pack => return Some(pack(trust, message)),
+        TokenService::Pack => {
+            let hash = message.body.clone();
+            let before = in_directory(handler, move |directory| pack(directory, &hash)).await?;
+            // An empty message ends the answer.
+            return Some(Publication {
+                before,
+                ..Publication::plain(&message.reply, Vec::new())
+            });
+        }
         TokenService::Update => {
             let token = message.body.clone();
             let change = ClaimsChange::Update {
@@ -202,23 +213,36 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
     Some(object(&[("server", server), answer.field()]))
 }
 
-/// A message for each account, and an empty one at the end. Only the empty one if the requester has
-/// the same tokens already.
-fn pack(trust: &Trust, message: &ReceivedMessage) -> Publication {
-    let mut hash = [0; 32];
-    for account in trust.accounts.values() {
-        let of_account = Sha256::digest(&account.token);
-        hash.iter_mut()
-            .zip(of_account)
-            .for_each(|(all, one)| *all ^= one);
+/// Reads the resolver's directory on another thread. An error is logged.
+async fn in_directory<T: Send + 'static>(
+    handler: &RequestHandler,
+    read: impl FnOnce(&TokenDirectory) -> Result<T, String> + Send + 'static,
+) -> Option<T> {
+    let trust = handler.context.server_state().options.trust()?;
+    let directory = trust.resolver.directory()?.clone();
+    handler.or_log(
+        tokio::task::spawn_blocking(move || read(&directory))
+            .await
+            .ok()?,
+    )
+}
+
+/// A message for each account. None if the hash of the requester shows that it has the same tokens.
+fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    let (mut hash, mut messages) = ([0; 32], Vec::new());
+    for key in token_files::list(directory)? {
+        if let Ok(token) = token_files::read(directory, &key) {
+            hash.iter_mut()
+                .zip(Sha256::digest(&token))
+                .for_each(|(all, one)| *all ^= one);
+            messages.push(format!("{key}|{token}").into_bytes());
+        }
     }
-    let mut publication = Publication::plain(&message.reply, Vec::new());
-    if message.body != hash {
-        let accounts = trust.accounts.iter();
-        let packed = accounts.map(|(key, account)| format!("{key}|{}", account.token).into_bytes());
-        publication.before = packed.collect();
-    }
-    publication
+    Ok(if their_hash == hash {
+        Vec::new()
+    } else {
+        messages
+    })
 }
 
 /// The account in `$SYS.REQ.ACCOUNT.<account>.CLAIMS.…`, or in the older

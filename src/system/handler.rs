@@ -4,11 +4,11 @@
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
-use super::conversation::ReceivedMessage;
 use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::user::UserInfo;
+use crate::auth::Operation;
 use crate::base::encoding::{ACCEPT_ENCODING, CONTENT_ENCODING, Encoding};
 use crate::base::ids::{AccountId, ClientNumber, ShardId};
 use crate::base::json_errors;
@@ -20,6 +20,7 @@ use crate::jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
 use crate::jetstream::stream::refusal;
 use crate::monitor::{AccountStat, MonitorContext, Page};
 use crate::protocol::headers;
+use crate::runtime::conversation::ReceivedMessage;
 use crate::shard::command::{Command, Outcome};
 use crate::shard::survey::WantedSubscriptions;
 use crate::subject::Pattern;
@@ -205,6 +206,7 @@ impl RequestHandler {
             Service::Reload => self.reload().await,
             Service::Kick => self.kick(&message.body).await,
             Service::Warn => self.warn(&message.body).await,
+            Service::Explain => self.explain(&options).await,
             Service::Move => self.move_client(&options).await,
             Service::AllAccounts => return self.account_statistics(&options, None).await,
             Service::OfAccount(what) => {
@@ -471,6 +473,21 @@ impl RequestHandler {
         self.or_log(self.context.subscribers(wanted).await)
     }
 
+    async fn explain(&self, options: &Options) -> Content {
+        let text = |name| options.text(name);
+        let operation = match Operation::new(text("publish"), text("subscribe"), text("queue")) {
+            Ok(operation) => operation,
+            Err(why) => return Content::BadRequest(why),
+        };
+        let client = ClientNumber(text("cid").parse().unwrap_or_default());
+        let command = |client| Command::Explain(client, operation.clone());
+        match self.context.run_for(client, command).await {
+            Ok(Outcome::Explained(explanation)) => Content::Data(json(&explanation)),
+            Ok(_) => Content::Failed("no such client id".to_owned()),
+            Err(text) => Content::Failed(text),
+        }
+    }
+
     async fn user_info(&self, message: &ReceivedMessage) -> Content {
         let Ok(requester) = requester(&message.headers) else {
             return Content::BadRequest(String::new());
@@ -530,6 +547,7 @@ fn form_of(service: Service) -> Form {
     match service {
         Service::Page(page) | Service::OfAccount(OfAccount::Page(page)) => catalogue::form(page),
         Service::Profile => catalogue::PROFILE,
+        Service::Explain => catalogue::EXPLAIN,
         Service::Move => catalogue::MOVE,
         Service::AllAccounts | Service::OfAccount(OfAccount::Statistics) => {
             catalogue::ACCOUNT_STATISTICS

@@ -17,7 +17,6 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `conversation` | the protocol, as the client speaks it |
 //! | `catalogue` | the subjects of all services, and the options of their requests |
 //! | `handler` | the answers |
 //! | `claims` | the services for the tokens of accounts |
@@ -30,7 +29,6 @@
 mod cadence;
 mod catalogue;
 mod claims;
-mod conversation;
 mod envelope;
 mod handler;
 mod heartbeat;
@@ -40,17 +38,16 @@ mod user;
 mod waiting;
 
 use crate::base::clock::Now;
-use crate::base::ids::{AccountId, ShardId};
+use crate::base::ids::AccountId;
 use crate::base::secrets::Secrets;
 use crate::base::sequence::Sequence;
 use crate::monitor::{AccountStat, CompanionTask, MonitorContext};
 use crate::runtime::account_changes::{AccountChanges, Counted};
-use crate::runtime::directive::Directive;
+use crate::runtime::conversation::{Conversation, Heard, ReceivedMessage};
 use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::Service;
 pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
-use conversation::{Conversation, Heard, ReceivedMessage};
 use envelope::EnvelopeWriter;
 use futures_lite::future::{or, yield_now};
 use handler::{Publication, RequestHandler};
@@ -320,14 +317,8 @@ impl SystemService {
 
     /// Connects to shard 0 and subscribes to all services.
     async fn connect(&mut self) -> io::Result<Conversation> {
-        let (mut conversation, theirs) = Conversation::open()?;
-        let mut waiting = Some(Directive::Host(theirs));
-        while let Some(directive) = waiting.take() {
-            waiting = self.bells.tell(ShardId(0), directive);
-            if waiting.is_some() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        }
+        let account = self.handler.context.server_state().options.system_account;
+        let mut conversation = Conversation::internal(&self.bells, account).await?;
         conversation.subscribe(&self.handler.subjects()).await?;
         self.wait_for_pong(&mut conversation).await?;
         Ok(conversation)

@@ -8,7 +8,7 @@
 //!   caller, which refuses it.
 
 use super::catalogue::Service;
-use super::conversation::ReceivedMessage;
+use crate::runtime::conversation::ReceivedMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 

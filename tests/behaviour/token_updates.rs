@@ -15,10 +15,10 @@ on_both_servers!(
 );
 
 /// A client of the system account.
-struct Admin(RawClient);
+pub(crate) struct Admin(pub(crate) RawClient);
 
 impl Admin {
-    fn join(server: &Server, realm: &Realm) -> Admin {
+    pub(crate) fn join(server: &Server, realm: &Realm) -> Admin {
         let user = KeyPair::new_user();
         let text = token(&realm.system, &user, "user", free(), json!({}));
         let mut client = join(server, &user, &text);
@@ -27,15 +27,13 @@ impl Admin {
         Admin(client)
     }
 
-    fn ask_raw(&mut self, subject: &str, body: &[u8]) -> Vec<u8> {
-        let head = format!("PUB {subject} inbox {}\r\n", body.len());
-        let request = [head.as_bytes(), body, b"\r\n"].concat();
-        self.0.send(&request).expect("the server reads");
+    pub(crate) fn ask_raw(&mut self, subject: &str, body: &[u8]) -> Vec<u8> {
+        self.0.publish(&format!("{subject} inbox"), body);
         self.0.message().expect("an answer").body
     }
 
     /// The message of an answer, or the description of its error.
-    fn ask(&mut self, subject: &str, body: &str) -> String {
+    pub(crate) fn ask(&mut self, subject: &str, body: &str) -> String {
         let answer = self.ask_raw(subject, body.as_bytes());
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
         let text = match answer["data"]["message"].as_str() {
@@ -47,13 +45,13 @@ impl Admin {
         text.to_owned()
     }
 
-    fn update(&mut self, account: &KeyPair, text: &str) -> String {
+    pub(crate) fn update(&mut self, account: &KeyPair, text: &str) -> String {
         let subject = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", account.public_key());
         self.ask(&subject, text)
     }
 }
 
-fn account_token(realm: &Realm, account: &KeyPair, mut nats: Value) -> String {
+pub(crate) fn account_token(realm: &Realm, account: &KeyPair, mut nats: Value) -> String {
     if nats["limits"].is_null() {
         nats["limits"] = unlimited();
     }

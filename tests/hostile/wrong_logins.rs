@@ -1,7 +1,6 @@
 //! Clients that guess passwords. Comparing one with a bcrypt hash takes a good part of a core's
 //! time.
 
-use crate::actors::knock;
 use crate::stage::Attack;
 
 #[test]
@@ -12,15 +11,6 @@ fn wrong_logins() {
     );
     let attack = Attack::named("40 clients guess the password of a user");
     attack.config(&config).run(|target| {
-        let mut guesses = Vec::new();
-        while target.goes_on() {
-            let login = format!(r#""user":"ann","pass":"{}""#, guesses.len());
-            guesses.push(knock(target.address(), &login));
-            if guesses.len() >= 40 {
-                // Close it, even if it has not got its answer.
-                guesses.remove(0);
-                std::thread::sleep(std::time::Duration::from_millis(5));
-            }
-        }
+        target.log_in_again_and_again(|number| format!(r#""user":"ann","pass":"{}""#, number % 40));
     });
 }

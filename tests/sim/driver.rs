@@ -450,7 +450,7 @@ impl World {
                 Effect::Arrived(id) => self.connection(index, id).moving = Moving::No,
                 Effect::SendRest(to, rest) => self.post(to, Mail::Rest(rest)),
                 Effect::Drain(_)
-                | Effect::CheckPassword(..)
+                | Effect::Check(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)
                 | Effect::File(_) => {}

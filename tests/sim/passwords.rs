@@ -3,7 +3,7 @@
 use super::settings::settings_of;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use trunkline::auth::PasswordCheck;
+use trunkline::auth::{Check, CheckResult, PasswordCheck};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::UNPROVEN_BYTES_MAX;
@@ -41,7 +41,7 @@ impl Room {
         let effects = effects(&mut shard);
         let [
             Effect::PauseReading(paused),
-            Effect::CheckPassword(of, check),
+            Effect::Check(of, Check::Password(check)),
         ] = &effects[..]
         else {
             panic!("it is paused and its password is to be compared, not {effects:?}");
@@ -95,7 +95,7 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
         room.say(PUBLISH);
         assert_eq!(room.published(), 0);
         assert!(room.check.is_wanted() && room.check.run());
-        room.shard.password_checked(room.id, true);
+        room.shard.checked(room.id, CheckResult::Password(true));
         assert_eq!(room.published(), 2);
         let effects = effects(&mut room.shard);
         assert!(
@@ -110,12 +110,12 @@ fn operations_that_come_meanwhile_are_handled_afterwards() {
 #[test]
 fn operations_behind_a_wrong_password_are_not_handled() {
     let mut room = Room::new(PUBLISH);
-    room.shard.password_checked(room.id, false);
+    room.shard.checked(room.id, CheckResult::Password(false));
     assert_eq!((room.published(), room.is_open()), (0, false));
     assert!(room.heard().ends_with("-ERR 'Authorization Violation'\r\n"));
     assert!(!room.check.is_wanted());
     // A second answer does nothing.
-    room.shard.password_checked(room.id, true);
+    room.shard.checked(room.id, CheckResult::Password(true));
     assert_eq!(room.published(), 0);
 }
 
@@ -126,14 +126,14 @@ fn the_authentication_timeout_goes_on() {
     room.shard.run_timers();
     assert!(!room.is_open() && !room.check.is_wanted());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));
-    room.shard.password_checked(room.id, true);
+    room.shard.checked(room.id, CheckResult::Password(true));
     assert_eq!(room.published(), 0);
 }
 
 #[test]
 fn a_client_whose_password_cannot_be_queued_times_out() {
     let mut room = Room::new("");
-    room.shard.password_unchecked(room.id);
+    room.shard.unchecked(room.id);
     assert!(!room.is_open());
     assert!(room.heard().ends_with("-ERR 'Authentication Timeout'\r\n"));
 }
@@ -144,7 +144,7 @@ fn operations_count_that_came_before_the_client_hung_up() {
         let mut room = Room::new(PUBLISH);
         room.shard.hang_up(room.id, CloseReason::ClientClosed);
         assert!(room.is_open() && room.check.is_wanted());
-        room.shard.password_checked(room.id, is_right);
+        room.shard.checked(room.id, CheckResult::Password(is_right));
         assert!(!room.is_open());
         assert_eq!(room.published(), u64::from(is_right));
     }
@@ -158,14 +158,19 @@ fn a_second_password_is_compared_too() {
     let again = "CONNECT {\"verbose\":false,\"auth_token\":\"other\"}\r\n";
     let mut room = Room::new(&format!("SUB a 1\r\n{again}{PUBLISH}"));
     room.shard.hang_up(room.id, CloseReason::ClientClosed);
-    room.shard.password_checked(room.id, true);
+    room.shard.checked(room.id, CheckResult::Password(true));
     let effects = effects(&mut room.shard);
-    let [Effect::PauseReading(_), Effect::CheckPassword(_, check)] = &effects[..] else {
+    let [
+        Effect::PauseReading(_),
+        Effect::Check(_, Check::Password(check)),
+    ] = &effects[..]
+    else {
         panic!("asked again, not {effects:?}");
     };
     assert!(room.is_open() && check.is_wanted() && !room.check.is_wanted());
     assert_eq!(room.shard.snapshot().subscriptions, 0);
-    room.shard.password_checked(room.id, check.run());
+    room.shard
+        .checked(room.id, CheckResult::Password(check.run()));
     assert!(!room.is_open());
     assert_eq!(room.published(), 0);
 }

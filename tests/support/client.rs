@@ -37,6 +37,27 @@ pub(crate) struct Message {
 }
 
 impl RawClient {
+    /// Publishes a message. `subjects` is its subject, or its subject and its reply subject.
+    pub(crate) fn publish(&mut self, subjects: &str, body: &[u8]) {
+        let head = format!("PUB {subjects} {}\r\n", body.len());
+        self.send(&[head.as_bytes(), body, b"\r\n"].concat())
+            .expect("the server reads");
+    }
+
+    /// Subscribes, with the subject as its id, and waits until the subscription counts.
+    pub(crate) fn subscribe(&mut self, subject: &str) {
+        self.send(format!("SUB {subject} {subject}\r\n").as_bytes())
+            .expect("the server reads");
+        self.sync().expect("the server answers");
+    }
+
+    /// Sends a request, and reads the answer as JSON.
+    pub(crate) fn ask(&mut self, subject: &str, body: &str) -> serde_json::Value {
+        self.subscribe("answer");
+        self.publish(&format!("{subject} answer"), body.as_bytes());
+        serde_json::from_slice(&self.message().expect("an answer").body).expect("JSON")
+    }
+
     /// Connects. The first [`RawClient::line`] returns the `INFO`.
     pub(crate) fn connect(address: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;

@@ -28,6 +28,10 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it reads flags and files; it does not know how shards use the values",
     ),
     (
+        &["registry"],
+        "it makes accounts of tokens, with the checks of a configuration; it fetches nothing itself",
+    ),
+    (
         &["protocol", "wire"],
         "they know bytes and operations, but neither their sender nor their effect",
     ),
@@ -68,7 +72,7 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it drives shards; orders for it come as directives",
     ),
     (
-        &["monitor", "system"],
+        &["monitor", "system", "lookup", "gateway"],
         "they read snapshots and emit directives",
     ),
     (

@@ -34,21 +34,37 @@ pub(super) enum Cycle {
 /// The imports of one kind that were added so far.
 #[derive(Debug)]
 pub(super) struct Cycles {
-    /// Accounts that may be part of a cycle.
-    suspects: BTreeSet<AccountId>,
+    /// Accounts that may be part of a cycle. `None` means all.
+    suspects: Option<BTreeSet<AccountId>>,
     /// By importer and local subject.
     links: BTreeMap<AccountId, Patterns<Link>>,
     effort: Effort,
+}
+
+impl Default for Cycles {
+    /// For imports that are not known yet.
+    fn default() -> Cycles {
+        Cycles {
+            suspects: None,
+            links: BTreeMap::new(),
+            effort: Effort::new(EFFORT),
+        }
+    }
 }
 
 impl Cycles {
     /// `all` are the imports that will be added.
     pub(super) fn new(all: &[Link]) -> Cycles {
         Cycles {
-            suspects: suspects(all),
-            links: BTreeMap::new(),
-            effort: Effort::new(EFFORT),
+            suspects: Some(suspects(all)),
+            ..Cycles::default()
         }
+    }
+
+    /// Forgets the imports of an account. `effort` bounds the search for its new ones.
+    pub(super) fn forget(&mut self, importer: AccountId, effort: Effort) {
+        self.links.remove(&importer);
+        self.effort = effort;
     }
 
     /// Adds an import.
@@ -57,7 +73,12 @@ impl Cycles {
     /// If it closes a cycle. Then it is not added.
     pub(super) fn add(&mut self, link: Link) -> Result<(), Cycle> {
         // All accounts of a cycle are suspects.
-        if self.suspects.contains(&link.importer) && self.suspects.contains(&link.exporter) {
+        let is_suspect = |account| {
+            self.suspects
+                .as_ref()
+                .is_none_or(|all| all.contains(account))
+        };
+        if is_suspect(&link.importer) && is_suspect(&link.exporter) {
             let mut search = Search {
                 links: &self.links,
                 effort: &mut self.effort,

@@ -3,14 +3,15 @@
 //! *Control path.* Pure.
 
 use super::{
-    Field, Reader, accounts, jetstream, labels, mappings, operators, permissions, proxies, tls,
-    users, websocket,
+    Field, Reader, accounts, callout, jetstream, labels, mappings, operators, permissions, proxies,
+    tls, users, websocket,
 };
 
 /// Reads a block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let read = match field.row.name() {
         "accounts" => accounts::read,
+        "authorization.auth_callout" => callout::read,
         "authorization.default_permissions" => permissions::of_authorization,
         "authorization.users" => users::of_authorization,
         "default_sentinel" => operators::sentinel,
@@ -21,6 +22,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "resolver" => operators::resolver,
         "resolver_pinned_accounts" => operators::pinned_accounts,
         "resolver_preload" => operators::preload,
+        "resolver_tls" => operators::resolver_tls,
         "server_metadata" => labels::metadata,
         "server_tags" => labels::tags,
         "system_account" => accounts::system_account,

@@ -8,7 +8,7 @@
 
 use super::accounts::Defined;
 use super::values::shown;
-use super::{Placed, Reader, operators};
+use super::{Placed, Reader, callout, operators};
 use crate::base::ids::AccountId;
 use crate::config::language::Position;
 use crate::model::{Account, Credentials, Permissions, User};
@@ -30,6 +30,7 @@ pub(super) struct Gathered {
     defined_ids: BTreeSet<AccountId>,
     /// Operators, and the tokens of their accounts.
     pub(super) trust: operators::Written,
+    pub(super) callout: callout::Written,
 }
 
 /// `$G` and `$SYS` exist without being defined.
@@ -47,6 +48,7 @@ impl Gathered {
             defined: Vec::new(),
             defined_ids: BTreeSet::new(),
             trust: operators::Written::default(),
+            callout: callout::Written::default(),
         };
         for account in known {
             let id = gathered.id(&account.name);
@@ -124,6 +126,7 @@ impl Reader<'_> {
         self.check_unique(&users);
         self.settle_trust();
         self.settle_system_account();
+        self.settle_callout();
         self.settle_jetstream();
         self.settle_websocket(!users.is_empty());
         // As in nats-server, exports and imports are compared only if there is no other fault.
@@ -292,7 +295,7 @@ fn with_defaults(
     users
 }
 
-const GLOBAL: &str = "$G";
+pub(super) const GLOBAL: &str = "$G";
 const SYSTEM: &str = "$SYS";
 /// Accounts of configuration files. Accounts of other origin may have higher numbers.
 const ACCOUNTS_MAX: usize = 1 << 16;

@@ -1,19 +1,19 @@
 //! Reads operators, and where the tokens of their accounts are.
 //!
-//! *Control path.* Pure: files come in through `Surroundings`. `config::trust` makes accounts of
+//! *Control path.* Pure: files come in through `Surroundings`. `registry` makes accounts of
 //! the tokens.
 
 use super::values::shown;
 use super::{Field, Placed, Reader};
-use crate::claims::{Account, Operator, Signed, Token, is_public_key, token_in};
+use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
 use crate::config::NATS_SERVER_VERSION;
 use crate::config::duration::parse_duration;
 use crate::config::language::{Position, Value};
-use crate::config::trust;
-use crate::model::{Deletion, TokenDirectory, Trust};
+use crate::model::{Deletion, Resolver, ResolverTls, TokenDirectory, Trust};
 use nkeys::KeyPairType;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What the file says about operators. It is settled when the whole file is read.
 #[derive(Debug, Default)]
@@ -22,19 +22,12 @@ pub(super) struct Written {
     /// The position of `operator` or `trusted_keys`.
     position: Option<Position>,
     trusted_keys: Vec<String>,
-    /// The position of `resolver`.
-    resolver: Option<Position>,
-    directory: Option<TokenDirectory>,
-    preloads: Vec<Placed<Preload>>,
+    operator_tokens: Vec<String>,
+    resolver: Option<Resolver>,
+    tls: ResolverTls,
+    preloads: BTreeMap<String, String>,
     pinned_accounts: Option<Placed<BTreeSet<String>>>,
     sentinel: Option<Placed<String>>,
-}
-
-#[derive(Debug)]
-struct Preload {
-    key: String,
-    token: String,
-    claims: Signed<Account>,
 }
 
 /// `operator`: tokens, or files with them.
@@ -45,10 +38,18 @@ pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             true => Ok(value.to_owned()),
             false => reader.machine.text(value),
         };
-        let token = text
-            .and_then(|text| Token::operator(token_in(&text)).map_err(|error| error.to_string()));
+        let token = text.and_then(|text| {
+            let token = token_in(&text).to_owned();
+            Ok((
+                Token::operator(&token).map_err(|error| error.to_string())?,
+                token,
+            ))
+        });
         match token {
-            Ok(operator) => reader.gathered.trust.operators.push(operator),
+            Ok((operator, token)) => {
+                reader.gathered.trust.operators.push(operator);
+                reader.gathered.trust.operator_tokens.push(token);
+            }
             Err(why) => reader.fault(position, format!("error parsing operator JWT: {why}")),
         }
     }
@@ -67,74 +68,129 @@ pub(super) fn trusted_keys<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `resolver`: memory or a directory.
+/// `resolver`.
 pub(super) fn resolver<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    reader.gathered.trust.resolver = Some(field.position());
-    let mut kind = None;
-    let (mut path, mut allow_delete, mut hard_delete, mut limit) = ("", false, None, 0);
-    match field.value() {
-        Value::Text(text) => kind = Some(&**text),
-        _ => {
-            for part in reader.parts("resolver", field.map()) {
-                match part.name() {
-                    "type" => kind = Some(part.text()),
-                    "dir" => path = part.text(),
-                    "allow_delete" => allow_delete = part.switch(),
-                    "hard_delete" => hard_delete = Some(part.switch()),
-                    "limit" => match part.value() {
-                        Value::Integer(number) => limit = *number,
-                        _ => part.misshapen(),
-                    },
-                    "interval" | "timeout" => check_span(reader, &part),
-                    _ => part.misshapen(),
-                }
-            }
-        }
-    }
-    let kind = kind.unwrap_or_default().trim();
-    if ["MEM", "MEMORY"]
-        .iter()
-        .any(|known| kind.eq_ignore_ascii_case(known))
-    {
-        return;
-    }
-    let upper = kind.to_uppercase();
-    if upper == "FULL" {
-        if path.is_empty() {
-            let reason = "dir has no value and needs to point to a directory";
-            reader.fault(field.position(), reason);
-        }
-        if hard_delete.is_some() && !allow_delete {
-            let reason = "hard_delete has no effect without delete";
-            reader.fault(field.position(), reason);
-        }
-        reader.gathered.trust.directory = Some(TokenDirectory {
-            path: path.into(),
-            deletion: allow_delete.then_some(match hard_delete {
-                Some(true) => Deletion::Removes,
-                _ => Deletion::Renames,
-            }),
-            files_max: usize::try_from(limit).unwrap_or(0),
-        });
-        return;
-    }
-    let is_known = upper.starts_with("URL") || upper == "CACHE";
-    let reason = match is_known {
-        true => format!(
-            "resolver {} is not supported yet: there are MEMORY and full",
-            shown(kind)
-        ),
-        false => "error parsing account resolver, should be MEMORY or full".to_owned(),
+    let resolver = match field.value() {
+        Value::Text(text) => named_resolver(text.trim()),
+        _ => directory_resolver(reader, field),
     };
-    reader.fault(field.position(), reason);
+    let resolver = resolver.map_err(|reason| reader.fault(field.position(), reason));
+    reader.gathered.trust.resolver = Some(resolver.unwrap_or_default());
 }
 
-/// Checks a duration that has no effect yet.
-fn check_span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    if parse_duration(field.text()).is_none() {
+/// `MEMORY` or `URL(…)`.
+fn named_resolver(text: &str) -> Result<Resolver, &'static str> {
+    if matches!(&*text.to_ascii_uppercase(), "MEM" | "MEMORY") {
+        return Ok(Resolver::Memory);
+    }
+    let call = text.strip_suffix(')').and_then(|text| text.split_once('('));
+    match call {
+        Some((name, url)) if name.trim().eq_ignore_ascii_case("URL") => {
+            url_resolver(url.trim().trim_matches('"'))
+        }
+        _ => Err(
+            "error parsing account resolver, should be MEM or URL(\"url\") or a map containing dir and type state=[FULL|CACHE])",
+        ),
+    }
+}
+
+fn url_resolver(url: &str) -> Result<Resolver, &'static str> {
+    let uri = url.parse::<hyper::Uri>();
+    if !uri.is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+        return Err("the URL of a resolver must begin with http:// or https://");
+    }
+    let base = format!("{}/", url.trim_end_matches('/'));
+    Ok(Resolver::Url {
+        base,
+        tls: ResolverTls::default(),
+    })
+}
+
+fn directory_resolver<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+) -> Result<Resolver, &'static str> {
+    let (mut kind, mut path, mut allow_delete, mut hard_delete) = ("", "", false, None);
+    let (mut files_max, mut interval, mut ttl, mut timeout) = (0, None, None, None);
+    for part in reader.parts("resolver", field.map()) {
+        match (part.name(), part.value()) {
+            ("type", _) => kind = part.text(),
+            ("dir", _) => path = part.text(),
+            ("allow_delete", _) => allow_delete = part.switch(),
+            ("hard_delete", _) => hard_delete = Some(part.switch()),
+            ("limit", Value::Integer(number)) => files_max = usize::try_from(*number).unwrap_or(0),
+            ("interval", _) => interval = span(reader, &part),
+            ("ttl", _) => ttl = span(reader, &part),
+            ("timeout", _) => timeout = span(reader, &part),
+            _ => part.misshapen(),
+        }
+    }
+    let directory = |deletion, files_max| TokenDirectory {
+        path: path.into(),
+        deletion,
+        files_max,
+    };
+    match &*kind.to_ascii_uppercase() {
+        "FULL" | "CACHE" if path.is_empty() => {
+            Err("dir has no value and needs to point to a directory")
+        }
+        "FULL" if ttl.is_some() => Err("FULL does not accept ttl"),
+        "FULL" if hard_delete.is_some() && !allow_delete => {
+            Err("hard_delete has no effect without delete")
+        }
+        "FULL" => {
+            let deletion = allow_delete.then_some(match hard_delete {
+                Some(true) => Deletion::Removes,
+                _ => Deletion::Renames,
+            });
+            Ok(Resolver::Full(directory(deletion, files_max)))
+        }
+        "CACHE" if interval.is_some() => Err("CACHE does not accept sync"),
+        "CACHE" if allow_delete => Err("CACHE does not accept allow_delete"),
+        "CACHE" if hard_delete.is_some() => Err("CACHE does not accept hard_delete"),
+        "CACHE" => {
+            let files_max = if files_max == 0 {
+                CACHED_DEFAULT
+            } else {
+                files_max
+            };
+            Ok(Resolver::Cache {
+                directory: directory(Some(Deletion::Removes), files_max),
+                ttl: ttl.unwrap_or_default(),
+                timeout: timeout.unwrap_or(Resolver::TIMEOUT),
+            })
+        }
+        other => named_resolver(other),
+    }
+}
+
+/// `None` for zero, and after a fault.
+fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+    let span = parse_duration(field.text());
+    if span.is_none() {
         let text = shown(field.text());
         reader.fault(field.position(), format!("time: invalid duration {text}"));
     }
+    span.filter(|span| !span.is_zero())
+}
+
+/// `resolver_tls`.
+pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let (mut tls, mut certificate, mut key) = (ResolverTls::default(), None, None);
+    for part in reader.parts("resolver_tls", field.map()) {
+        match part.name() {
+            "ca_file" => tls.ca_file = Some(part.text().into()),
+            "cert_file" => certificate = Some(part.text().into()),
+            "key_file" => key = Some(part.text().into()),
+            "insecure" => tls.insecure = part.switch(),
+            _ => part.misshapen(),
+        }
+    }
+    if certificate.is_some() != key.is_some() {
+        reader.fault(field.position(), "cert_file and key_file need each other");
+    }
+    tls.identity = certificate.zip(key);
+    reader.gathered.trust.tls = tls;
 }
 
 /// `resolver_preload`: tokens of accounts by their public nkeys.
@@ -145,14 +201,13 @@ pub(super) fn preload<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             continue;
         };
         match Token::account(token) {
-            Ok(claims) => reader.gathered.trust.preloads.push(Placed {
-                position: entry.position,
-                value: Preload {
-                    key: key.to_owned(),
-                    token: token.to_string(),
-                    claims,
-                },
-            }),
+            Ok(_) => {
+                reader
+                    .gathered
+                    .trust
+                    .preloads
+                    .insert(key.to_owned(), token.to_string());
+            }
             Err(error) => {
                 reader.fault(entry.position, format!("invalid account JWT: {error}"));
             }
@@ -193,10 +248,7 @@ impl Reader<'_> {
         let Some(position) = written.position else {
             return self.refuse_without_operator(&written);
         };
-        if written.resolver.is_none() {
-            let reason = "operators require an account resolver to be configured";
-            self.fault(position, reason);
-        }
+        let resolver = self.settle_resolver(&written, position);
         if let Some(position) = self.place_of("accounts") {
             let reason = "operators do not allow Accounts to be configured directly";
             self.fault(position, reason);
@@ -215,83 +267,81 @@ impl Reader<'_> {
             operators: written.operators,
             trusted_keys: written.trusted_keys,
             default_sentinel: self.settle_sentinel(written.sentinel),
-            ..Trust::default()
+            operator_tokens: written.operator_tokens,
+            resolver,
+            preloads: written.preloads,
+            pinned_accounts: None,
         };
-        let mut tokens = written.preloads;
-        if let Some(directory) = written.directory {
-            self.read_directory(&directory, position, &mut tokens, &mut trust);
-            trust.directory = Some(directory);
-        }
-        for Placed { position, value } in tokens {
-            let Preload { key, token, claims } = value;
-            let gathered = &mut self.gathered;
-            let number = || gathered.define(&key);
-            if let Err(reason) = trust::add_account(&mut trust, &key, &token, claims, number) {
-                self.fault(position, reason);
-            }
-        }
+        self.reserve_system_account(&trust, system.as_deref(), position);
         trust.pinned_accounts = written.pinned_accounts.map(|pinned| {
             let mut pinned = pinned.value;
             // The operator must always be able to connect.
             pinned.extend(system);
             pinned
         });
-        trust::make_accounts(
-            &mut trust,
-            &mut self.gathered.accounts,
-            !self.draft.options.no_system_account,
-            self.machine.seconds(),
-        );
         self.draft.trust = Some(trust);
     }
 
-    /// Adds the tokens of a directory to those in the file. Of two for one account, the newer one
-    /// holds.
-    fn read_directory(
-        &mut self,
-        directory: &TokenDirectory,
-        position: Position,
-        tokens: &mut Vec<Placed<Preload>>,
-        trust: &mut Trust,
-    ) {
-        let path = directory.path.to_string_lossy();
-        let stored = match self.machine.tokens(&path) {
-            Ok(stored) => stored,
-            Err(why) => return self.fault(position, format!("resolver {path}: {why}")),
-        };
-        trust.unsaved_accounts = tokens.iter().map(|token| token.value.key.clone()).collect();
-        for (key, token) in stored {
-            let claims = match Token::account(&token) {
-                Ok(claims) => claims,
-                Err(error) => {
-                    let line = format!("Account [{key}] has an invalid file: {error}");
-                    trust.omissions.push(line);
-                    continue;
-                }
-            };
-            let preloaded = tokens.iter().position(|token| token.value.key == key);
-            if let Some(place) = preloaded {
-                let base = &tokens[place].value.claims.base;
-                let is_newer = base.id != claims.base.id && base.issued_at >= claims.base.issued_at;
-                if is_newer {
-                    continue;
-                }
-                trust.unsaved_accounts.remove(&key);
-                tokens.remove(place);
+    /// The resolver of the configuration, or the account server of a single operator.
+    fn settle_resolver(&mut self, written: &Written, position: Position) -> Resolver {
+        let of_operator = || match &written.operators[..] {
+            [operator] => {
+                let url = operator.claims.account_server_url.trim_end_matches('/');
+                url_resolver(&format!("{url}/accounts")).ok()
             }
-            let value = Preload { key, token, claims };
-            tokens.push(Placed { position, value });
+            _ => None,
+        };
+        match written.resolver.clone().or_else(of_operator) {
+            Some(Resolver::Url { base, .. }) => {
+                if let Some(position) = self.place_of("resolver_preload") {
+                    let reason = "resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR";
+                    self.fault(position, reason);
+                }
+                Resolver::Url {
+                    base,
+                    tls: written.tls.clone(),
+                }
+            }
+            Some(resolver) => resolver,
+            None => {
+                self.fault(
+                    position,
+                    "operators require an account resolver to be configured",
+                );
+                Resolver::Memory
+            }
+        }
+    }
+
+    /// Gives the system account its number. Its token may come later, unless all tokens are in the
+    /// configuration.
+    fn reserve_system_account(&mut self, trust: &Trust, key: Option<&str>, position: Position) {
+        let Some(key) = key else {
+            if matches!(trust.resolver, Resolver::Cache { .. }) {
+                self.fault(position, "a cache resolver needs a system account");
+            }
+            return;
+        };
+        let is_valid = |token: &String| trust.verify(key, token).is_ok();
+        let can_be_had = match trust.resolver {
+            Resolver::Memory => trust.preloads.get(key).is_some_and(is_valid),
+            _ => is_public_key(key, &KeyPairType::Account),
+        };
+        // Otherwise the account is reported as not defined.
+        if can_be_had && let Ok(id) = self.gathered.define(key) {
+            self.gathered.accounts[id.index()].is_former = false;
         }
     }
 
     /// These options would have no effect.
     fn refuse_without_operator(&mut self, written: &Written) {
-        let pinned = written.pinned_accounts.as_ref();
-        let positions = [
-            written.resolver,
-            written.preloads.first().map(|preload| preload.position),
-            pinned.map(|pinned| pinned.position),
+        let keys = [
+            "resolver",
+            "resolver_preload",
+            "resolver_pinned_accounts",
+            "resolver_tls",
         ];
+        let positions = keys.map(|key| self.place_of(key));
         for position in positions.into_iter().flatten() {
             self.fault(position, "it has no effect without an operator");
         }
@@ -375,5 +425,5 @@ fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
     }
 }
 
-/// All tokens begin like this: it is `{"` in base64.
-const TOKEN_PREFIX: &str = "eyJ";
+/// Files of a cache without a `limit` (nats-server).
+const CACHED_DEFAULT: usize = 1000;

@@ -7,7 +7,9 @@ use super::values::shown;
 use super::{Field, Placed, Reader, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
-use crate::model::{AllowResponses, Permissions, SubjectRules};
+use crate::model::{AllowResponses, Permissions, Places, SubjectRules};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// `authorization { default_permissions }`.
@@ -22,14 +24,16 @@ pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 /// Reads the permissions in a field that takes a map.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let mut permissions = Permissions::default();
+    let mut places = BTreeMap::new();
     for part in reader.parts("permissions", field.map()) {
         match part.name() {
-            "publish" => permissions.publish = rules(reader, &part, Queues::Refused),
-            "subscribe" => permissions.subscribe = rules(reader, &part, Queues::Taken),
+            "publish" => permissions.publish = rules(reader, &part, &mut places),
+            "subscribe" => permissions.subscribe = rules(reader, &part, &mut places),
             "allow_responses" => permissions.responses = responses(reader, &part),
             _ => part.misshapen(),
         }
     }
+    permissions.places = Places(Some(Arc::new(places)));
     // A user that may respond may publish nothing else, unless `publish` allows it.
     if permissions.responses.is_some() {
         permissions.publish.allow.get_or_insert_default();
@@ -44,38 +48,60 @@ enum Queues {
     Refused,
 }
 
-fn rules<'a>(reader: &mut Reader<'a>, field: &Field<'a>, queues: Queues) -> SubjectRules {
+/// Reads `publish` or `subscribe`, and notes where their rules stand.
+fn rules<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    places: &mut BTreeMap<String, String>,
+) -> SubjectRules {
     let mut rules = SubjectRules::default();
+    let verb = field.name();
     let Value::Map(map) = field.value() else {
-        rules.allow = allowed(reader, field, queues);
+        rules.allow = Some(subject_list(reader, field, (verb, "allow"), places));
         return rules;
     };
     for part in reader.parts("rules", map) {
+        let list = subject_list(reader, &part, (verb, part.name()), places);
         match part.name() {
-            "allow" => rules.allow = allowed(reader, &part, queues),
-            "deny" => rules.deny = subject_list(reader, &part, queues),
+            "allow" => rules.allow = Some(list),
+            "deny" => rules.deny = list,
             _ => part.misshapen(),
         }
     }
     rules
 }
 
-fn allowed<'a>(reader: &mut Reader<'a>, field: &Field<'a>, queues: Queues) -> Option<Vec<String>> {
-    if matches!(field.value(), Value::List(list) if list.elements.is_empty()) {
+fn subject_list<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    (verb, effect): (&str, &str),
+    places: &mut BTreeMap<String, String>,
+) -> Vec<String> {
+    if effect == "allow" && matches!(field.value(), Value::List(list) if list.elements.is_empty()) {
         let reason = format!(
             "{} is empty, which allows everything: leave it out, or deny \">\"",
             field.key
         );
         reader.fault(field.position(), reason);
     }
-    Some(subject_list(reader, field, queues))
-}
-
-fn subject_list<'a>(reader: &mut Reader<'a>, field: &Field<'a>, queues: Queues) -> Vec<String> {
+    let queues = match verb {
+        "subscribe" => Queues::Taken,
+        _ => Queues::Refused,
+    };
+    places.insert(
+        format!("{verb}.{effect}"),
+        reader.document.place(field.position()),
+    );
     let mut list = Vec::new();
     for Placed { position, value } in reader.texts(field) {
         match subject_rule(value, queues) {
-            Ok(rule) => list.push(rule),
+            Ok(rule) => {
+                places.insert(
+                    format!("{verb}.{effect} {rule}"),
+                    reader.document.place(position),
+                );
+                list.push(rule);
+            }
             Err(reason) => reader.fault(position, reason),
         }
     }

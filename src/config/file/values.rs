@@ -224,7 +224,7 @@ fn shown_value(value: &Value) -> String {
 }
 
 /// A text from the file in quotes, shortened.
-pub(in crate::config) fn shown(text: &str) -> String {
+pub(crate) fn shown(text: &str) -> String {
     let mut letters = text.chars();
     let mut short: String = letters.by_ref().take(SHOWN_MAX).collect();
     if letters.next().is_some() {

@@ -34,19 +34,6 @@ pub trait Surroundings {
 
     /// The value of an environment variable.
     fn variable(&self, name: &str) -> Option<String>;
-
-    /// The accounts that have a token in a directory, by public nkey.
-    ///
-    /// # Errors
-    /// If the directory cannot be read.
-    fn accounts_in(&self, directory: &str) -> Result<Vec<String>, String> {
-        Err(format!("{directory} cannot be read"))
-    }
-
-    /// The time in seconds since the Unix epoch. Without a clock, no token has expired.
-    fn seconds(&self) -> i64 {
-        0
-    }
 }
 
 /// A configuration file with all files that it includes. `Debug` shows only the path, because the
@@ -72,6 +59,12 @@ impl Document {
     /// Why the key at `position` has an empty text. `None` if the file says `""`.
     pub fn unwritten(&self, position: Position) -> Option<&Unwritten> {
         self.unwritten.get(&position)
+    }
+
+    /// `file:line` of a position.
+    pub fn place(&self, position: Position) -> String {
+        let source = &self.sources[usize::from(position.source)];
+        format!("{}:{}", source.path, position.line)
     }
 
     /// A fault at `position`, with its line.

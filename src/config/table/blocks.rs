@@ -144,6 +144,7 @@ pub const HEADINGS: &[&str] = &[
     IMPORT,
     MAPPING,
     RESOLVER,
+    CALLOUT,
     JETSTREAM,
     TLS,
     WEBSOCKET,
@@ -156,6 +157,7 @@ const ACCOUNT: &str = "An account, in `accounts`";
 const EXPORT: &str = "An export, in `exports`";
 const IMPORT: &str = "An import, in `imports`";
 const MAPPING: &str = "A destination, in `mappings`";
+const CALLOUT: &str = "Auth callout, in `authorization { auth_callout }`";
 const RESOLVER: &str = "A resolver, in `resolver`";
 const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
 const TLS: &str = "TLS, in `tls`";
@@ -260,14 +262,25 @@ pub static BLOCKS: &[Row] = &[
     part(MAPPING, &["destination.weight"], PERCENT_OR_NONE, "Percentage of the messages; the rest keeps its subject"),
     part(MAPPING, &["destination.cluster"], TEXT, "Only on servers of this cluster"),
 
-    part(RESOLVER, &["resolver.type"], TEXT, "`full`: all tokens are in files of a directory; or `memory`"),
-    part(RESOLVER, &["resolver.dir"], TEXT, "Of a full resolver: the directory"),
+    part(RESOLVER, &["resolver.type"], TEXT, "`full`: all tokens are in files of a directory; `cache`: some are; or `memory`"),
+    part(RESOLVER, &["resolver.dir"], TEXT, "The directory"),
     part(RESOLVER, &["resolver.allow_delete"], SWITCH, "Whether `$SYS.REQ.CLAIMS.DELETE` deletes accounts").default("false"),
     part(RESOLVER, &["resolver.hard_delete"], SWITCH, "Whether the file of a deleted account is removed, and not renamed").default("false"),
-    part(RESOLVER, &["resolver.limit"], INTEGER, "Most files in the directory, 0 for any number").default("0"),
+    part(RESOLVER, &["resolver.limit"], INTEGER, "Most files in the directory (default: any number; 1000 for a cache)"),
     part(RESOLVER, &["resolver.interval"], TEXT, "How often servers compare their directories; there are no other servers yet"),
-    part(RESOLVER, &["resolver.timeout"], TEXT, "How long a server waits for the tokens of others; there are no other servers yet"),
-    key(&["resolver.ttl"]),
+    part(RESOLVER, &["resolver.timeout"], TEXT, "Of a cache: how long the server waits for a token that it has asked for").default("1.9s"),
+    part(RESOLVER, &["resolver.ttl"], TEXT, "Of a cache: how long a file counts after its last use (default: without end)"),
+    part(RESOLVER, &["resolver_tls.ca_file"], TEXT, "In `resolver_tls`: file with trusted authorities (default: those of the system)").refused(),
+    part(RESOLVER, &["resolver_tls.cert_file"], TEXT, "In `resolver_tls`: file with the certificate that the server shows").refused(),
+    part(RESOLVER, &["resolver_tls.key_file"], TEXT, "In `resolver_tls`: file with its private key").refused(),
+    part(RESOLVER, &["resolver_tls.insecure"], SWITCH, "In `resolver_tls`: whether any certificate is accepted").default("false").refused(),
+
+    part(CALLOUT, &["callout.issuer"], TEXT, "Public account nkey with which the service signs users").refused(),
+    part(CALLOUT, &["callout.auth_users", "callout.users"], LIST, "Names or nkeys of the service's own users; the server checks them itself").refused(),
+    part(CALLOUT, &["callout.account", "callout.acc"], TEXT, "Account in which the service listens").default("$G").refused(),
+    part(CALLOUT, &["callout.xkey", "callout.key"], TEXT, "Public xkey of the service; with it, requests are encrypted").refused(),
+    part(CALLOUT, &["callout.allowed_accounts"], LIST,
+        "Accounts whose configured users are delegated; the server checks the users of others itself (default: all)").refused(),
 
     part(JETSTREAM, &["jetstream.enabled", "jetstream.enable"], SWITCH, "Whether the server has JetStream").default("true"),
     part(JETSTREAM, &["jetstream.store_dir", "jetstream.store", "jetstream.storedir"], TEXT,

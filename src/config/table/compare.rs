@@ -14,7 +14,7 @@ use crate::claims::{Operator, Signed};
 use crate::config::duration::GoDuration;
 use crate::config::jetstream::{Jetstream, SyncInterval, friendly_bytes};
 use crate::config::tls::{HandshakeFirst, Tls};
-use crate::model::{Auth, Credentials, Trust, User, is_default_user};
+use crate::model::{Auth, Credentials, User, is_default_user};
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -216,10 +216,10 @@ pub(super) fn system_account(options: &Options) -> String {
     account.map_or_else(String::new, |account| account.name.clone())
 }
 
-fn trust(options: &Options) -> Option<&Trust> {
-    match &options.auth {
-        Auth::Operators(trust) => Some(trust),
-        _ => None,
+pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
+    match old.auth_callout == new.auth_callout {
+        true => Ok(Vec::new()),
+        false => Err("config reload not supported for AuthCallout".to_owned()),
     }
 }
 
@@ -235,7 +235,7 @@ fn unchangeable(field: &str, old: &[String], new: &[String]) -> Lines {
 /// The operators are shown by their public nkeys.
 pub(super) fn operators(old: &Options, new: &Options) -> Lines {
     let of = |options| -> Vec<Signed<Operator>> {
-        trust(options).map_or_else(Vec::new, |trust| trust.operators.clone())
+        Options::trust(options).map_or_else(Vec::new, |trust| trust.operators.clone())
     };
     let (old, new) = (of(old), of(new));
     let keys = |operators: &[Signed<Operator>]| -> Vec<String> {
@@ -253,8 +253,8 @@ pub(super) fn operators(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn resolver(old: &Options, new: &Options) -> Lines {
-    let directory = |options| trust(options).map(|trust| trust.directory.clone());
-    match directory(old) == directory(new) {
+    let resolver = |options| Options::trust(options).map(|trust| &trust.resolver);
+    match resolver(old) == resolver(new) {
         true => Ok(Vec::new()),
         false => Err("config reload not supported for AccountResolver".to_owned()),
     }
@@ -262,7 +262,7 @@ pub(super) fn resolver(old: &Options, new: &Options) -> Lines {
 
 pub(super) fn trusted_keys(old: &Options, new: &Options) -> Lines {
     let keys = |options| -> Vec<String> {
-        trust(options).map_or_else(Vec::new, |trust| trust.trusted_keys.clone())
+        Options::trust(options).map_or_else(Vec::new, |trust| trust.trusted_keys.clone())
     };
     unchangeable("TrustedKeys", &keys(old), &keys(new))
 }

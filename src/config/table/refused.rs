@@ -21,7 +21,6 @@ pub(super) static REFUSED: &[Row] = &[
         keys: &["prof_port"],
         ..of_kind(OptionKind::UnlessZero)
     },
-    key(&["authorization.auth_callout", "authorization.auth_hook"]),
     key(&["default_js_domain"]),
     key(&["feature_flags"]),
     key(&["gateway"]),
@@ -29,7 +28,6 @@ pub(super) static REFUSED: &[Row] = &[
     key(&["mqtt"]),
     switch(&["ocsp"]),
     switch(&["ocsp_cache"]),
-    key(&["resolver_tls"]),
     ignored(
         &["connect_error_reports"],
         Expected::Integer,

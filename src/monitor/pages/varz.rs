@@ -4,6 +4,7 @@
 use super::jsz::InVarz;
 use super::totals::Totals;
 use crate::base::clock::Now;
+use crate::claims::unverified_claims;
 use crate::config::Options;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time, nanos, pretty, uptime};
@@ -187,6 +188,10 @@ pub(super) struct Varz<'a> {
     metadata: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     system_account: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    trusted_operators_jwt: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trusted_operators_claim: Vec<serde_json::Value>,
     slow_consumer_stats: ByKind,
     stale_connection_stats: ByKind,
     disk_io_wait_stats: DiskWaits,
@@ -273,6 +278,11 @@ impl<'a> Varz<'a> {
             tags: server_state.info.labels.tags(),
             metadata: &server_state.info.labels.metadata,
             system_account: context.system_account(),
+            trusted_operators_jwt: operator_tokens(context),
+            trusted_operators_claim: operator_tokens(context)
+                .iter()
+                .filter_map(|token| unverified_claims(token))
+                .collect(),
             slow_consumer_stats: of_clients(totals.slow_consumers),
             stale_connection_stats: of_clients(totals.stale),
             disk_io_wait_stats: DiskWaits::default(),
@@ -319,4 +329,9 @@ fn is_false(value: &bool) -> bool {
 )]
 fn is_zero(value: &i64) -> bool {
     *value == 0
+}
+
+fn operator_tokens(context: &MonitorContext) -> &[String] {
+    let trust = context.server_state.options.trust();
+    trust.map_or(&[], |trust| &trust.operator_tokens)
 }

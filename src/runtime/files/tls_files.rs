@@ -39,7 +39,9 @@ fn is_open_to_all(path: &Path) -> bool {
     metadata(path).is_ok_and(|about| about.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 
-struct ThisMachine;
+/// The files, authorities and clock of this machine.
+#[derive(Debug)]
+pub struct ThisMachine;
 
 impl World for ThisMachine {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {

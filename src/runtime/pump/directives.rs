@@ -56,6 +56,9 @@ impl Pump {
                 break;
             };
             self.follow(directive);
+            if self.io.shard.budget().is_spent() {
+                break;
+            }
         }
         true
     }
@@ -64,7 +67,7 @@ impl Pump {
         let shard = &mut self.io.shard;
         match directive {
             Directive::Adopt(arrival) => self.newcomers.push_back(arrival),
-            Directive::PasswordChecked(id, is_right) => shard.password_checked(id, is_right),
+            Directive::Checked(id, result) => shard.checked(id, result),
             Directive::FilesDone(works) => {
                 for done in works {
                     Streams::of(shard).file_done(done);
@@ -83,7 +86,7 @@ impl Pump {
                     self.mailbox.owes_closed_doors = true;
                 }
             }
-            Directive::Host(socket) => self.io.host(socket),
+            Directive::Host(socket, account) => self.io.host(socket, account),
             Directive::Run(request) => (request.reply)(shard.run(&request.command)),
             Directive::Move(request) => self.moving.begin(&mut self.io, request),
             Directive::TakeOver(connection) => self.moving.take_over(&mut self.io, *connection),

@@ -7,7 +7,7 @@ use super::closing::Closing;
 use super::handshakes::Handshakes;
 use super::unarmed::Unarmed;
 use crate::base::clock::Now;
-use crate::base::ids::{ConnectionId, ShardId};
+use crate::base::ids::{AccountId, ConnectionId, ShardId};
 use crate::base::limits::CHORE_STEPS;
 use crate::base::log::Record;
 use crate::runtime::balance::{Balance, Loads};
@@ -199,17 +199,16 @@ impl ShardIo {
     }
 
     /// Takes in the server's own connection. The acceptor does not count it.
-    pub(super) fn host(&mut self, socket: OwnedFd) {
+    pub(super) fn host(&mut self, socket: OwnedFd, account: AccountId) {
         if self.is_stopping {
             return;
         }
-        if let Some(id) = self.shard.host() {
-            let mut transport = Transport::new(socket);
-            transport.is_counted = false;
-            let socket = self.sockets.insert(id, transport);
-            socket.is_receiving = true;
-            self.ring.receive(socket.descriptor(), id);
-        }
+        let id = self.shard.host(account);
+        let mut transport = Transport::new(socket);
+        transport.is_counted = false;
+        let socket = self.sockets.insert(id, transport);
+        socket.is_receiving = true;
+        self.ring.receive(socket.descriptor(), id);
     }
 
     /// The socket of a connection that is known to have one.

@@ -1,16 +1,20 @@
 //! `CONNECT`: which user a client is, and whether it is let in.
 //!
-//! Comparing a password with a bcrypt hash takes longer than a shard has time. Meanwhile the
-//! session handles nothing: it keeps what the client has sent already, the rest stays in the
-//! socket, and the time limit for logging in goes on.
+//! A bcrypt hash, an account that is not loaded and an auth callout take longer than a shard has
+//! time. Meanwhile the session handles nothing: it keeps what the client has sent already, the rest
+//! stays in the socket, and the time limit for logging in goes on.
 //!
 //! nats-server allows more than one `CONNECT`. The subscriptions of the user before then end.
 
 use super::Client;
-use crate::auth::{Claimant, Directory, Identity, PasswordCheck, Refusal, ReloadVerdict, Verdict};
+use crate::auth::{
+    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, Name, Refusal,
+    ReloadVerdict, Verdict,
+};
 use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::log::Level;
+use crate::claims::authorization::Grant;
 use crate::model::Secret;
 use crate::protocol::dialect::Dialect;
 use crate::protocol::reply::{self, quoted};
@@ -18,6 +22,10 @@ use crate::session::close::CloseReason;
 use crate::session::liveness::round_trip;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How much longer than its callout a session waits. So the callout says why the login fails.
+const CALLOUT_GRACE: Duration = Duration::from_secs(1);
 
 /// How far a client has come with logging in.
 #[derive(Debug)]
@@ -40,17 +48,30 @@ pub(super) enum Stage {
     Connected,
 }
 
-/// A comparison of passwords that is not finished.
+/// A check that is not finished.
 #[derive(Debug)]
 struct PendingCheck {
-    /// The user that the client is if the password is right.
-    identity: Identity,
-    /// The directory that has asked for the check. A reload may bring another one meanwhile.
-    directory: Arc<Directory>,
+    awaited: Awaited,
     purpose: Purpose,
-    /// Dropping it cancels the comparison.
+    /// Dropping it cancels the check.
     _claimant: Arc<Claimant>,
 }
+
+/// What the session waits for, with what it needs to go on.
+#[derive(Debug)]
+enum Awaited {
+    /// The user that the client is if the password is right, and the directory that has said so. A
+    /// reload may bring another directory meanwhile.
+    Password(Identity, Arc<Directory>),
+    /// The account of the client's token.
+    Account,
+    Callout(Box<Delegation>),
+    /// The account into which a callout has put the client.
+    GrantedAccount(Box<Delegation>, Box<Grant>),
+}
+
+/// Whether the server has looked for the account of this login, and what it has found.
+type Search = Option<Result<(), String>>;
 
 /// Why credentials are being checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +127,7 @@ impl Client {
         let slot = self.user.endpoint.id.slot;
         context.router.outboxes.set_dialect(slot, dialect);
         self.prove(Purpose::Admission, context)?;
-        if self.intake.is_checking() {
+        if self.intake.is_checking() && self.login.deadline.is_none() {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
             let within = || context.now.after(timeout);
             self.login.deadline = Some(deadline.unwrap_or_else(within));
@@ -130,8 +151,12 @@ impl Client {
         !have_ended
     }
 
-    /// Finds out which user the client is. If a password has to be compared, that is known later.
+    /// Finds out which user the client is. If that needs a check, it is known later.
     pub(super) fn prove(&mut self, purpose: Purpose, context: &mut Context<'_>) -> Handled {
+        self.examine(None, purpose, context)
+    }
+
+    fn examine(&mut self, search: Search, purpose: Purpose, context: &mut Context<'_>) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
         self.take_user_of_certificate(directory, context);
         let options = &self.user.profile.options;
@@ -141,13 +166,80 @@ impl Client {
             }
         }
         let verdict = self.user.claim(context, |claim| directory.examine(claim));
+        if directory.takes_tokens() && !matches!(verdict, Verdict::Granted(_)) {
+            context.router.charge(price::TEMPLATES);
+        }
         match verdict {
             Verdict::Granted(identity) => self.proven(identity, purpose, context),
-            Verdict::Check(check, identity) => {
-                self.begin_check(check, identity, purpose, context);
-                Ok(())
+            Verdict::Check(mut check, identity) => {
+                check.come_from(self.user.endpoint.address.source());
+                let awaited = Awaited::Password(identity, Arc::clone(directory));
+                let claimant = check.claim();
+                self.wait(Check::Password(check), awaited, claimant, purpose, context)
             }
-            Verdict::Refused(refusal) => Err(self.user.refuse_claim(refusal, context)),
+            Verdict::Delegated(delegation) => self.delegate(delegation, purpose, context),
+            Verdict::Refused(refusal) => match account_to_load(refusal, search) {
+                Ok(check) => self.wait(
+                    check,
+                    Awaited::Account,
+                    Arc::new(Claimant),
+                    purpose,
+                    context,
+                ),
+                Err(refusal) => Err(self.user.refuse_claim(refusal, context)),
+            },
+        }
+    }
+
+    /// Asks the service of an auth callout. It has the whole time limit, as in nats-server.
+    fn delegate(
+        &mut self,
+        delegation: Box<Delegation>,
+        purpose: Purpose,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
+        self.login.deadline = Some(context.now.after(timeout + CALLOUT_GRACE));
+        context.requests.changed.push(self.user.endpoint.id);
+        let claimant = Arc::new(Claimant);
+        let check = Check::Callout(Box::new(CalloutRequest {
+            about: self.introduce(&delegation, context.settings),
+            delegation: Delegation::clone(&delegation),
+            timeout,
+            claimant: Arc::downgrade(&claimant),
+        }));
+        self.wait(
+            check,
+            Awaited::Callout(delegation),
+            claimant,
+            purpose,
+            context,
+        )
+    }
+
+    /// The service of an auth callout wants to let the client in.
+    fn accept(
+        &mut self,
+        (delegation, grant): (Box<Delegation>, Box<Grant>),
+        search: Search,
+        purpose: Purpose,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let directory = context.settings.directory(self.user.endpoint.kind);
+        let accepted = self.user.claim(context, |claim| {
+            directory.accept(&grant, &delegation, claim)
+        });
+        match accepted.map_err(|refusal| account_to_load(refusal, search)) {
+            Ok(identity) => self.proven(identity, purpose, context),
+            Err(Ok(check)) => {
+                let awaited = Awaited::GrantedAccount(delegation, grant);
+                self.wait(check, awaited, Arc::new(Claimant), purpose, context)
+            }
+            Err(Err(refusal)) => {
+                Err(self
+                    .user
+                    .refuse_delegated(refusal, delegation.account, context))
+            }
         }
     }
 
@@ -178,45 +270,64 @@ impl Client {
         user.as_ref().clone_into(said);
     }
 
-    /// Has a password compared, and waits.
-    fn begin_check(
+    /// Hands a check to the shard, and waits for its result.
+    fn wait(
         &mut self,
-        mut check: PasswordCheck,
-        identity: Identity,
+        check: Check,
+        awaited: Awaited,
+        claimant: Arc<Claimant>,
         purpose: Purpose,
         context: &mut Context<'_>,
-    ) {
-        check.come_from(self.user.endpoint.address.source());
+    ) -> Handled {
         self.login.check = Some(Box::new(PendingCheck {
-            identity,
-            directory: Arc::clone(context.settings.directory(self.user.endpoint.kind)),
+            awaited,
             purpose,
-            _claimant: check.claim(),
+            _claimant: claimant,
         }));
         self.intake.begin_check();
         context.requests.checks.push((self.user.endpoint.id, check));
+        Ok(())
     }
 
     /// Goes on after a check, first with the `CONNECT` and then with the bytes that came meanwhile.
-    pub(super) fn end_check(&mut self, is_right: bool, context: &mut Context<'_>) -> Handled {
+    pub(super) fn end_check(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
         let Some(check) = self.login.check.take() else {
             return Ok(());
         };
         self.intake.end_check();
-        self.conclude(&check, is_right, context)?;
+        let purpose = check.purpose;
+        match (check.awaited, result) {
+            (Awaited::Password(identity, before), CheckResult::Password(is_right)) => {
+                self.conclude((&identity, &before), is_right, purpose, context)
+            }
+            (Awaited::Account, CheckResult::Account(found)) => {
+                self.examine(Some(found), purpose, context)
+            }
+            (Awaited::Callout(delegation), CheckResult::Callout(Ok(grant))) => {
+                self.accept((delegation, grant), None, purpose, context)
+            }
+            (Awaited::Callout(delegation), CheckResult::Callout(Err(why))) => Err(self
+                .user
+                .refuse_delegated(Refusal::Token(why), delegation.account, context)),
+            (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(found)) => {
+                self.accept((delegation, grant), Some(found), purpose, context)
+            }
+            // The result of another kind of check proves nothing.
+            _ => Err(CloseReason::AuthenticationFailure),
+        }?;
         self.go_on(context)
     }
 
-    /// The result of a check is known. If there is another directory by now, that one decides.
+    /// A password has been compared. If there is another directory by now, that one decides.
     fn conclude(
         &mut self,
-        check: &PendingCheck,
+        (identity, before): (&Identity, &Arc<Directory>),
         is_right: bool,
+        purpose: Purpose,
         context: &mut Context<'_>,
     ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
-        let (before, identity) = (&*check.directory, &check.identity);
-        let verdict = if Arc::ptr_eq(directory, &check.directory) {
+        let verdict = if Arc::ptr_eq(directory, before) {
             ReloadVerdict::Same
         } else {
             self.user.claim(context, |claim| {
@@ -224,8 +335,8 @@ impl Client {
             })
         };
         let identity = match verdict {
-            ReloadVerdict::Unproven => return self.prove(check.purpose, context),
-            ReloadVerdict::Gone if check.purpose == Purpose::Confirmation => {
+            ReloadVerdict::Unproven => return self.prove(purpose, context),
+            ReloadVerdict::Gone if purpose == Purpose::Confirmation => {
                 return Err(CloseReason::ClientClosed);
             }
             ReloadVerdict::Same if is_right => identity.clone(),
@@ -237,7 +348,7 @@ impl Client {
                 return Err(self.user.refuse_claim(Refusal::Credentials(""), context));
             }
         };
-        self.proven(identity, check.purpose, context)
+        self.proven(identity, purpose, context)
     }
 
     fn proven(
@@ -246,11 +357,14 @@ impl Client {
         purpose: Purpose,
         context: &mut Context<'_>,
     ) -> Handled {
+        if let (Some(Name::Token(_)), Some(permissions)) = (&identity.name, &identity.permissions) {
+            context
+                .router
+                .charge(permissions.rule_count() * price::PERMISSION);
+        }
+        self.login.deadline = None;
         match purpose {
-            Purpose::Admission => {
-                self.login.deadline = None;
-                self.admit(identity, context)
-            }
+            Purpose::Admission => self.admit(identity, context),
             Purpose::Confirmation => self.stay_as(identity, context),
         }
     }
@@ -307,5 +421,14 @@ impl Client {
             self.user.endpoint.send(reply::OK, context);
         }
         Ok(())
+    }
+}
+
+/// The check that may lift a refusal. A login looks for its account once.
+fn account_to_load(refusal: Refusal, search: Search) -> Result<Check, Refusal> {
+    match (refusal, search) {
+        (Refusal::NoAccount { key: Some(key), .. }, None) => Ok(Check::Account(key)),
+        (Refusal::NoAccount { key, .. }, Some(Err(why))) => Err(Refusal::NoAccount { key, why }),
+        (refusal, _) => Err(refusal),
     }
 }

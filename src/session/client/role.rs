@@ -2,6 +2,7 @@
 
 use super::login::Stage;
 use super::{Client, trace};
+use crate::auth::CheckResult;
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ConnectionId};
 use crate::interest::SubscriptionId;
@@ -54,7 +55,14 @@ impl Role for Client {
             // Only now does the log know how to name the client.
             self.log_beginning(context);
         }
-        if let Some(secured) = facts.secured {
+        if let Some(mut secured) = facts.secured {
+            if !context
+                .settings
+                .directory(self.user.endpoint.kind)
+                .takes_tokens()
+            {
+                secured.leaf = None;
+            }
             let text = "TLS handshake complete";
             context.log.debug(|| self.user.endpoint.line(text));
             context.log.debug(|| {
@@ -111,8 +119,8 @@ impl Role for Client {
         self.go_on(context)
     }
 
-    fn password_checked(&mut self, is_right: bool, context: &mut Context<'_>) -> Handled {
-        self.end_check(is_right, context)
+    fn checked(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
+        self.end_check(result, context)
     }
 
     fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {

@@ -23,6 +23,9 @@ use crate::session::slow_consumer::SlowConsumer;
 /// Published in the account of the client, for the operator of that account.
 const REFUSED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
+/// Why a client has gone, and for a slow consumer what was too much for it.
+type Why<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
+
 /// The client has been let in.
 pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
     let account = context.settings.accounts.name(user.account());
@@ -51,13 +54,18 @@ pub(super) fn report_refused(user: &ConnectedUser, reason: CloseReason, context:
 /// The client is not let in because its credentials are wrong.
 pub(super) fn report_refused_in_account(
     user: &ConnectedUser,
-    reason: CloseReason,
+    account: AccountId,
+    why: &str,
     context: &mut Context<'_>,
 ) {
     if context.settings.system.is_some() {
-        let ending = Some(reason.into());
-        let account = user.account();
-        publish(user, account, REFUSED_IN_ACCOUNT, ending, context);
+        publish(
+            user,
+            account,
+            REFUSED_IN_ACCOUNT,
+            Some((&why, None)),
+            context,
+        );
     }
 }
 
@@ -99,6 +107,9 @@ fn report(
     context: &mut Context<'_>,
 ) {
     if let Some(system) = context.settings.system {
+        let ending = ending
+            .as_ref()
+            .map(|ending| -> Why<'_> { (&ending.reason, ending.slow) });
         publish(user, system, subject, ending, context);
     }
 }
@@ -107,7 +118,7 @@ fn publish(
     user: &ConnectedUser,
     account: AccountId,
     subject: &str,
-    ending: Option<Ending<'_>>,
+    ending: Option<Why<'_>>,
     context: &mut Context<'_>,
 ) {
     if context.router.is_wanted(account, subject.as_bytes()) {
@@ -119,7 +130,7 @@ fn publish(
     }
 }
 
-fn event(user: &ConnectedUser, ending: Option<Ending<'_>>, context: &mut Context<'_>) -> Vec<u8> {
+fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_>) -> Vec<u8> {
     let (settings, status) = (context.settings, context.status);
     let time = rfc3339(status.wall.at(context.now));
     let mut info = user.info(Detail::Full, settings, status);
@@ -132,8 +143,8 @@ fn event(user: &ConnectedUser, ending: Option<Ending<'_>>, context: &mut Context
     } else {
         info.round_trip_nanos = 0;
     }
-    let reason = ending.map(|ending| ending.reason.to_string());
-    let slow = ending.and_then(|ending| ending.slow);
+    let reason = ending.map(|(reason, _)| reason.to_string());
+    let slow = ending.and_then(|(_, slow)| slow);
     let slow = slow.map(SlowConsumer::report);
     let sent = context.router.outboxes.traffic(user.endpoint.id.slot);
     let id = context.services.event_id();

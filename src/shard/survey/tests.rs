@@ -678,7 +678,7 @@ fn the_internal_connection_has_no_write_deadline() {
         max_pending: 1 << 20,
         ..Options::default()
     });
-    let own = shard.host().expect("it has a system account");
+    let own = shard.host(AccountId::SYSTEM);
     let client = join(&mut shard, 1);
     flush(&mut shard);
     for id in [own, client] {

@@ -20,7 +20,9 @@ fn a_second_connect_has_the_time_limit_too() {
     let connect = "CONNECT {\"auth_token\":\"t\",\"verbose\":false}\r\n";
     let id = driven.connect();
     driven.say(id, connect);
-    driven.shard.password_checked(id, true);
+    driven
+        .shard
+        .checked(id, crate::auth::CheckResult::Password(true));
     driven.wait(3 * SECOND);
     assert_eq!(driven.heard(id), "PING\r\n");
     driven.say(id, connect);

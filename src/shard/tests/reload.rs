@@ -263,6 +263,7 @@ fn newly_pinned_keys_close_other_clients() {
             ..PeerCertificate::default()
         });
         let secured = Secured {
+            leaf: None,
             version: "1.3",
             cipher_suite: "any",
             is_first: false,

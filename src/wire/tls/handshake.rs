@@ -205,6 +205,7 @@ fn secured(connection: &UnbufferedServerConnection) -> Result<Secured, Failure> 
         },
         cipher_suite: suite.map_or("unknown", algorithms::name),
         is_first: false,
+        leaf: chain.first().map(|leaf| leaf.as_ref().into()),
         // The verifier has read the chain of a full handshake. That of a resumed session comes from
         // a ticket.
         peer: PeerCertificate::read_all(chain).map_err(Failure::unreadable)?,

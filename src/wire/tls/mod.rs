@@ -45,12 +45,14 @@ pub struct Secured {
     pub is_first: bool,
     /// The client's certificates, its own first. Empty if the server has not asked for any.
     pub peer: Vec<PeerCertificate>,
+    /// The client's own certificate (DER), for an auth callout.
+    pub leaf: Option<Box<[u8]>>,
 }
 
 impl Secured {
     /// The memory that it takes.
     pub fn bytes(&self) -> usize {
         let peer = self.peer.iter().map(PeerCertificate::bytes);
-        size_of::<Secured>() + peer.sum::<usize>()
+        size_of::<Secured>() + peer.sum::<usize>() + self.leaf.as_ref().map_or(0, |leaf| leaf.len())
     }
 }

@@ -1,17 +1,22 @@
 //! Claims with valid signatures: no panic, accounts whose exports and imports are valid, and no
 //! client gets in as another user.
 //!
-//! The input is three lines of JSON: the claims of two accounts and of a user of the second one.
-//! The target puts the keys into them and signs them, because signatures cannot be guessed.
+//! The input is four lines of JSON: the claims of two accounts, of a user of the second one, and of
+//! the response to an auth callout. The target puts the keys into them and signs them, because
+//! signatures cannot be guessed. It also takes the whole input for a file of a resolver.
 #![no_main]
 
 use data_encoding::BASE64URL_NOPAD;
 use libfuzzer_sys::fuzz_target;
-use nkeys::{KeyPair, KeyPairType};
+use nkeys::{KeyPair, KeyPairType, XKey};
+use trunkline::claims::authorization::{Exchange, ServerKeys};
+use trunkline::protocol::info::ServerInfo;
+use trunkline::registry::Registry;
+use trunkline::session::settings::Settings;
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use trunkline::auth::{Claim, Directory, Name, NonceKey, Verdict};
+use trunkline::auth::{Claim, Name, NonceKey, Verdict};
 use trunkline::base::ids::ClientNumber;
 use trunkline::claims::{Token, report};
 use trunkline::config::Options;
@@ -41,6 +46,7 @@ fuzz_target!(|input: &[u8]| {
     let mut next = |signer, subject| signed(lines.next()?, signer, subject);
     let accounts = [next(operator, exporter), next(operator, importer)];
     let token = next(importer, user);
+    let response = lines.next().unwrap_or_default().replace("$user", token.as_deref().unwrap_or_default());
     let all: Vec<&str> = accounts
         .iter()
         .chain([&token])
@@ -53,23 +59,11 @@ fuzz_target!(|input: &[u8]| {
         trusted_keys: vec![operator.public_key()],
         ..Trust::default()
     };
-    let mut options = Options {
-        auth: Auth::Operators(Arc::new(trust)),
-        ..Options::default()
-    };
-    for (key, account) in [exporter, importer].into_iter().zip(&accounts) {
-        // As the server does, keep the former options after an error.
-        let mut changed = options.clone();
-        if let Some(account) = account
-            && changed.replace_token(&key.public_key(), account).is_ok()
-        {
-            options = changed;
-        }
-    }
-    options.make_accounts(i64::from(NOW));
-    check(&options);
+    let _ = trust.verify(&exporter.public_key(), &text);
+    let settings = load(trust, [exporter, importer].into_iter().zip(&accounts));
+    check(&settings);
 
-    let directory = Directory::new(&options.access(), NonceKey::new([7; 32]));
+    let directory = settings.directory(ConnectionType::Standard);
     let nonce = directory.nonce(ClientNumber(1));
     let proof = user.sign(nonce.as_ref().expect("a nonce").as_bytes());
     let signature = BASE64URL_NOPAD.encode(&proof.expect("a key with a seed"));
@@ -78,7 +72,7 @@ fuzz_target!(|input: &[u8]| {
         signature: Secret::new(&signature),
         ..ConnectOptions::default()
     };
-    let verdict = directory.examine(&Claim {
+    let claim = Claim {
         connect: &connect,
         nonce: nonce.as_ref(),
         connection_type: ConnectionType::Standard,
@@ -86,13 +80,48 @@ fuzz_target!(|input: &[u8]| {
         peer: None,
         address: Some([127, 0, 0, 1].into()),
         now: Duration::from_secs(u64::from(NOW)),
-    });
-    if let Verdict::Granted(identity) = verdict {
-        let account = &options.accounts[identity.account.index()];
-        assert_eq!(account.name, importer.public_key());
+    };
+    let identity = match directory.examine(&claim) {
+        Verdict::Granted(identity) => Some(identity),
+        Verdict::Delegated(delegation) => {
+            let exchange = Exchange { server: &SERVER, service: Some(XKey::new_from_raw([6; 32])), user: user.public_key() };
+            assert!(exchange.grant(response.as_bytes(), i64::from(NOW)).is_err());
+            let response = response.replace("$server", &SERVER.signing.public_key());
+            let response = signed(&response, importer, user).unwrap_or_default();
+            let grant = exchange.grant(response.as_bytes(), i64::from(NOW)).ok();
+            grant.and_then(|grant| directory.accept(&grant, &delegation, &claim).ok())
+        }
+        Verdict::Refused(_) | Verdict::Check(..) => None,
+    };
+    if let Some(identity) = identity {
+        let account = settings.accounts.get(identity.account).expect("an account");
+        assert!(account.model().token.as_ref().expect("a token").knows(&importer.public_key()));
         assert!(matches!(identity.name, Some(Name::Token(_))));
     }
 });
+
+static SERVER: LazyLock<ServerKeys> = LazyLock::new(|| ServerKeys {
+    signing: KeyPair::new_from_raw(KeyPairType::Server, [5; 32]).expect("a key"),
+    encryption: XKey::new_from_raw([5; 32]),
+});
+
+/// The settings of a server that has got these tokens.
+fn load<'a>(trust: Trust, tokens: impl Iterator<Item = (&'a KeyPair, &'a Option<String>)>) -> Settings {
+    let options = Options { auth: Auth::Operators(Arc::new(trust.clone())), ..Options::default() };
+    let mut registry = Registry::<()>::new(&options);
+    registry.set_now(i64::from(NOW));
+    for token in tokens.filter_map(|(key, text)| trust.verify(&key.public_key(), text.as_ref()?).ok()) {
+        registry.update(token);
+    }
+    for fetch in registry.take_fetches() {
+        registry.fetched(&fetch, Err(String::new()));
+    }
+    let settings = Settings::new(&options, ServerInfo::new(&options, "N"), NonceKey::new([7; 32]));
+    (0..2).fold(settings.expect("no accounts yet"), |settings, _| {
+        let changes = registry.take_changes(&options);
+        settings.with_accounts(&changes.accounts, &changes.logins).expect("the registry has checked them")
+    })
+}
 
 /// A token with these claims. `None` if the text is no JSON object.
 fn signed(claims: &str, signer: &KeyPair, subject: &KeyPair) -> Option<String> {
@@ -108,13 +137,13 @@ fn signed(claims: &str, signer: &KeyPair, subject: &KeyPair) -> Option<String> {
 }
 
 /// Conditions that later code relies on.
-fn check(options: &Options) {
-    for account in &options.accounts {
+fn check(settings: &Settings) {
+    for account in settings.accounts.iter().map(|(_, account)| account.model()) {
         for export in &account.exports {
             assert!(Pattern::new(export.subject.as_bytes()).is_some());
         }
         for import in &account.imports {
-            assert!(import.from.index() < options.accounts.len());
+            assert!(settings.accounts.get(import.from).is_some());
             let (ImportKind::Stream { to } | ImportKind::Service { to, .. }) = &import.kind;
             let local = to.as_ref().unwrap_or(&import.subject);
             assert!(Pattern::new(local.as_bytes()).is_some());

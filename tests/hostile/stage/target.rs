@@ -66,6 +66,19 @@ impl<'a> Target<'a> {
         });
     }
 
+    /// Keeps 40 logins under way until the time is over. `credentials` gets the number of each.
+    pub(crate) fn log_in_again_and_again(&self, credentials: impl Fn(usize) -> String) {
+        let mut clients = Vec::new();
+        for number in (0..).take_while(|_| self.goes_on()) {
+            clients.push(actors::knock(self.address(), &credentials(number)));
+            if clients.len() >= 40 {
+                // Close it, even if it has not got its answer.
+                clients.remove(0);
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+
     /// A client on the attacked shard.
     pub(crate) fn join(&self) -> RawClient {
         self.join_on(Shard::Attacked, "")

@@ -367,7 +367,7 @@ impl Server {
                 }
                 Effect::File(work) => self.disks.submit(index, work),
                 Effect::Drain(_)
-                | Effect::CheckPassword(..)
+                | Effect::Check(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}
             }

@@ -171,6 +171,7 @@ fn permissions_are_read_in_every_form() {
         ),
     ] {
         let expected = Permissions {
+            places: Default::default(),
             publish,
             subscribe,
             responses: None,

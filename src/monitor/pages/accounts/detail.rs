@@ -3,14 +3,20 @@
 
 use super::mapped::{Destination, destinations};
 use crate::base::ids::AccountId;
-use crate::model::{Account, Auth, Export, ExportKind, Import, ImportKind, ResponseKind};
+use crate::claims::unverified_claims;
+use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::Time;
 use crate::monitor::pages::totals::SublistStats;
 use crate::monitor::surveyor::InAccount;
+use crate::runtime::clock::unix_seconds;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+/// The year 9000, in seconds since the Unix epoch. Later times have no date in JSON.
+const SECONDS_MAX: i64 = 221_845_392_000;
 
 #[derive(Debug, Serialize)]
 pub(in crate::monitor) struct AccountDetail<'a> {
@@ -35,6 +41,12 @@ pub(in crate::monitor) struct AccountDetail<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     issuer_key: Option<&'a str>,
     name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    tags: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded_jwt: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_user: BTreeMap<&'a str, Time>,
     sublist_stats: SublistStats,
 }
 
@@ -74,16 +86,20 @@ impl<'a> AccountDetail<'a> {
             .mappings
             .iter()
             .map(|mapping| (mapping.source.as_str(), destinations(mapping)));
-        let trusted = match &context.server_state.options.auth {
-            Auth::Operators(trust) => trust.accounts.get(&account.name),
-            _ => None,
-        };
+        let trusted = account.token.as_deref();
+        let revocations = trusted
+            .into_iter()
+            .flat_map(|trusted| &trusted.claims.claims.revocations);
+        let revoked = revocations.map(|(key, seconds)| {
+            let since = Duration::from_secs((*seconds).clamp(0, SECONDS_MAX).unsigned_abs());
+            (key.as_str(), Time(SystemTime::UNIX_EPOCH + since))
+        });
         AccountDetail {
             account_name: &account.name,
             update_time: Time(context.time_of_day(context.server_state.accounts_at)),
             is_system: id == context.server_state.options.system_account,
-            expired: false,
-            complete: true,
+            expired: trusted.is_some_and(|trusted| trusted.claims.base.has_expired(unix_seconds())),
+            complete: account.omissions.is_empty(),
             jetstream_enabled: context.has_jetstream(account),
             leafnode_connections: 0,
             client_connections: figures.sums.connections,
@@ -94,6 +110,9 @@ impl<'a> AccountDetail<'a> {
             jwt: trusted.map(|trusted| &*trusted.token),
             issuer_key: trusted.map(|trusted| &*trusted.claims.base.issuer),
             name_tag: account.tag(),
+            tags: trusted.map_or(&[], |trusted| &trusted.claims.claims.tags),
+            decoded_jwt: trusted.and_then(|trusted| unverified_claims(&trusted.token)),
+            revoked_user: revoked.collect(),
             sublist_stats: SublistStats::of_account(figures.subscriptions),
         }
     }

@@ -68,6 +68,8 @@ pub(super) struct ConnectionEntry<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subscriptions_list_detail: Vec<SubscriptionDetail<'a>>,
     #[serde(skip_serializing_if = "str::is_empty")]
+    jwt: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
     issuer_key: Box<str>,
     #[serde(skip_serializing_if = "str::is_empty")]
     name_tag: Box<str>,
@@ -178,6 +180,7 @@ impl<'a> ConnectionEntry<'a> {
             account,
             subscriptions_list: Vec::new(),
             subscriptions_list_detail: Vec::new(),
+            jwt: token_user.map(|_| record.token.clone()).unwrap_or_default(),
             issuer_key: if shown.auth {
                 issuer_key(context, record)
             } else {

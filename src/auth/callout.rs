@@ -1,0 +1,137 @@
+//! Logins that a service decides (auth callout, ADR-26), where the configuration names the service.
+//! In operator mode, `tokens` has the same part.
+//!
+//! Invariant: no client in the account of the service can publish a request. Only the server can.
+
+use super::directory::{Claim, Refusal};
+use super::identity::{Identity, PermissionSource, TokenUser};
+use super::permissions::Permissions;
+use super::reload_verdict::ReloadVerdict;
+use super::tokens::{KnownAccount, admit};
+use crate::base::ids::AccountId;
+use crate::claims::authorization::{Grant, SUBJECT};
+use crate::model::{self, Callout};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Which service decides about a client.
+#[derive(Clone, Debug)]
+pub struct Delegation {
+    /// The account in which the service listens.
+    pub account: AccountId,
+    /// The configured issuer; in operator mode, the public nkey of that account.
+    pub issuer: String,
+    /// The public xkey of the service, if requests are encrypted.
+    pub xkey: Option<String>,
+    /// In operator mode: the user whose token the client has shown.
+    pub shown: Option<Arc<TokenUser>>,
+    pub(super) is_proxied: bool,
+}
+
+/// The callout of a configuration, compiled.
+#[derive(Debug)]
+pub(super) struct CalloutRules {
+    callout: Callout,
+    /// By name.
+    accounts: HashMap<String, KnownAccount>,
+}
+
+impl CalloutRules {
+    pub(super) fn new(
+        callout: &Callout,
+        accounts: &[model::Account],
+        old: Option<&CalloutRules>,
+    ) -> CalloutRules {
+        let accounts = (0..)
+            .map(AccountId)
+            .zip(accounts)
+            .filter(|(_, account)| !account.is_former);
+        let compile = |(id, account): (AccountId, &model::Account)| {
+            let old = old.and_then(|old| old.accounts.get(&account.name));
+            let known = KnownAccount::new(id, account, id == callout.account, old);
+            (account.name.clone(), known)
+        };
+        CalloutRules {
+            callout: callout.clone(),
+            accounts: accounts.map(compile).collect(),
+        }
+    }
+
+    /// Whether the server checks this configured user itself.
+    pub(super) fn exempts(&self, name: &str, account: AccountId) -> bool {
+        let allowed = &self.callout.allowed_accounts;
+        let is_delegated =
+            account == AccountId::GLOBAL || allowed.is_empty() || allowed.contains(&account);
+        !is_delegated || self.callout.auth_users.iter().any(|user| user == name)
+    }
+
+    pub(super) fn delegation(&self, is_proxied: bool) -> Delegation {
+        Delegation {
+            account: self.callout.account,
+            issuer: self.callout.issuer.clone(),
+            xkey: self.callout.xkey.clone(),
+            shown: None,
+            is_proxied,
+        }
+    }
+
+    /// A configured user, as it may act.
+    pub(super) fn guard(&self, mut identity: Identity) -> Identity {
+        if identity.account == self.callout.account {
+            let written = identity.permissions.map(|own| own.written().clone());
+            identity.permissions = Some(Arc::new(Permissions::new(&without_requests(written))));
+        }
+        identity
+    }
+
+    /// The user that the service has made of a client. The audience of its token is its account.
+    pub(super) fn accept(
+        &self,
+        grant: &Grant,
+        claim: &Claim<'_>,
+        is_proxied: bool,
+    ) -> Result<Identity, Refusal> {
+        let user = &grant.user;
+        let (expected, got, name) = (&self.callout.issuer, &user.base.issuer, &user.base.audience);
+        let why = if !user.claims.issuer_account.is_empty() {
+            "Error non operator mode account: attempted to use issuer_account".to_owned()
+        } else if got != expected {
+            format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
+        } else if let Some(account) = self.accounts.get(name) {
+            let (mut shown, own) = admit(
+                user,
+                &user.claims.rights,
+                PermissionSource::Token,
+                claim,
+                is_proxied,
+            )?;
+            (shown.account, shown.signer) = (name.as_str().into(), Some(got.as_str().into()));
+            return Ok(account.identity(shown.delegated(), own));
+        } else {
+            format!("No valid account {name:?} for auth callout response")
+        };
+        Err(Refusal::Token(why))
+    }
+
+    /// A reload does not ask the service again. The user stays as long as its account does.
+    pub(super) fn verdict(&self, identity: &Identity, user: &TokenUser) -> ReloadVerdict {
+        match self.accounts.get(&*user.account) {
+            Some(account) => ReloadVerdict::Changed(account.renewed(identity, user.clone())),
+            None => ReloadVerdict::Gone,
+        }
+    }
+}
+
+/// These permissions, or all, without the one to publish requests.
+pub(super) fn without_requests(permissions: Option<model::Permissions>) -> model::Permissions {
+    let mut permissions = permissions.unwrap_or_default();
+    if !permissions
+        .publish
+        .deny
+        .iter()
+        .any(|denied| denied == SUBJECT)
+    {
+        permissions.publish.deny.push(SUBJECT.to_owned());
+    }
+    permissions
+}

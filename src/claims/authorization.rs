@@ -1,0 +1,165 @@
+//! The two tokens of an auth callout: the server's request, and the service's response (ADR-26).
+//!
+//! Each request names a new user key. A response must be about this key, so it cannot be used twice.
+
+use super::issues::Issues;
+use super::keys::is_public_key;
+use super::token::{Body, Signed, TOKEN_PREFIX, Token};
+use super::user::User;
+use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD};
+use nkeys::{KeyPair, KeyPairType, XKey};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha512_256};
+
+/// The subject of the requests, in the account of the service.
+pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
+/// The header of an encrypted request. It has the server's public xkey.
+pub const XKEY_HEADER: &str = "Nats-Server-Xkey";
+/// Longer responses are refused, because a shard compiles their permissions within one turn.
+pub const RESPONSE_BYTES_MAX: usize = 128 * 1024;
+
+/// Services take a request for encrypted unless its header begins with `typ`.
+const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
+
+/// The server's secret keys. Each process makes new ones.
+#[derive(Debug)]
+pub struct ServerKeys {
+    /// Its public key is the id of the server.
+    pub signing: KeyPair,
+    pub encryption: XKey,
+}
+
+/// One request and its response.
+#[derive(Debug)]
+pub struct Exchange<'a> {
+    pub server: &'a ServerKeys,
+    /// The public key of the service, if requests are encrypted.
+    pub service: Option<XKey>,
+    /// A public user nkey that no other request has.
+    pub user: String,
+}
+
+/// A response that lets a client in. Its signatures are valid; `auth` decides whether the signers
+/// are trusted.
+#[derive(Clone, Debug)]
+pub struct Grant {
+    pub user: Signed<User>,
+    /// The key that has signed the response. `None` if the response was encrypted, which proves its
+    /// origin too.
+    pub signer: Option<String>,
+}
+
+impl Exchange<'_> {
+    /// The body of the request. `about` is an object that describes server and client. `valid` is
+    /// the beginning and the end, in seconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// If a key of the server has no secret part.
+    pub fn request(
+        &self,
+        issuer: &str,
+        mut about: Value,
+        valid: (i64, i64),
+    ) -> Result<Vec<u8>, String> {
+        about["user_nkey"] = json!(self.user);
+        about["type"] = json!("authorization_request");
+        about["version"] = json!(2);
+        if self.service.is_some() {
+            about["server_id"]["xkey"] = json!(self.server.encryption.public_key());
+        }
+        let claims = json!({
+            "aud": "nats-authorization-request",
+            "iat": valid.0,
+            "exp": valid.1,
+            "jti": BASE32_NOPAD.encode(&Sha512_256::digest(&self.user)),
+            "iss": self.server.signing.public_key(),
+            "sub": issuer,
+            "nats": about,
+        });
+        let encode = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
+        let signed = format!("{}.{}", encode(HEADER), encode(&claims.to_string()));
+        let failed = |error| format!("Error encoding auth request claim: {error}");
+        let signature = self
+            .server
+            .signing
+            .sign(signed.as_bytes())
+            .map_err(failed)?;
+        let token = format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature)).into_bytes();
+        match &self.service {
+            Some(service) => self.server.encryption.seal(&token, service).map_err(failed),
+            None => Ok(token),
+        }
+    }
+
+    /// Reads the body of the response at `now`, in seconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// Why the client is not let in, in nats-server's words.
+    pub fn grant(&self, body: &[u8], now: i64) -> Result<Grant, String> {
+        let violation = |what: &str| Err(format!("Auth callout violation: {what}"));
+        if body.is_empty() {
+            return violation("\"no reason supplied\"");
+        }
+        if body.len() > RESPONSE_BYTES_MAX {
+            return violation(&format!(
+                "the response has more than {RESPONSE_BYTES_MAX} bytes"
+            ));
+        }
+        let opened = self.open(body)?;
+        let text = String::from_utf8_lossy(opened.as_deref().unwrap_or(body));
+        let invalid = |why: &dyn std::fmt::Display| format!("Invalid auth callout response: {why}");
+        let Token { base, body } = Token::decode(&text).map_err(|error| invalid(&error))?;
+        let field = |name: &str| match &body {
+            Body::Other(fields) => fields.get(name).and_then(Value::as_str).unwrap_or_default(),
+            _ => "",
+        };
+        let is_of_account = is_public_key(&base.issuer, &KeyPairType::Account);
+        if field("type") != "authorization_response" || !is_of_account {
+            return Err(invalid(&"not an authorization response of an account"));
+        }
+        let mut issues = Issues::default();
+        base.check_times(now, &mut issues);
+        if issues.are_blocking() {
+            return Err(invalid(&issues));
+        }
+        if base.subject != self.user {
+            return violation("auth callout response is not for expected user");
+        }
+        if base.audience != self.server.signing.public_key() {
+            return violation("auth callout response is not for server");
+        }
+        if !field("error").is_empty() {
+            return Err(format!(
+                "Auth callout service returned an error: {:.1000}",
+                field("error")
+            ));
+        }
+        let user = Token::user(field("jwt")).map_err(|error| invalid(&error))?;
+        let issues = user.issues(now);
+        if issues.are_blocking() {
+            return Err(format!("Error validating user JWT: {issues}"));
+        }
+        if user.base.subject != self.user {
+            let (expected, got) = (&self.user, &user.base.subject);
+            return Err(format!(
+                "Expected authorized user of {expected:?} but got {got:?}"
+            ));
+        }
+        Ok(Grant {
+            user,
+            signer: opened.is_none().then_some(base.issuer),
+        })
+    }
+
+    /// Decrypts a response. `None` if it is not encrypted.
+    fn open(&self, body: &[u8]) -> Result<Option<Vec<u8>>, String> {
+        let service = self
+            .service
+            .as_ref()
+            .filter(|_| !body.starts_with(TOKEN_PREFIX.as_bytes()));
+        let opened = service.map(|service| self.server.encryption.open(body, service));
+        opened
+            .transpose()
+            .map_err(|error| format!("Error decrypting auth callout response: {error}"))
+    }
+}

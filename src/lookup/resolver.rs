@@ -1,0 +1,169 @@
+//! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
+
+use crate::claims::TOKEN_BYTES_MAX;
+use crate::model::{Resolver, ResolverTls, Trust, TrustedAccount};
+use crate::runtime::files::tls_files::ThisMachine;
+use crate::runtime::files::token_files;
+use crate::wire::tls::acceptor::World;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use std::path::Path;
+use std::sync::Arc;
+use ureq::Agent;
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+
+/// A resolver, ready for use.
+#[derive(Debug)]
+pub struct TokenSource {
+    pub trust: Arc<Trust>,
+    agent: Agent,
+}
+
+impl TokenSource {
+    /// # Errors
+    /// If a file of `resolver_tls` cannot be used.
+    pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
+        let mut config = Agent::config_builder()
+            .timeout_global(Some(Resolver::TIMEOUT))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None);
+        if let Resolver::Url { base, tls } = &trust.resolver
+            && base.to_ascii_lowercase().starts_with("https:")
+        {
+            config = config.tls_config(https(tls).map_err(|why| format!("resolver_tls: {why}"))?);
+        }
+        Ok(TokenSource {
+            trust: Arc::clone(trust),
+            agent: config.build().new_agent(),
+        })
+    }
+
+    /// Checks at the start that a URL answers, as nats-server does.
+    ///
+    /// # Errors
+    /// Why it does not.
+    pub fn probe(&self) -> Result<(), String> {
+        match &self.trust.resolver {
+            Resolver::Url { base, .. } => self.get(base).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// The verified token of an account. A cache looks only at its files.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn read(&self, key: &str) -> Result<Arc<TrustedAccount>, String> {
+        let text = match &self.trust.resolver {
+            Resolver::Memory => self
+                .trust
+                .preloads
+                .get(key)
+                .ok_or("account missing")?
+                .clone(),
+            Resolver::Url { base, .. } => self.get(&format!("{base}{key}"))?,
+            Resolver::Full(directory) => token_files::read(directory, key)?,
+            Resolver::Cache { directory, ttl, .. } => {
+                token_files::read_cached(directory, key, *ttl)?
+            }
+        };
+        self.trust.verify(key, text.trim())
+    }
+
+    /// The token of an account in the configuration, unless the directory has a newer one.
+    ///
+    /// # Errors
+    /// If that token is invalid.
+    pub fn preload(&self, key: &str) -> Result<Option<Arc<TrustedAccount>>, String> {
+        let Some(text) = self.trust.preloads.get(key) else {
+            return Ok(None);
+        };
+        let token = self.trust.verify(key, text)?;
+        let stored = self
+            .trust
+            .resolver
+            .directory()
+            .and_then(|_| self.read(key).ok());
+        let is_newer = stored.is_none_or(|stored| {
+            let (new, old) = (&token.claims.base, &stored.claims.base);
+            new.id != old.id && new.issued_at >= old.issued_at
+        });
+        Ok(is_newer.then_some(token))
+    }
+
+    /// Whether the resolver stores a new token of an account that is not loaded. A cache replaces
+    /// the file that it has: the old token would hold at the next login.
+    pub fn keeps(&self, key: &str) -> bool {
+        match &self.trust.resolver {
+            Resolver::Memory | Resolver::Url { .. } => false,
+            Resolver::Full(_) => true,
+            Resolver::Cache { directory, .. } => token_files::read(directory, key).is_ok(),
+        }
+    }
+
+    /// Writes a token to the directory, if there is one.
+    ///
+    /// # Errors
+    /// If the directory is full, or cannot be written.
+    pub fn store(&self, account: &TrustedAccount) -> Result<(), String> {
+        if let Resolver::Cache { directory, .. } = &self.trust.resolver {
+            token_files::make_room(directory, account.key())?;
+        }
+        let directory = self.trust.resolver.directory();
+        directory.map_or(Ok(()), |directory| {
+            token_files::save(directory, account.key(), &account.token)
+        })
+    }
+
+    fn get(&self, url: &str) -> Result<String, String> {
+        // The URL may have a password.
+        let shown = url.rsplit('@').next().unwrap_or_default();
+        let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{shown:?}>: {why}");
+        let mut response = self.agent.get(url).call().map_err(|error| failed(&error))?;
+        if response.status() != 200 {
+            return Err(failed(&response.status()));
+        }
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(TOKEN_BYTES_MAX as u64 + 1);
+        body.read_to_string().map_err(|error| failed(&error))
+    }
+}
+
+fn https(tls: &ResolverTls) -> Result<TlsConfig, String> {
+    let authorities = match &tls.ca_file {
+        Some(path) => certificates(path)?,
+        None if tls.insecure => Vec::new(),
+        None => ThisMachine
+            .system_authorities()?
+            .iter()
+            .map(for_agent)
+            .collect(),
+    };
+    let identity = tls.identity.as_ref().map(|(chain, path)| {
+        let key = PrivateKey::from_pem(&ThisMachine.read(path)?);
+        let key = key.map_err(|_| format!("{} has no private key", path.display()))?;
+        Ok::<_, String>(ClientCert::new_with_certs(&certificates(chain)?, key))
+    });
+    Ok(TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .disable_verification(tls.insecure)
+        .root_certs(RootCerts::Specific(Arc::new(authorities)))
+        .client_cert(identity.transpose()?)
+        .build())
+}
+
+fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
+    let text = ThisMachine.read(path)?;
+    let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
+    match all.is_empty() {
+        true => Err(format!("{} has no certificate", path.display())),
+        false => Ok(all.iter().map(for_agent).collect()),
+    }
+}
+
+fn for_agent(der: &CertificateDer<'_>) -> Certificate<'static> {
+    Certificate::from_der(der).to_owned()
+}
