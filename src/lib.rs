@@ -11,7 +11,6 @@
 //! | [`claims`] | signed tokens of operators, accounts and users |
 //! | [`model`] | accounts and users as plain values |
 //! | [`config`] | options, typed and checked; one table drives flags, defaults, help and reload |
-//! | [`registry`] | operator mode: which accounts are loaded, and what their tokens make of them |
 //! | [`protocol`] | bytes to operations and back |
 //! | [`wire`] | byte stages between a socket and its session: PROXY protocol, TLS |
 //! | [`account`] | accounts, compiled: what crosses between them |
@@ -25,11 +24,13 @@
 //! | [`session`] | protocol state of one peer, one file per role |
 //! | [`jetstream`] | streams and their messages, consumers, and the store, sans-IO |
 //! | [`shard`] | the state machine of one core, sans-IO |
+//! | [`registry`] | operator mode: which accounts are loaded, and what their tokens make of them |
 //! | [`logger`] | the log: a thread that writes lines to a file, a terminal or syslog |
 //! | [`runtime`] | the world outside: threads, io_uring, sockets, clocks, files |
 //! | [`monitor`] | HTTP monitoring: pages and metrics from what the shards answer |
 //! | [`system`] | the services of the system account, from what the monitor knows |
 //! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
+//! | [`gateway`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`top`] | the view of `trunkline top`: it uses no other room |
 #![deny(unsafe_code)]
@@ -40,6 +41,7 @@ pub mod base;
 pub mod claims;
 pub mod config;
 pub mod events;
+pub mod gateway;
 pub mod interest;
 pub mod jetstream;
 pub mod logger;

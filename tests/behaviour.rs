@@ -85,6 +85,8 @@ mod flooding_publisher_is_slowed_not_buffered;
 mod half_closed_connections;
 #[path = "behaviour/hosts.rs"]
 mod hosts;
+#[path = "behaviour/http_gateway.rs"]
+mod http_gateway;
 #[path = "behaviour/idle_connections_cost_little.rs"]
 mod idle_connections_cost_little;
 #[path = "behaviour/lame_duck.rs"]

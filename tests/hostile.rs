@@ -33,6 +33,8 @@ mod error_floods;
 mod false_acknowledgements;
 #[path = "hostile/fan_out.rs"]
 mod fan_out;
+#[path = "hostile/gateway_floods.rs"]
+mod gateway_floods;
 #[path = "hostile/half_http_heads.rs"]
 mod half_http_heads;
 #[path = "hostile/half_open_connections.rs"]
@@ -101,5 +103,7 @@ mod unfinished_messages;
 mod vanishing_responders;
 #[path = "hostile/vanishing_stream_readers.rs"]
 mod vanishing_stream_readers;
+#[path = "hostile/websocket_frames.rs"]
+mod websocket_frames;
 #[path = "hostile/wrong_logins.rs"]
 mod wrong_logins;

@@ -3,13 +3,15 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-#[path = "websocket/client.rs"]
-mod client;
+#[path = "websocket/conformance.rs"]
+mod conformance;
+#[path = "websocket/http2.rs"]
+mod http2;
 mod support;
 
-use client::{WebSocket, request, response};
 use std::time::Duration;
 use support::http::get;
+use support::websocket::{WebSocket, request, response};
 use support::{Certificates, Launch, RawClient, Server};
 use trunkline::wire::websocket::head::Opcode;
 

@@ -138,6 +138,7 @@ fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Erro
         protocol: Protocol::Nats,
         credentials: Credentials::default(),
         tls: None,
+        is_websocket: false,
     };
     let settings = Settings {
         threads: Some(1),

@@ -1,5 +1,5 @@
-//! Runs over TLS: all messages arrive, from both servers. A server without TLS, or with an
-//! untrusted certificate, is refused.
+//! Runs over TLS and WebSocket: all messages arrive, from both servers. A server without TLS, or
+//! with an untrusted certificate, is refused.
 
 #![allow(clippy::unwrap_used, reason = "a test may end here")]
 
@@ -26,10 +26,18 @@ fn start(name: &str) -> Started {
 
 #[test]
 fn every_message_arrives() {
-    for name in ["trunkline-tls", "nats-server-tls"] {
+    for name in [
+        "trunkline-tls",
+        "nats-server-tls",
+        "trunkline-ws",
+        "nats-server-ws",
+        "trunkline-wss",
+        "nats-server-wss",
+    ] {
         let started = start(name);
         let target = Target {
             tls: started.tls.clone(),
+            is_websocket: started.is_websocket,
             ..target(started.address)
         };
         for size in ["16", "1000", "40000"] {

@@ -1,6 +1,6 @@
 //! The two tokens of an auth callout: the server's request, and the service's response (ADR-26).
 //!
-//! Each request names a new user key. A response must be about this key, so it cannot be used twice.
+//! Each request names a new user key. A response must be about this key, so it counts only once.
 
 use super::issues::Issues;
 use super::keys::is_public_key;

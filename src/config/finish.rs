@@ -252,8 +252,33 @@ fn check(options: &Options) -> Result<(), Contradiction> {
         return contradiction(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
     check_callout(options)?;
+    check_certificates_count(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
+}
+
+/// Where a certificate is all that a client needs, the HTTP gateway must ask for one too. Otherwise
+/// it would let every client in, or every client that knows a name.
+fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
+    let (Some(gateway), Some(tls)) = (&options.http_gateway, &options.tls) else {
+        return Ok(());
+    };
+    let own = gateway.tls.clone().unwrap_or_default();
+    let has_no_password = |user: &User| matches!(&user.credentials, Credentials::Password { password, .. } if password.is_empty());
+    let missing = match &options.auth {
+        Auth::None if tls.verify && !own.verify => "verify",
+        Auth::Users(users) if tls.map && !own.map && users.iter().any(has_no_password) => {
+            "verify_and_map"
+        }
+        _ => return Ok(()),
+    };
+    let text = format!(
+        "clients log in by their certificates alone: http_gateway needs tls {{ {missing}: true }} too"
+    );
+    Err(Contradiction {
+        keys: &["http_gateway"],
+        text,
+    })
 }
 
 /// The service of a callout needs a way in, or no client can ever connect.

@@ -50,4 +50,4 @@ pub use placement::Placement;
 pub use source::ConfigFile;
 pub use table::Options;
 pub use tls::Tls;
-pub use websocket::Websocket;
+pub use websocket::{HttpGateway, Websocket};

@@ -5,9 +5,10 @@
 
 use super::duration::GoDuration;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
+use super::tls::Tls;
 use crate::base::go_text::go_quote;
 use crate::base::ids::AccountId;
-use crate::model::{Access, Auth, Credentials, Trust, User, is_default_user};
+use crate::model::{Access, Auth, ConnectionType, Credentials, Trust, User, is_default_user};
 use std::sync::Arc;
 
 impl Options {
@@ -32,21 +33,46 @@ impl Options {
         }
     }
 
-    /// Who may connect by WebSocket, if that is not the same.
-    pub fn websocket_access(&self) -> Option<Access<'_>> {
-        let websocket = self.websocket.as_ref()?;
+    /// Who may connect through the listeners for which that is not the same.
+    pub fn other_accesses(&self) -> impl Iterator<Item = (ConnectionType, Access<'_>)> {
+        let websocket = self.websocket.as_ref();
+        let websocket = websocket.map(|own| {
+            (
+                ConnectionType::Websocket,
+                own.auth.as_ref(),
+                own.no_auth_user.as_deref(),
+            )
+        });
+        let gateway = self
+            .http_gateway
+            .as_ref()
+            .map(|_| (ConnectionType::Http, None, None));
         let usual = self.access();
-        let maps_certificates = websocket.tls.as_ref().is_some_and(|tls| tls.map);
-        let no_auth_user = websocket.no_auth_user.as_deref();
-        let is_usual = websocket.auth.is_none()
-            && no_auth_user.is_none()
-            && maps_certificates == usual.maps_certificates;
-        (!is_usual).then_some(Access {
-            auth: websocket.auth.as_ref().unwrap_or(usual.auth),
-            no_auth_user: no_auth_user.or(usual.no_auth_user),
-            maps_certificates,
-            ..usual
-        })
+        websocket
+            .into_iter()
+            .chain(gateway)
+            .filter_map(move |(kind, auth, no_auth_user)| {
+                let maps_certificates = self.tls_of(kind).is_some_and(|tls| tls.map);
+                let is_usual = auth.is_none()
+                    && no_auth_user.is_none()
+                    && maps_certificates == usual.maps_certificates;
+                let access = Access {
+                    auth: auth.unwrap_or(usual.auth),
+                    no_auth_user: no_auth_user.or(usual.no_auth_user),
+                    maps_certificates,
+                    ..usual
+                };
+                (!is_usual).then_some((kind, access))
+            })
+    }
+
+    /// TLS of the listener for this kind of connection.
+    pub fn tls_of(&self, kind: ConnectionType) -> Option<&Tls> {
+        match kind {
+            ConnectionType::Websocket => self.websocket.as_ref()?.tls.as_ref(),
+            ConnectionType::Http => self.http_gateway.as_ref()?.tls.as_ref(),
+            _ => self.tls.as_ref(),
+        }
     }
 
     /// Whether the server has a monitoring port.
@@ -105,6 +131,13 @@ impl Options {
                 "Users with peer_user or peer_group cannot connect: there is no unix_socket"
                     .to_owned(),
             );
+        }
+        if self
+            .http_gateway
+            .as_ref()
+            .is_some_and(|gateway| gateway.tls.is_none())
+        {
+            warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
         }
         let jetstream = self.jetstream.as_ref();
         if jetstream.is_some_and(|jetstream| jetstream.store_dir.is_none()) {

@@ -29,7 +29,7 @@ use super::pin::Pin;
 use super::placement::Placement;
 use super::source::ConfigFile;
 use super::tls::Tls;
-use super::websocket::Websocket;
+use super::websocket::{HttpGateway, Websocket};
 use crate::base::ids::AccountId;
 use crate::base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 use crate::model::{Account, Auth, Callout, Secret};
@@ -422,6 +422,10 @@ options! {
         websocket: Option<Websocket> = block(MAP) {
             help: "WebSocket for clients; its keys are below",
             keys: &["websocket", "ws"], reload: Compared("Websocket", Effect::Refused, compare::websocket),
+        }
+        http_gateway: Option<HttpGateway> = block(MAP) {
+            help: "Publishing, requests and subscriptions over plain HTTP; its keys are below",
+            keys: &["http_gateway"], reload: Compared("HttpGateway", Effect::Refused, compare::http_gateway),
         }
         proxy_protocol: bool = switch() {
             help: "Connections begin with a header of the PROXY protocol, version 1 or 2",

@@ -1,6 +1,7 @@
-//! How the server speaks WebSocket.
+//! How the server speaks WebSocket and HTTP with clients.
 //!
-//! *Control path.* Pure. `config::file` reads the block, and `wire::websocket` works by it.
+//! *Control path.* Pure. `config::file` reads the blocks; `wire::websocket` and `gateway` work by
+//! them.
 
 use super::host_port::HostPort;
 use super::tls::Tls;
@@ -27,6 +28,8 @@ pub struct Websocket {
     pub allowed_origins: Vec<Origin>,
     /// Clients may ask for compressed messages.
     pub compression: bool,
+    /// Clients with TLS may ask for HTTP/2 (RFC 8441).
+    pub http2: bool,
     /// How long TLS and the request may take together. Zero is the default.
     pub handshake_timeout: Duration,
     /// Instead of the server's single user or token.
@@ -40,6 +43,18 @@ pub struct Websocket {
     pub headers: Vec<(String, String)>,
     /// Instead of the server's.
     pub ping_interval: Option<Duration>,
+}
+
+/// The listener of the HTTP gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HttpGateway {
+    /// An address or a name. Empty for all addresses.
+    pub host: String,
+    /// 0 lets the kernel choose.
+    pub port: u16,
+    pub tls: Option<Tls>,
+    /// Only pages from these origins may send requests. Empty for none.
+    pub allowed_origins: Vec<Origin>,
 }
 
 /// The cookies that have credentials. An empty name means none.

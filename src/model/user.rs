@@ -95,11 +95,13 @@ pub enum ConnectionType {
     Mqtt,
     MqttWebsocket,
     InProcess,
+    /// Through the HTTP gateway. Only Trunkline has it.
+    Http,
 }
 
 impl ConnectionType {
     /// All types with their names in configurations and tokens.
-    pub const NAMES: [(&str, ConnectionType); 7] = [
+    pub const NAMES: [(&str, ConnectionType); 8] = [
         ("STANDARD", ConnectionType::Standard),
         ("WEBSOCKET", ConnectionType::Websocket),
         ("LEAFNODE", ConnectionType::Leafnode),
@@ -107,6 +109,7 @@ impl ConnectionType {
         ("MQTT", ConnectionType::Mqtt),
         ("MQTT_WS", ConnectionType::MqttWebsocket),
         ("IN_PROCESS", ConnectionType::InProcess),
+        ("HTTP", ConnectionType::Http),
     ];
 
     /// The type of this name, in any case.

@@ -4,12 +4,12 @@
 //! without progress. A connection is closed when it is idle for too long, or when the client stops
 //! reading.
 
-use super::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use super::context::MonitorContext;
 use super::reply::Sending;
+use crate::runtime::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use crate::runtime::tasks::OnThisThread;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -57,16 +57,6 @@ pub(super) async fn talk(
         if is_over || activity.rests_since(before) {
             return;
         }
-    }
-}
-
-/// Runs hyper's own tasks on the monitor's thread.
-#[derive(Clone, Copy, Debug)]
-struct OnThisThread;
-
-impl<F: Future<Output = ()> + 'static> Executor<F> for OnThisThread {
-    fn execute(&self, task: F) {
-        tokio::task::spawn_local(task);
     }
 }
 

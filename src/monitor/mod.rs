@@ -18,7 +18,6 @@
 //! | file | what |
 //! |---|---|
 //! | `server` | the thread, connections, their limits |
-//! | `connection_permits` | which connections stay when there are too many |
 //! | `http2` | HTTP/2, and its limits |
 //! | `targets` | accepts request targets that hyper refuses |
 //! | `path` | which path is which page |
@@ -33,7 +32,6 @@
 //! | `pages` | one file per page |
 
 mod answers;
-mod connection_permits;
 mod context;
 mod exposition;
 mod go_json;
@@ -53,7 +51,7 @@ use crate::base::go_text::go_error;
 use crate::config::{Options, host_port};
 use crate::protocol::info::ServerInfo;
 use crate::runtime::listener;
-use crate::wire::tls::Acceptor;
+use crate::wire::tls::{Acceptor, HTTP1, HTTP2};
 use rustls::ServerConfig;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -224,10 +222,6 @@ impl Running {
         });
     }
 }
-
-/// The names of HTTP/2 and HTTP/1.1 in a TLS handshake.
-const HTTP2: &[u8] = b"h2";
-const HTTP1: &[u8] = b"http/1.1";
 
 /// TLS as it is for clients, but for the monitor.
 fn https(tls: &Acceptor) -> Result<Arc<ServerConfig>, String> {

@@ -1,6 +1,6 @@
 //! Sends pages, and limits how many bytes of pages are being sent at a time.
 
-use super::connection_permits::Asking;
+use crate::runtime::connection_permits::Asking;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{

@@ -5,13 +5,15 @@
 //! (`connection_permits`); the time and the length of a request's head; and how long a client may
 //! stop reading.
 
-use super::connection_permits::{ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX};
 use super::context::MonitorContext;
 use super::http2;
 use super::server_state::ServerState;
 use super::targets::Escaped;
 use super::{CompanionTask, HTTP2};
 use crate::base::log::{Level, Record};
+use crate::runtime::connection_permits::{
+    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
+};
 use crate::runtime::tasks;
 use futures_lite::future::or;
 use hyper::Request;

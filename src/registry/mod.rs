@@ -130,8 +130,7 @@ impl<W> Registry<W> {
     pub fn is_in_use(&self, key: &str) -> bool {
         self.loaded.token(key).is_some()
             || self.loaded.has_importers(key)
-            || self.fetching.contains_key(key)
-            || self.arrived.contains_key(key)
+            || self.loads.values().any(|load| load.keys.contains(key))
     }
 
     /// Loads an account for a client, unless too many wait.

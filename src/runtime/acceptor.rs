@@ -2,7 +2,7 @@
 //! 0.*
 
 use super::balance::Loads;
-use super::directive::{Arrival, Directive};
+use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::peer_credentials;
 use super::ring::Ring;
@@ -39,7 +39,8 @@ pub struct ListeningSockets {
 
 #[derive(Debug)]
 pub struct ListeningSocket {
-    pub socket: OwnedFd,
+    /// `None` if the thread for HTTP has it.
+    pub socket: Option<OwnedFd>,
     pub kind: ListenerKind,
 }
 
@@ -94,7 +95,7 @@ impl Acceptor {
             connections_max,
         } = listening_sockets;
         let listener = |ListeningSocket { socket, kind }| Listener {
-            socket: Some(socket),
+            socket,
             kind,
             is_armed: false,
         };
@@ -219,7 +220,16 @@ impl Acceptor {
             Ok(socket) => {
                 let origin = origin(&socket, listener.kind)?;
                 self.back_off = BACK_OFF;
-                self.place(socket, id, origin, now, log)
+                self.place(
+                    Accepted {
+                        socket,
+                        listener: id,
+                        origin,
+                        relayed: None,
+                    },
+                    now,
+                    log,
+                )
             }
             Err(_) if listener.socket.is_none() => None,
             // The client was gone before its connection was accepted.
@@ -231,15 +241,26 @@ impl Acceptor {
         }
     }
 
-    /// Gives a connection to the shard with the fewest, or to the first one that has room.
-    fn place(
+    /// The same for a connection of the thread for HTTP.
+    pub(super) fn take(
         &mut self,
-        socket: OwnedFd,
-        listener: ListenerId,
-        origin: PeerAddress,
+        accepted: Accepted,
         now: Now,
         log: &mut Vec<Record>,
     ) -> Option<Arrival> {
+        if self.is_reserved(&accepted.socket) {
+            self.tell_of_reserve(now, log);
+            return None;
+        }
+        let is_open = self
+            .listeners
+            .iter()
+            .any(|listener| listener.socket.is_some());
+        is_open.then(|| self.place(accepted, now, log)).flatten()
+    }
+
+    /// Gives a connection to the shard with the fewest, or to the first one that has room.
+    fn place(&mut self, accepted: Accepted, now: Now, log: &mut Vec<Record>) -> Option<Arrival> {
         let total: u64 = self.actives().map(|(active, _)| active).sum();
         let shard = match &self.loads {
             Some(loads) => loads.home(now),
@@ -249,11 +270,10 @@ impl Acceptor {
         let number = ClientNumber(self.next_number);
         let is_welcome = total < self.connections_max;
         self.handed[shard.index()] += 1;
+        let origin = accepted.origin.clone();
         let arrival = Arrival {
-            socket,
-            listener,
+            accepted,
             number,
-            origin: origin.clone(),
             is_welcome,
         };
         if shard == ShardId(0) {

@@ -10,6 +10,7 @@ use super::directive::Directive;
 use super::doorbell::Doorbells;
 use crate::base::ids::{AccountId, ShardId};
 use crate::protocol::message::write_tail;
+use crate::protocol::reply::{PING, PONG};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -37,6 +38,9 @@ pub(crate) enum Heard {
     Message(ReceivedMessage),
     /// The shard has handled everything before the last `PING`.
     Pong,
+    /// The JSON of an `INFO`, and the text of a `-ERR`. Only sessions of clients send these.
+    Info(Vec<u8>),
+    Error(String),
     /// All data has been written.
     Written,
 }
@@ -54,22 +58,16 @@ pub(crate) struct ReceivedMessage {
 }
 
 impl Conversation {
-    /// Makes a connection. Returns both ends; the second is for the shard.
-    ///
-    /// # Errors
-    /// When the process is out of descriptors.
-    pub(crate) fn open() -> io::Result<(Conversation, OwnedFd)> {
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-        let conversation = Conversation {
-            stream: UnixStream::from_std(ours.into())?,
+    /// The client's end of a [`socket_pair`].
+    pub(crate) fn on(stream: UnixStream) -> Conversation {
+        Conversation {
+            stream,
             incoming: Vec::new(),
             heard: 0,
             outgoing: Vec::new(),
             written: 0,
             sids: 0,
-        };
-        Ok((conversation, theirs))
+        }
     }
 
     /// Connects the server to itself, as a client of `account`.
@@ -80,11 +78,11 @@ impl Conversation {
         bells: &Doorbells,
         account: AccountId,
     ) -> io::Result<Conversation> {
-        let (conversation, theirs) = Conversation::open()?;
+        let (ours, theirs) = socket_pair()?;
         bells
             .tell_when_ready(ShardId(0), Directive::Host(theirs, account))
             .await;
-        Ok(conversation)
+        Ok(Conversation::on(ours))
     }
 
     /// Subscribes to all of these subjects. The numbers continue those of earlier calls.
@@ -138,12 +136,17 @@ impl Conversation {
         self.outgoing.len() - self.written
     }
 
-    /// Asks for a [`Heard::Pong`].
-    pub(crate) async fn ping(&mut self) -> io::Result<()> {
-        self.send(b"PING\r\n").await
+    /// Gives up writing, so that what the shard has sent can still be heard.
+    pub(crate) fn forget_unwritten(&mut self) {
+        self.written = self.outgoing.len();
     }
 
-    async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Asks for a [`Heard::Pong`].
+    pub(crate) async fn ping(&mut self) -> io::Result<()> {
+        self.send(PING).await
+    }
+
+    pub(crate) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.outgoing.extend_from_slice(bytes);
         self.flush().await
     }
@@ -205,6 +208,9 @@ impl Conversation {
     /// The next event in the bytes that were read.
     fn next_parsed(&mut self) -> io::Result<Option<Heard>> {
         while let Some((heard, len)) = next(&self.incoming[self.heard..])? {
+            if self.incoming[self.heard..].starts_with(PING) {
+                self.outgoing.extend_from_slice(PONG);
+            }
             self.heard += len;
             if heard.is_some() {
                 return Ok(heard);
@@ -231,6 +237,16 @@ impl Conversation {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Two connected sockets: one for this thread, and one for a shard.
+///
+/// # Errors
+/// When the process is out of descriptors.
+pub(crate) fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    Ok((UnixStream::from_std(ours.into())?, theirs))
 }
 
 /// Bytes that one call reads from the socket.
@@ -262,7 +278,13 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
             Ok(Some((Some(Heard::Message(message)), len + total + 2)))
         }
         b"PONG" => Ok(Some((Some(Heard::Pong), len))),
-        b"-ERR" => Err(misunderstood(line)),
+        b"INFO" => Ok(Some((Some(Heard::Info(arguments.to_vec())), len))),
+        b"-ERR" => {
+            let text = String::from_utf8_lossy(arguments)
+                .trim_matches('\'')
+                .to_owned();
+            Ok(Some((Some(Heard::Error(text)), len)))
+        }
         _ => Ok(Some((None, len))),
     }
 }
@@ -338,12 +360,13 @@ mod tests {
     fn other_operations_are_ignored_or_end_the_connection() {
         let pong = next(b"PONG\r\nMSG").expect("understood");
         assert_eq!(pong, Some((Some(Heard::Pong), 6)));
-        for nothing in ["+OK\r\n", "INFO {}\r\n", "PING\r\n"] {
+        let error = next(b"-ERR 'x'\r\n").expect("valid");
+        assert_eq!(error, Some((Some(Heard::Error("x".to_owned())), 10)));
+        for nothing in ["+OK\r\n", "PING\r\n"] {
             let heard = next(nothing.as_bytes()).expect("understood");
             assert_eq!(heard, Some((None, nothing.len())), "{nothing}");
         }
         for wrong in [
-            "-ERR 'x'\r\n",
             "MSG a 1\r\n",
             "MSG a x 5\r\n",
             "MSG a 1 x\r\n",

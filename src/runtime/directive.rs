@@ -15,6 +15,7 @@ use crate::session::settings::Settings;
 use crate::shard::command::{Command, Outcome};
 use crate::shard::moving::Rest;
 use crate::shard::survey::{SurveyPage, SurveyQuery};
+use crate::wire::handshake::Relayed;
 use crate::wire::listener::{ListenerId, ListenerPolicies};
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -25,6 +26,8 @@ use std::sync::Arc;
 pub enum Directive {
     /// Take in a new connection.
     Adopt(Arrival),
+    /// For shard 0: give this connection of the thread for HTTP to a shard.
+    Place(Accepted),
     /// The check of this connection has ended.
     Checked(ConnectionId, CheckResult),
     /// Workers have done some work on files.
@@ -58,14 +61,22 @@ pub enum Directive {
     ShutDown,
 }
 
-/// A new connection for a shard.
+/// A new connection.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct Accepted {
     pub socket: OwnedFd,
     /// The listener that has accepted the connection.
     pub listener: ListenerId,
-    pub number: ClientNumber,
     pub origin: PeerAddress,
+    /// `None` if the socket is the client's own, and its handshake has not begun.
+    pub relayed: Option<Box<Relayed>>,
+}
+
+/// A new connection for a shard.
+#[derive(Debug)]
+pub struct Arrival {
+    pub accepted: Accepted,
+    pub number: ClientNumber,
     /// Whether there is room for the connection. If not, the shard says so to the client and closes
     /// it.
     pub is_welcome: bool,

@@ -23,6 +23,7 @@
 //! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
 //! | [`tasks`] | threads beside the shards that run tokio |
+//! | `connection_permits` | which HTTP connections stay when there are too many |
 //! | `conversation` | another thread as a client of a shard |
 //! | **the machine** | |
 //! | [`machine`] | cores, scheduler, locked memory, what the process uses |
@@ -35,6 +36,7 @@ pub mod acceptor;
 pub mod account_changes;
 pub mod balance;
 pub mod clock;
+pub(crate) mod connection_permits;
 pub(crate) mod conversation;
 pub mod directive;
 pub mod doorbell;

@@ -29,3 +29,13 @@ pub fn spawn_thread(name: &str, main: impl AsyncFnOnce() + Send + 'static) -> io
         })?;
     Ok(())
 }
+
+/// Runs hyper's own tasks on the thread that has the connection.
+#[derive(Clone, Copy, Debug)]
+pub struct OnThisThread;
+
+impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for OnThisThread {
+    fn execute(&self, task: F) {
+        tokio::task::spawn_local(task);
+    }
+}

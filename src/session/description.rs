@@ -11,6 +11,7 @@ use crate::base::peer_address::PeerAddress;
 use crate::interest::SubscriptionId;
 use crate::model;
 use crate::router::{Outboxes, Traffic};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A view of a client. It reads nothing before it is asked.
@@ -121,8 +122,11 @@ impl<'a> Description<'a> {
             account: self.account(),
             user: self.user().into(),
             has_nkey: self.has_nkey(),
-            token: self.user.profile.shown_token().into(),
-            token_user: self.user.profile.token_user().cloned(),
+            token_user: self
+                .user
+                .profile
+                .token_user()
+                .map(|user| (Arc::clone(user), self.user.profile.shown_token().into())),
             name: self.name().into(),
             language: self.language().into(),
             version: self.version().into(),

@@ -54,6 +54,7 @@ impl Endpoint {
     pub(super) fn protocol(&self) -> &'static str {
         match self.kind {
             ConnectionType::Websocket => "websocket",
+            ConnectionType::Http => "http",
             _ => "nats",
         }
     }

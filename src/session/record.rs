@@ -27,9 +27,8 @@ pub struct ConnectionRecord {
     /// The user has an nkey, and not a name.
     pub has_nkey: bool,
     /// In operator mode.
-    pub token_user: Option<Arc<TokenUser>>,
-    /// The user's token, unless it is a secret.
-    pub token: Box<str>,
+    /// The text is the token itself; empty if that is a secret.
+    pub token_user: Option<(Arc<TokenUser>, Box<str>)>,
     pub name: Box<str>,
     pub language: Box<str>,
     pub version: Box<str>,
@@ -55,7 +54,10 @@ impl ConnectionRecord {
         let texts = [&self.user, &self.name, &self.language, &self.version];
         let texts: usize = texts.iter().map(|text| text.len()).sum();
         let secured = self.secured.as_ref().map_or(0, |secured| secured.bytes());
-        let token = self.token.len() + self.token_user.as_ref().map_or(0, |user| user.bytes());
+        let token = self
+            .token_user
+            .as_ref()
+            .map_or(0, |(user, text)| user.bytes() + text.len());
         size_of::<ConnectionRecord>() + texts + secured + token
     }
 

@@ -24,8 +24,8 @@ pub struct Settings {
     pub options: Arc<Options>,
     pub info: ServerInfo,
     directory: Arc<Directory>,
-    /// For the clients of a WebSocket, if other rules hold for them.
-    websocket_directory: Option<Arc<Directory>>,
+    /// For the kinds of connections for which other rules hold.
+    other_directories: Vec<(ConnectionType, Arc<Directory>)>,
     pub accounts: Arc<Accounts>,
     /// The system account, if the server publishes events and answers requests there.
     pub system: Option<AccountId>,
@@ -76,7 +76,10 @@ impl Settings {
     ) -> Result<Settings, AccountError> {
         let accounts = Accounts::compile(&options.accounts, options.system_account)?;
         let new = |access: Access<'_>| Directory::new(&access, key);
-        let directories = (new(options.access()), options.websocket_access().map(new));
+        let others = options
+            .other_accesses()
+            .map(|(kind, access)| (kind, Arc::new(new(access))));
+        let directories = (new(options.access()), others.collect());
         let concerned = Concerned::All;
         Ok(Settings::from_parts(
             options,
@@ -99,10 +102,8 @@ impl Settings {
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
         let directory = self.directory.renewed(&options.access(), key);
-        let of_websocket = options.websocket_access().map(|access| {
-            let before = self.directory(ConnectionType::Websocket);
-            before.renewed(&access, key)
-        });
+        let renewed = |(kind, access)| (kind, Arc::new(self.directory(kind).renewed(&access, key)));
+        let others: Vec<_> = options.other_accesses().map(renewed).collect();
         let changes = match options.trust() {
             // These accounts come from the registry.
             Some(_) => Vec::new(),
@@ -111,9 +112,9 @@ impl Settings {
         let accounts = self.accounts.with(&changes)?;
         let of_users = directory.accounts_changed_since(&self.directory);
         let concerned = match of_users {
-            // Users may have changed in one of two directories. Then every session looks itself.
+            // Users may have changed in another directory. Then every session looks itself.
             Some(mut changed)
-                if of_websocket.is_none() && changes_accounts_only(&self.options, options) =>
+                if others.is_empty() && changes_accounts_only(&self.options, options) =>
             {
                 changed.extend(accounts.changed_since(&self.accounts).iter());
                 Concerned::Accounts(Arc::new(changed))
@@ -123,14 +124,14 @@ impl Settings {
         Ok(Settings::from_parts(
             options,
             info,
-            (directory, of_websocket),
+            (directory, others),
             accounts,
             concerned,
             Arc::clone(&self.capacity),
         ))
     }
 
-    /// The settings that follow these after a step of the registry ([`crate::registry::Changes`]).
+    /// The settings that follow these after a step of the registry (`registry::Changes`).
     /// The cost does not depend on the accounts that stay as they are.
     ///
     /// # Errors
@@ -149,7 +150,11 @@ impl Settings {
         Ok(Settings {
             concerned: Concerned::Accounts(accounts.changed_since(&self.accounts)),
             directory: next(&self.directory),
-            websocket_directory: self.websocket_directory.as_ref().map(next),
+            other_directories: self
+                .other_directories
+                .iter()
+                .map(|(kind, other)| (*kind, next(other)))
+                .collect(),
             accounts: Arc::new(accounts),
             ..self.clone()
         })
@@ -158,18 +163,13 @@ impl Settings {
     /// The users that clients can be that come this way.
     #[inline]
     pub fn directory(&self, kind: ConnectionType) -> &Arc<Directory> {
-        let other = self.websocket_directory.as_ref();
-        let other = other.filter(|_| kind == ConnectionType::Websocket);
-        other.unwrap_or(&self.directory)
+        let other = self.other_directories.iter().find(|(of, _)| *of == kind);
+        other.map_or(&self.directory, |(_, other)| other)
     }
 
     /// SHA-256 of the keys that clients with TLS may have. `None` allows any key.
     pub fn pinned_keys(&self, kind: ConnectionType) -> Option<&BTreeSet<[u8; 32]>> {
-        let tls = match self.websocket(kind) {
-            Some(websocket) => &websocket.tls,
-            None => &self.options.tls,
-        };
-        tls.as_ref()?.pinned_certs.as_ref()
+        self.options.tls_of(kind)?.pinned_certs.as_ref()
     }
 
     /// The time within which a client has to log in.
@@ -195,7 +195,7 @@ impl Settings {
     fn from_parts(
         options: &Options,
         mut info: ServerInfo,
-        (directory, of_websocket): (Directory, Option<Directory>),
+        (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
         accounts: Accounts,
         concerned: Concerned,
         capacity: Arc<Capacity>,
@@ -215,7 +215,7 @@ impl Settings {
             options: Arc::new(options.clone()),
             info,
             directory: Arc::new(directory),
-            websocket_directory: of_websocket.map(Arc::new),
+            other_directories,
             accounts: Arc::new(accounts),
             system: (!options.no_system_account).then_some(options.system_account),
             control_line_max: options.max_control_line as usize,

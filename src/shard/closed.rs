@@ -207,7 +207,6 @@ mod tests {
                 user: "".into(),
                 has_nkey: false,
                 token_user: None,
-                token: "".into(),
                 name: "".into(),
                 language: "".into(),
                 version: "".into(),

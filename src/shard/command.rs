@@ -7,6 +7,7 @@ use crate::base::ids::{ClientNumber, ConnectionId};
 use crate::model;
 use crate::session::close::CloseReason;
 use crate::session::description::Description;
+use crate::session::settings::Settings;
 
 /// Something to do or to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +58,8 @@ impl Sessions {
                 None => Outcome::NoSuchClient,
             },
             Command::Explain(number, operation) => self
-                .explain(*number, operation)
+                .numbered(*number)
+                .and_then(|client| explained(client, &self.settings, operation))
                 .unwrap_or(Outcome::NoSuchClient),
             Command::Wanted(subjects) => {
                 let system = self.settings.system;
@@ -69,13 +71,6 @@ impl Sessions {
         };
         self.settle();
         outcome
-    }
-
-    fn explain(&self, number: ClientNumber, operation: &Operation) -> Option<Outcome> {
-        let identity = self.numbered(number)?.identity();
-        let account = self.settings.accounts.get(identity.account)?.model();
-        let explanation = explain(identity, account, &self.settings.options.auth, operation);
-        Some(Outcome::Explained(Box::new(explanation)))
     }
 
     fn warn(&mut self, id: ConnectionId) -> Outcome {
@@ -101,4 +96,19 @@ impl Sessions {
             .clients()
             .find(|client| client.number() == number)
     }
+}
+
+fn explained(
+    client: Description<'_>,
+    settings: &Settings,
+    operation: &Operation,
+) -> Option<Outcome> {
+    let account = settings.accounts.get(client.account())?.model();
+    let explanation = explain(
+        client.identity(),
+        account,
+        &settings.options.auth,
+        operation,
+    );
+    Some(Outcome::Explained(Box::new(explanation)))
 }

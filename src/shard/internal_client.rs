@@ -31,18 +31,13 @@ impl Sessions {
 
     /// Subscriptions of clients in an account.
     pub(super) fn subscriptions_of(&self, account: AccountId) -> usize {
-        self.router.interest().subscriptions_of(account) - self.internal_subscriptions(account)
+        self.router.interest().subscriptions_of(account)
+            - self.internal_subscriptions(account..=account)
     }
 
-    /// The server's own subscriptions in an account.
-    pub(super) fn internal_subscriptions(&self, account: AccountId) -> usize {
-        self.internal_sessions(account..=account)
-            .map(|session| session.subscription_count())
-            .sum()
-    }
-
-    pub(super) fn all_internal_subscriptions(&self) -> usize {
-        self.internal_sessions(..)
+    /// The server's own subscriptions in these accounts.
+    pub(super) fn internal_subscriptions(&self, accounts: impl RangeBounds<AccountId>) -> usize {
+        self.internal_sessions(accounts)
             .map(|session| session.subscription_count())
             .sum()
     }

@@ -471,7 +471,7 @@ impl Shard {
             ..
         } = &self.sessions;
         let interest = router.interest();
-        let of_server = self.sessions.all_internal_subscriptions();
+        let of_server = self.sessions.internal_subscriptions(..);
         Snapshot {
             connections: self.sessions.client_count(),
             subscriptions: interest.subscription_count() - of_server,

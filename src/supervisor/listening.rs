@@ -6,21 +6,24 @@
 use super::process_files::{PortsList, urls};
 use crate::base::go_text::go_error;
 use crate::config::{Options, Tls, host_port};
+use crate::model::ConnectionType;
 use crate::runtime::acceptor::{ListenerKind, ListeningSocket, ListeningSockets};
 use crate::runtime::files::tls_files;
 use crate::runtime::listener;
 use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
-use crate::wire::listener::{ListenerPolicies, ListenerPolicy};
+use crate::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use crate::wire::tls::Acceptor;
 use crate::wire::websocket;
 use std::fmt;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 
 /// Lists in the ports file.
 const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
+const GATEWAY: &str = "http_gateway";
 
 /// The `tls` blocks of the options, ready for handshakes.
 #[derive(Debug, Default)]
@@ -28,6 +31,7 @@ pub(super) struct TlsBlocks {
     /// For the client port and the monitoring port.
     pub(super) clients: Option<Arc<Acceptor>>,
     websocket: Option<Arc<Acceptor>>,
+    gateway: Option<Arc<Acceptor>>,
 }
 
 impl TlsBlocks {
@@ -41,13 +45,11 @@ impl TlsBlocks {
             warnings.into_iter().for_each(&warn);
             Ok::<_, String>(loaded)
         };
-        let websocket = options.websocket.as_ref();
+        let of = |kind| options.tls_of(kind).map(load).transpose();
         Ok(TlsBlocks {
-            clients: options.tls.as_ref().map(load).transpose()?,
-            websocket: websocket
-                .and_then(|websocket| websocket.tls.as_ref())
-                .map(load)
-                .transpose()?,
+            clients: of(ConnectionType::Standard)?,
+            websocket: of(ConnectionType::Websocket)?,
+            gateway: of(ConnectionType::Http)?,
         })
     }
 }
@@ -82,7 +84,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             proxy_protocol: options.proxy_protocol,
             allow_non_tls: options.allow_non_tls,
             tls: tls.clients.clone(),
-            websocket: None,
+            ..ListenerPolicy::default()
         },
         announcement: "Listening for client connections on ".to_owned(),
         ports: (
@@ -123,8 +125,29 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
         ),
         ports: (WEBSOCKET, websocket.scheme()),
     });
+    let gateway = options.http_gateway.as_ref().map(|gateway| {
+        let scheme = if gateway.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        Listener {
+            address: ListenerAddress::Port {
+                host: &gateway.host,
+                port: gateway.port,
+            },
+            policy: ListenerPolicy {
+                tls: tls.gateway.clone(),
+                gateway: Some(Arc::new(gateway.clone())),
+                ..ListenerPolicy::default()
+            },
+            announcement: format!("Listening for HTTP clients on {scheme}://"),
+            ports: (GATEWAY, scheme),
+        }
+    });
     port.into_iter()
         .chain(websocket)
+        .chain(gateway)
         .chain(unix_socket)
         .collect()
 }
@@ -134,6 +157,21 @@ pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
     let listeners = listeners(options, tls).into_iter();
     listeners
         .map(|listener| Arc::new(listener.policy))
+        .collect()
+}
+
+/// Takes the sockets on which the thread for HTTP accepts.
+pub(super) fn take_relayed(
+    all: &mut ListeningSockets,
+    policies: &ListenerPolicies,
+) -> Vec<(ListenerId, OwnedFd)> {
+    let numbered = (0..)
+        .map(ListenerId)
+        .zip(&mut all.sockets)
+        .zip(policies.iter());
+    let relayed = numbered.filter(|(_, policy)| policy.is_relayed());
+    relayed
+        .filter_map(|((id, one), _)| Some((id, one.socket.take()?)))
         .collect()
 }
 
@@ -260,7 +298,7 @@ fn open_port(
         }
     })?;
     let socket = ListeningSocket {
-        socket,
+        socket: Some(socket),
         kind: ListenerKind::Port,
     };
     let opened = OpenListener {
@@ -282,7 +320,7 @@ fn open_unix_socket(
         format!("Error listening on Unix socket: {path}, {why:?}")
     })?;
     let socket = ListeningSocket {
-        socket,
+        socket: Some(socket),
         kind: ListenerKind::UnixSocket,
     };
     let opened = OpenListener {

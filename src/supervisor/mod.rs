@@ -28,6 +28,7 @@ use crate::config::tls::HandshakeFirst;
 use crate::config::{
     FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port,
 };
+use crate::gateway::{self, Gateway};
 use crate::logger::Logger;
 use crate::lookup::{self, Fetched, Lookups, TokenSource};
 use crate::model::Auth;
@@ -42,6 +43,7 @@ use crate::runtime::machine::locked_memory;
 use crate::runtime::probe;
 use crate::session::settings::Settings;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
+use crate::wire::listener::ListenerId;
 use crate::wire::tls::Acceptor;
 use accounts::{OperatorMode, Waiter};
 use lame_duck::LameDuck;
@@ -54,6 +56,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signals::Inbox;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
@@ -121,6 +124,8 @@ struct Broker<'a> {
     operator_mode: Option<OperatorMode>,
     /// In operator mode, or with an auth callout.
     lookups: Option<Lookups>,
+    /// With the HTTP gateway, or WebSocket over HTTP/2.
+    gateway: Option<Gateway>,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,
     services: Option<system::SystemServices>,
@@ -192,7 +197,7 @@ impl<'a> Broker<'a> {
         let tls = TlsBlocks::load(options, warn)?;
         process::raise_descriptor_limit(logger);
         let monitor = open_monitor(options, tls.clients.as_deref(), logger)?;
-        let (listening_sockets, listeners) = OpenListeners::open(options, || inbox.keep_all())?;
+        let (mut listening_sockets, listeners) = OpenListeners::open(options, || inbox.keep_all())?;
         let address = listeners.client_address();
         let mut info = server_info(options, &server_id, address);
         info.websocket = options.websocket.as_ref().and_then(|websocket| {
@@ -221,6 +226,7 @@ impl<'a> Broker<'a> {
             messages, sender, ..
         } = inbox;
         let listener_policies = listening::policies(options, &tls);
+        let relayed = listening::take_relayed(&mut listening_sockets, &listener_policies);
         let Spawned {
             bells,
             account_changes,
@@ -259,6 +265,7 @@ impl<'a> Broker<'a> {
             reloading: None,
             operator_mode,
             lookups: None,
+            gateway: None,
             ports_file: None,
             monitor: None,
             services: None,
@@ -275,6 +282,7 @@ impl<'a> Broker<'a> {
         if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
         }
+        broker.start_gateway(relayed)?;
         for line in broker.listeners.announcements(options) {
             broker.info(line);
         }
@@ -327,6 +335,27 @@ impl<'a> Broker<'a> {
             drop(sender.send(Message::Fetched(fetched)))
         });
         self.lookups = Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+        Ok(())
+    }
+
+    /// Starts the thread for HTTP, if it has a listener.
+    fn start_gateway(&mut self, sockets: Vec<(ListenerId, OwnedFd)>) -> Result<(), String> {
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let dependencies = gateway::Dependencies {
+            bells: self.bells.clone(),
+            clock: self.clock,
+            logger: self.logger.clone(),
+            secrets: process::secrets()?.into(),
+            has_operators: self.operator_mode.is_some(),
+        };
+        let gateway = Gateway::start(
+            sockets,
+            self.running.listener_policies.clone(),
+            dependencies,
+        );
+        self.gateway = Some(gateway.map_err(|error| format!("Could not start a thread: {error}"))?);
         Ok(())
     }
 
@@ -560,6 +589,7 @@ impl<'a> Broker<'a> {
         self.lame_duck.begin();
         self.info("Entering lame duck mode, stop accepting new clients");
         self.announce_departure(Departure::LameDuck);
+        self.gateway = None;
         self.listeners.remove_files();
         let duration = self.running.settings.options.lame_duck_duration;
         self.service_manager.lame_duck(duration);
@@ -578,6 +608,7 @@ impl<'a> Broker<'a> {
         self.announce_departure(Departure::Shutdown);
         self.services = None;
         self.monitor = None;
+        self.gateway = None;
         self.listeners.remove_files();
         self.service_manager.stopping();
         // From here on only the wait below limits the time.

@@ -235,6 +235,9 @@ impl Broker<'_> {
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
         self.running.tls = tls;
+        if let Some(gateway) = &self.gateway {
+            gateway.reload(reload.listener_policies.clone());
+        }
         if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
             mode.reload(resolver);
         }

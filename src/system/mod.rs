@@ -283,7 +283,8 @@ impl SystemService {
                     publish(publication, &mut conversation);
                 }
                 Event::Heard(Ok(Heard::Message(message))) => self.admit(message, &mut conversation),
-                Event::Heard(Ok(Heard::Pong | Heard::Written)) => {}
+                Event::Heard(Ok(Heard::Pong | Heard::Written | Heard::Info(_))) => {}
+                Event::Heard(Ok(Heard::Error(text))) => return Err(io::Error::other(text)),
                 Event::Heard(Err(error)) => return Err(error),
             }
             if !self.is_busy[Asker::Operator as usize] {
@@ -332,7 +333,8 @@ impl SystemService {
             match conversation.hear().await? {
                 Heard::Pong => return Ok(()),
                 Heard::Message(message) => self.admit(message, conversation),
-                Heard::Written => {}
+                Heard::Written | Heard::Info(_) => {}
+                Heard::Error(text) => return Err(io::Error::other(text)),
             }
         }
     }

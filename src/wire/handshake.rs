@@ -91,6 +91,15 @@ pub struct ClientFacts {
     pub introduction: Option<Box<Introduction>>,
 }
 
+/// The result of a handshake that another thread has made. That thread keeps the client's socket
+/// and its TLS, and passes the bytes on.
+#[derive(Debug)]
+pub struct Relayed {
+    pub facts: ClientFacts,
+    /// For a WebSocket.
+    pub framing: Option<Box<Framing>>,
+}
+
 /// Why no session begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {

@@ -7,6 +7,7 @@
 use super::handshake::Greeting;
 use super::tls::Acceptor;
 use super::websocket;
+use crate::config::HttpGateway;
 use crate::config::tls::HandshakeFirst;
 use crate::model::ConnectionType;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ pub struct ListenerPolicy {
     pub tls: Option<Arc<Acceptor>>,
     /// Connections begin with a request for a WebSocket, behind TLS.
     pub websocket: Option<Arc<websocket::Policy>>,
+    /// Connections bring requests for the HTTP gateway.
+    pub gateway: Option<Arc<HttpGateway>>,
 }
 
 /// What the clients of a listener learn about TLS before they use it.
@@ -56,10 +59,16 @@ impl ListenerPolicy {
         self.proxy_protocol || self.tls.is_some() || self.websocket.is_some()
     }
 
+    /// Whether the thread for HTTP accepts its connections, instead of shard 0.
+    pub fn is_relayed(&self) -> bool {
+        self.gateway.is_some() || self.websocket.as_ref().is_some_and(|own| own.options.http2)
+    }
+
     /// How its clients connect, for users who may not come in every way.
     pub fn connection_type(&self) -> ConnectionType {
         match self.websocket {
             Some(_) => ConnectionType::Websocket,
+            None if self.gateway.is_some() => ConnectionType::Http,
             None => ConnectionType::Standard,
         }
     }

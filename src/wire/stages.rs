@@ -86,6 +86,16 @@ impl Stages {
         }
     }
 
+    /// For a WebSocket whose handshake another thread has made.
+    pub fn relayed(framing: Box<Framing>) -> Stages {
+        Stages {
+            handshake: None,
+            tls: None,
+            websocket: Some(framing),
+            outgoing: Vec::new(),
+        }
+    }
+
     /// The handshake, until it is over.
     pub fn handshake(&mut self) -> Option<&mut Handshake> {
         self.handshake.as_deref_mut()

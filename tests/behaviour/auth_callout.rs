@@ -136,13 +136,9 @@ fn local(server: &Server, user: &str) -> RawClient {
 
 fn the_service_chooses_account_and_permissions(launch: Launch) {
     let (server, mut service) = start(launch, 30, "");
-    let mut ann = knock(
-        server.address(),
-        &format!(r#"{ANN},"name":"app","jwt":"any""#),
-    );
+    let mut ann = knock(server.address(), &format!(r#"{ANN},"name":"app""#));
     let request = service.grant(json!({"pub": {"deny": ["secret"]}}), json!({"name": "Ann"}));
-    let options =
-        json!({"user": "ann", "pass": "secret", "name": "app", "jwt": "any", "protocol": 0});
+    let options = json!({"user": "ann", "pass": "secret", "name": "app",  "protocol": 0});
     assert_eq!(request["connect_opts"], options);
     let id = &request["client_info"]["id"];
     let client = json!({"host": "127.0.0.1", "id": id, "user": "ann", "name": "app", "kind": "Client", "type": "nats"});

@@ -206,7 +206,8 @@ fn a_url_has_the_tokens(launch: Launch) {
 }
 
 /// Lets a user in whose account the cache has to ask for.
-fn fill_cache(server: &Server, realm: &Realm, account: &KeyPair) {
+/// `before` are the answers of other services.
+fn fill_cache(server: &Server, realm: &Realm, account: &KeyPair, before: &[&[u8]]) {
     let Admin(mut service) = Admin::join(server, realm);
     service.subscribe(&format!(
         "$SYS.REQ.ACCOUNT.{}.CLAIMS.LOOKUP",
@@ -214,7 +215,9 @@ fn fill_cache(server: &Server, realm: &Realm, account: &KeyPair) {
     ));
     let mut client = user_of(server, account);
     let reply = service.message().expect("a request").reply;
-    service.publish(&reply, b"");
+    before
+        .iter()
+        .for_each(|answer| service.publish(&reply, answer));
     service.publish(&reply, account_token(realm, account, json!({})).as_bytes());
     client.expect_line("PONG");
 }
@@ -229,8 +232,8 @@ fn a_cache_asks_the_system_account(launch: Launch) {
     );
     let [first, second, unknown] = [(); 3].map(|()| KeyPair::new_account());
     let mut stranger = user_of(&server, &unknown);
-    fill_cache(&server, &realm, &first);
-    fill_cache(&server, &realm, &second);
+    fill_cache(&server, &realm, &first, &[]);
+    fill_cache(&server, &realm, &second, &[]);
     assert!(file(&folder, &second).exists());
     assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 2);
     refused(&mut stranger);
@@ -256,7 +259,7 @@ fn a_cache_keeps_no_outdated_token(shards: u32) {
     let options = "type: cache, ttl: \"1h\", timeout: \"20s\"";
     let server = start_on_directory(Launch::trunkline(shards), &realm, &folder, options);
     member_of(&server, &fresh);
-    fill_cache(&server, &realm, &stale);
+    fill_cache(&server, &realm, &stale, &[b""]);
     let revoking = account_token(
         &realm,
         &updated,

@@ -23,6 +23,7 @@ pub(crate) mod http;
 mod server;
 mod tls;
 pub(crate) mod tokens;
+pub(crate) mod websocket;
 
 pub(crate) use client::{Message, RawClient};
 pub(crate) use server::{Folder, Launch, Server, wait_until};

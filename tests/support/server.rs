@@ -257,6 +257,13 @@ impl Server {
             .expect("the ports file names the WebSocket port")
     }
 
+    pub(crate) fn gateway(&self) -> SocketAddr {
+        let address = self
+            .ports_file()
+            .and_then(|ports| address_of(&ports["http_gateway"][0]));
+        address.expect("the ports file names the port of the HTTP gateway")
+    }
+
     /// The process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()

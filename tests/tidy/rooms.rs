@@ -28,10 +28,6 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it reads flags and files; it does not know how shards use the values",
     ),
     (
-        &["registry"],
-        "it makes accounts of tokens, with the checks of a configuration; it fetches nothing itself",
-    ),
-    (
         &["protocol", "wire"],
         "they know bytes and operations, but neither their sender nor their effect",
     ),
@@ -62,6 +58,10 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
     (
         &["shard"],
         "it is one core's state machine, sans-IO: the simulator must be able to drive it without a kernel",
+    ),
+    (
+        &["registry"],
+        "it makes accounts of tokens for the settings of shards; it fetches nothing itself",
     ),
     (
         &["logger"],

@@ -221,6 +221,7 @@ impl Runner for Fresh<'_> {
                 protocol: server.wire(),
                 credentials: Credentials::default(),
                 tls: started.tls.clone(),
+                is_websocket: started.is_websocket,
             },
             pid: Some(started.pid()),
             directory: Some(started.directory()),

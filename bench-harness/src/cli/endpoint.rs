@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The server")]
 pub(super) struct Endpoint {
-    /// Address of a running server: localhost:4222, nats://name:word@host, or unix:/path of a Unix
-    /// socket
+    /// Address of a running server: localhost:4222, nats://name:word@host, ws://host:8080, or
+    /// unix:/path of a Unix socket
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4222")]
     server: String,
     /// Protocol [default: nats, or what the address says]
@@ -46,7 +46,9 @@ enum Speech {
 }
 
 impl Speech {
-    const SCHEMES: [(&str, Speech); 5] = [
+    const SCHEMES: [(&str, Speech); 7] = [
+        ("ws://", Speech::Nats),
+        ("wss://", Speech::Nats),
         ("nats://", Speech::Nats),
         ("tls://", Speech::Nats),
         ("redis://", Speech::Resp),
@@ -76,7 +78,12 @@ impl Endpoint {
         if let Some(path) = self.server.strip_prefix("unix:") {
             return self.unix_target(path);
         }
-        let is_secure = self.server.starts_with("tls://");
+        let (is_secure, web_port) = match self.server.split_once("://") {
+            Some(("tls", _)) => (true, None),
+            Some(("ws", _)) => (false, Some(80)),
+            Some(("wss", _)) => (true, Some(443)),
+            _ => (false, None),
+        };
         let scheme = Speech::SCHEMES
             .iter()
             .find_map(|(scheme, speech)| Some((self.server.strip_prefix(scheme)?, *speech)));
@@ -89,7 +96,12 @@ impl Endpoint {
             None => (None, rest),
         };
         Ok(Target {
-            address: resolve(place.trim_end_matches('/'), speech.port())?.into(),
+            address: resolve(
+                place.trim_end_matches('/'),
+                web_port.unwrap_or_else(|| speech.port()),
+            )?
+            .into(),
+            is_websocket: web_port.is_some(),
             protocol: speech.protocol(),
             credentials: self.credentials(who)?,
             tls: self.tls.wanted(is_secure, place)?,
@@ -101,6 +113,7 @@ impl Endpoint {
             address: Address::Unix(path.trim_start_matches("//").into()),
             protocol: self.protocol.unwrap_or(Speech::Nats).protocol(),
             credentials: self.credentials(None)?,
+            is_websocket: false,
             // The name of a server in a certificate is that of its machine.
             tls: self.tls.wanted(false, "localhost")?,
         })

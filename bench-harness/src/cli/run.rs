@@ -254,6 +254,7 @@ impl Arguments {
             protocol: server.wire(),
             credentials: given.credentials,
             tls: started.tls.clone(),
+            is_websocket: started.is_websocket,
         };
         Ok((Some(started), identity, target))
     }

@@ -112,6 +112,7 @@ pub fn run(
         protocol: plan.server.wire(),
         credentials: Credentials::default(),
         tls: started.tls.clone(),
+        is_websocket: started.is_websocket,
     };
     let mut api = Api::open(&target)?;
     api.request(&format!("STREAM.CREATE.{STREAM}"), &config())?;

@@ -6,6 +6,7 @@ use super::counters::Counters;
 use super::pacing::Clock;
 use super::socket::Socket;
 use super::subscriber::Ignore;
+use super::websocket::WebSocket;
 use super::{Address, LoadError, Target};
 use crate::wire::{Greeting, Handshake, Wire};
 use mio::{Events, Interest, Poll, Token};
@@ -171,7 +172,7 @@ impl<W: Wire> Batch<'_, W> {
 
     fn connected(&mut self, index: usize) -> Result<(), LoadError> {
         let opening = &mut self.opening[index];
-        let socket = &opening.connection.pipe.socket;
+        let socket = &opening.connection.pipe.transport.socket;
         let connected = socket.is_connected();
         if !connected.map_err(unreachable(&self.target.address))? {
             return Ok(());
@@ -179,7 +180,7 @@ impl<W: Wire> Batch<'_, W> {
         socket.send_at_once().map_err(machine("set up a socket"))?;
         match &self.target.tls {
             None => self.open(index),
-            Some(tls) if tls.is_first => self.begin_tls(index),
+            Some(tls) if tls.is_first || self.target.is_websocket => self.begin_tls(index),
             Some(_) => {
                 opening.stage = Stage::Greeting;
                 Ok(())
@@ -190,6 +191,10 @@ impl<W: Wire> Batch<'_, W> {
     /// Sends the driver's first bytes.
     fn open(&mut self, index: usize) -> Result<(), LoadError> {
         let opening = &mut self.opening[index];
+        if self.target.is_websocket {
+            opening.connection.pipe.websocket =
+                Some(Box::new(WebSocket::new(&self.target.address)));
+        }
         opening
             .connection
             .wire
@@ -216,7 +221,7 @@ impl<W: Wire> Batch<'_, W> {
     fn begin_tls(&mut self, index: usize) -> Result<(), LoadError> {
         let opening = &mut self.opening[index];
         if let Some(tls) = &self.target.tls {
-            let begun = opening.connection.pipe.secure(tls);
+            let begun = opening.connection.pipe.transport.secure(tls);
             begun.map_err(insecure(&self.target.address))?;
         }
         opening.connection.wire.secured();
@@ -228,6 +233,7 @@ impl<W: Wire> Batch<'_, W> {
         let connection = &mut self.opening[index].connection;
         let is_over = connection
             .pipe
+            .transport
             .handshake()
             .map_err(insecure(&self.target.address))?;
         if is_over {

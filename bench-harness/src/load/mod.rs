@@ -9,6 +9,7 @@
 //! | `publisher`, `subscriber`, `churn` | the roles |
 //! | `connection` | a socket, its protocol driver and its buffers |
 //! | `pipe` | a socket, with or without TLS |
+//! | `websocket` | frames of a WebSocket |
 //! | `socket` | the address of a server, and sockets of TCP and Unix |
 //! | `connect` | opens connections |
 //! | `frames` | rendered publish operations |
@@ -45,6 +46,7 @@ mod subscriber;
 mod summary;
 mod threads;
 mod verdict;
+mod websocket;
 mod worker;
 
 use std::sync::atomic::AtomicBool;
@@ -71,6 +73,8 @@ pub struct Target {
     pub credentials: Credentials,
     /// `None`: without TLS.
     pub tls: Option<Tls>,
+    /// The protocol travels in a WebSocket.
+    pub is_websocket: bool,
 }
 
 /// Settings of the generator, which depend on the machine and not on the scenario.

@@ -1,9 +1,10 @@
-//! A non-blocking socket, with or without TLS. *Hot path.*
+//! A non-blocking socket, with or without TLS and WebSocket. *Hot path.*
 //!
 //! With TLS, only a read that would block shows that the socket is empty, and written bytes may
 //! still have to be sent ([`Pipe::finish`]).
 
 use super::socket::Socket;
+use super::websocket::WebSocket;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 use std::io::{self, Read, Write};
@@ -21,20 +22,74 @@ pub struct Tls {
 
 #[derive(Debug)]
 pub(super) struct Pipe {
-    pub(super) socket: Socket,
-    tls: Option<Box<ClientConnection>>,
+    pub(super) transport: Transport,
+    pub(super) websocket: Option<Box<WebSocket>>,
 }
 
 impl Pipe {
     pub(super) fn new(socket: Socket) -> Pipe {
-        Pipe { socket, tls: None }
+        Pipe {
+            transport: Transport { socket, tls: None },
+            websocket: None,
+        }
     }
 
     /// Whether a read that does not fill its buffer has emptied the socket.
     pub(super) fn short_read_is_last(&self) -> bool {
-        self.tls.is_none()
+        self.transport.tls.is_none() && self.websocket.is_none()
     }
 
+    /// Sends what is left of frames and records. Returns whether that is all sent.
+    pub(super) fn finish(&mut self) -> io::Result<bool> {
+        while let Some(websocket) = self.websocket.as_mut().filter(|own| !own.unsent.is_empty()) {
+            match self.transport.write(&websocket.unsent) {
+                Ok(written) => drop(websocket.unsent.drain(..written)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        self.transport.finish()
+    }
+}
+
+impl Read for Pipe {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let read = self.transport.read(buffer)?;
+            let Some(websocket) = self.websocket.as_mut().filter(|_| read > 0) else {
+                return Ok(read);
+            };
+            if let data @ 1.. = websocket.unframe(&mut buffer[..read])? {
+                return Ok(data);
+            }
+        }
+    }
+}
+
+impl Write for Pipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if !self.finish()? {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        match &mut self.websocket {
+            Some(websocket) => Ok(websocket.frame(bytes)),
+            None => self.transport.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.transport.flush()
+    }
+}
+
+/// The socket with its TLS.
+#[derive(Debug)]
+pub(super) struct Transport {
+    pub(super) socket: Socket,
+    tls: Option<Box<ClientConnection>>,
+}
+
+impl Transport {
     /// Uses TLS from now on.
     pub(super) fn secure(&mut self, tls: &Tls) -> io::Result<()> {
         let connection = ClientConnection::new(Arc::clone(&tls.config), tls.name.clone());
@@ -59,7 +114,7 @@ impl Pipe {
     }
 
     /// Sends encrypted bytes. Returns whether none are left.
-    pub(super) fn finish(&mut self) -> io::Result<bool> {
+    fn finish(&mut self) -> io::Result<bool> {
         let Some(tls) = &mut self.tls else {
             return Ok(true);
         };
@@ -75,7 +130,7 @@ impl Pipe {
     }
 }
 
-impl Read for Pipe {
+impl Read for Transport {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else {
             return self.socket.read(buffer);
@@ -103,7 +158,7 @@ impl Read for Pipe {
     }
 }
 
-impl Write for Pipe {
+impl Write for Transport {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !self.finish()? {
             return Err(io::ErrorKind::WouldBlock.into());

@@ -224,6 +224,7 @@ mod tests {
             protocol: crate::wire::Protocol::Nats,
             credentials: crate::wire::Credentials::default(),
             tls: None,
+            is_websocket: false,
         };
         let names = Names::new(&scenario, "tag");
         let plans = threads(&scenario, &target, &names, 2);

@@ -49,6 +49,7 @@ pub struct Started {
     pub command: Vec<String>,
     /// How to speak TLS with it, if it does.
     pub tls: Option<Tls>,
+    pub is_websocket: bool,
     child: Child,
     /// The process that listens. If the command is a script, this is another process than the
     /// child.
@@ -221,6 +222,7 @@ fn try_start(server: &Server, program: &Path, cores: &[usize]) -> Result<Started
     let mut started = Started {
         serving: child.id(),
         address,
+        is_websocket: server.websocket,
         socket: server.unix.then(|| directory.path().join(SOCKET)),
         tls,
         command,

@@ -17,11 +17,13 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 4] = [
+pub const TRUNKLINES: [&str; 6] = [
     TRUNKLINE,
     "trunkline-sync-2m",
     "trunkline-tls",
     "trunkline-unix",
+    "trunkline-ws",
+    "trunkline-wss",
 ];
 
 /// A server that can be started.
@@ -48,6 +50,9 @@ pub struct Server {
     /// The server listens on the Unix socket `{socket}` instead of a port.
     #[serde(default)]
     pub unix: bool,
+    /// The port is one for WebSocket.
+    #[serde(default)]
+    pub websocket: bool,
     #[serde(default)]
     pub ready: Ready,
     #[serde(default)]
@@ -161,7 +166,7 @@ fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError
 }
 
 impl Server {
-    const NAMES: [&str; 13] = [
+    const NAMES: [&str; 14] = [
         "about",
         "protocol",
         "command",
@@ -169,6 +174,7 @@ impl Server {
         "config",
         "tls",
         "unix",
+        "websocket",
         "ready",
         "get",
         "cannot",
@@ -304,12 +310,16 @@ mod tests {
             "nats-server",
             "nats-server-always",
             "nats-server-tls",
+            "nats-server-ws",
+            "nats-server-wss",
             "redis",
             "simplest-broker",
             "trunkline",
             "trunkline-sync-2m",
             "trunkline-tls",
             "trunkline-unix",
+            "trunkline-ws",
+            "trunkline-wss",
         ];
         assert_eq!(names, expected);
         for server in table.servers() {

@@ -33,6 +33,7 @@ pub(crate) fn target(protocol: Protocol, address: SocketAddr) -> Target {
         protocol,
         credentials: Credentials::default(),
         tls: None,
+        is_websocket: false,
     }
 }
 

@@ -15,6 +15,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "authorization.default_permissions" => permissions::of_authorization,
         "authorization.users" => users::of_authorization,
         "default_sentinel" => operators::sentinel,
+        "http_gateway" => websocket::gateway,
         "jetstream" => jetstream::of_server,
         "mappings" => mappings::of_server,
         "operator" => operators::operators,

@@ -243,7 +243,8 @@ fn a_fault_says_which_values_are_right() {
         ),
         (
             "authorization { auth_callout {} }",
-            "auth_callout is not supported yet",
+            "Authorization callouts require an issuer to be specified\n\
+             Authorization callouts require authorized users to be specified",
         ),
         ("authorization { password: x }", "a password needs a user"),
     ] {

@@ -1,4 +1,4 @@
-//! Reads the WebSocket block.
+//! Reads the blocks for WebSocket and for the HTTP gateway.
 //!
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
@@ -6,7 +6,7 @@ use super::values::shown;
 use super::{Field, Placed, Reader, tls};
 use crate::config::HostPort;
 use crate::config::language::{Map, Value};
-use crate::config::websocket::{Origin, Websocket};
+use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
 
 /// `websocket`.
@@ -14,7 +14,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut websocket = Websocket::default();
     for part in reader.parts("websocket", field.map()) {
         match part.name() {
-            "listen" => listen(reader, &part, &mut websocket),
+            "listen" => (websocket.host, websocket.port) = listen(reader, &part),
+            "http2" => websocket.http2 = part.switch(),
             "host" => part.text().clone_into(&mut websocket.host),
             "port" => websocket.port = port(reader, &part),
             "advertise" => websocket.advertise = advertise(reader, &part),
@@ -41,7 +42,37 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if websocket.port.is_some() && websocket.tls.is_none() && !websocket.no_tls {
         reader.fault(field.position(), "websocket requires TLS configuration");
     }
+    if websocket.http2 && websocket.tls.is_none() {
+        reader.fault(
+            field.position(),
+            "websocket: http2 requires TLS configuration",
+        );
+    }
     reader.draft.options.websocket = Some(websocket).filter(|block| block.port.is_some());
+}
+
+/// `http_gateway`.
+pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let (mut gateway, mut port, mut no_tls) = (HttpGateway::default(), None, false);
+    for part in reader.parts("http_gateway", field.map()) {
+        match part.name() {
+            "listen" => (gateway.host, port) = listen(reader, &part),
+            "tls" => gateway.tls = Some(tls::read(reader, &part)),
+            "no_tls" => no_tls = part.switch(),
+            "allowed_origins" => gateway.allowed_origins = origins(reader, &part),
+            _ => part.misshapen(),
+        }
+    }
+    if gateway.tls.is_none() && !no_tls {
+        reader.fault(
+            field.position(),
+            "http_gateway requires TLS configuration, or no_tls: true",
+        );
+    }
+    match port {
+        Some(port) => reader.draft.options.http_gateway = Some(HttpGateway { port, ..gateway }),
+        None => reader.fault(field.position(), "http_gateway needs a port in listen"),
+    }
 }
 
 fn text(field: &Field<'_>) -> Option<String> {
@@ -49,13 +80,13 @@ fn text(field: &Field<'_>) -> Option<String> {
 }
 
 /// The address in one: a port alone, or `host:port`.
-fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>, websocket: &mut Websocket) {
+fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
     match super::values::address(field.key, field.value()) {
-        Ok((host, number)) => {
-            host.clone_into(&mut websocket.host);
-            websocket.port = checked_port(reader, field, number);
+        Ok((host, number)) => (host.to_owned(), checked_port(reader, field, number)),
+        Err(reason) => {
+            reader.fault(field.position(), reason);
+            (String::new(), None)
         }
-        Err(reason) => reader.fault(field.position(), reason),
     }
 }
 

@@ -148,6 +148,7 @@ pub const HEADINGS: &[&str] = &[
     JETSTREAM,
     TLS,
     WEBSOCKET,
+    GATEWAY,
     PROXIES,
 ];
 
@@ -157,6 +158,7 @@ const ACCOUNT: &str = "An account, in `accounts`";
 const EXPORT: &str = "An export, in `exports`";
 const IMPORT: &str = "An import, in `imports`";
 const MAPPING: &str = "A destination, in `mappings`";
+const GATEWAY: &str = "HTTP gateway, in `http_gateway`";
 const CALLOUT: &str = "Auth callout, in `authorization { auth_callout }`";
 const RESOLVER: &str = "A resolver, in `resolver`";
 const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
@@ -173,7 +175,7 @@ pub static BLOCKS: &[Row] = &[
     part(USER, &["user.permissions", "user.permission", "user.authorization"], MAP,
         "What the user may do (default: everything)"),
     part(USER, &["user.allowed_connection_types", "user.connection_types", "user.clients"], TEXTS,
-        "How the user may connect: `STANDARD`, `WEBSOCKET`, `LEAFNODE`, `LEAFNODE_WS`, `MQTT`, `MQTT_WS`, `IN_PROCESS` \
+        "How the user may connect: `STANDARD`, `WEBSOCKET`, `LEAFNODE`, `LEAFNODE_WS`, `MQTT`, `MQTT_WS`, `IN_PROCESS`, `HTTP` \
          (default: any way)"),
     part(USER, &["user.proxy_required"], SWITCH, "Whether the client must come through a trusted proxy"),
     part(USER, &["user.peer_user"], TEXT_OR_INTEGER,
@@ -366,6 +368,7 @@ pub static BLOCKS: &[Row] = &[
         "Origins whose pages may connect, such as `https://example.com` (default: all)").refused(),
     part(WEBSOCKET, &["websocket.compression", "websocket.compress"], SWITCH, "Whether clients may ask for compressed messages")
         .default("false").refused(),
+    part(WEBSOCKET, &["websocket.http2"], SWITCH, "Whether clients with TLS may use HTTP/2 (RFC 8441); only Trunkline has it").default("false").refused(),
     part(WEBSOCKET, &["websocket.handshake_timeout"], DURATION, "Time that TLS and the request may take together").default("10s").refused(),
     part(WEBSOCKET, &["websocket.authorization", "websocket.authentication"], MAP,
         "One user or token for WebSocket clients, instead of the server's: a map with the next four keys").refused(),
@@ -381,6 +384,12 @@ pub static BLOCKS: &[Row] = &[
     part(WEBSOCKET, &["websocket.token_cookie"], TEXT, "Cookie with the token").refused(),
     part(WEBSOCKET, &["websocket.headers"], MAP, "Additional headers of the response that accepts a client, with their values").refused(),
     part(WEBSOCKET, &["websocket.ping_interval"], DURATION, "Time between PINGs to a quiet WebSocket client (default: the server's)").refused(),
+
+    part(GATEWAY, &["http_gateway.listen"], ADDRESS, "Address and port, or a port on all addresses; -1 for a free port").refused(),
+    part(GATEWAY, &["http_gateway.tls"], MAP, "TLS of this port; its keys are above"),
+    part(GATEWAY, &["http_gateway.no_tls"], SWITCH, "Whether the port may work without `tls`").default("false").refused(),
+    part(GATEWAY, &["http_gateway.allowed_origins"], TEXTS,
+        "Origins whose pages may send requests, such as `https://example.com` (default: none)").refused(),
 
     part(PROXIES, &["proxies.trusted"], LIST, "Trusted proxies: maps with the `key` of each"),
     part(PROXIES, &["proxy.key", "proxy.public_key"], TEXT, "The proxy's public nkey"),

@@ -216,6 +216,18 @@ pub(super) fn system_account(options: &Options) -> String {
     account.map_or_else(String::new, |account| account.name.clone())
 }
 
+/// As [`websocket`].
+pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
+    let without_tls = |options: &Options| {
+        let mut gateway = options.http_gateway.clone()?;
+        Some((gateway.tls.take().map(|tls| tls.map), gateway))
+    };
+    match without_tls(old) == without_tls(new) {
+        true => Ok(Vec::new()),
+        false => Err("config reload not supported for HttpGateway".to_owned()),
+    }
+}
+
 pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
     match old.auth_callout == new.auth_callout {
         true => Ok(Vec::new()),

@@ -67,6 +67,12 @@ impl Pump {
         let shard = &mut self.io.shard;
         match directive {
             Directive::Adopt(arrival) => self.newcomers.push_back(arrival),
+            Directive::Place(accepted) => {
+                if let Some(acceptor) = &mut self.acceptor {
+                    self.newcomers
+                        .extend(acceptor.take(accepted, self.io.now, &mut self.io.log));
+                }
+            }
             Directive::Checked(id, result) => shard.checked(id, result),
             Directive::FilesDone(works) => {
                 for done in works {

@@ -12,7 +12,7 @@ use crate::base::limits::CHORE_STEPS;
 use crate::base::log::Record;
 use crate::runtime::balance::{Balance, Loads};
 use crate::runtime::clock::Clock;
-use crate::runtime::directive::Arrival;
+use crate::runtime::directive::{Accepted, Arrival};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::idle::Activity;
 use crate::runtime::inbox::Inbox;
@@ -21,6 +21,7 @@ use crate::runtime::ring::buffers::BUFFERS;
 use crate::runtime::ring::{Event, Ring};
 use crate::runtime::socket::{Socket, Sockets, Transport};
 use crate::shard::Shard;
+use crate::wire::handshake::{Greeting, Relayed};
 use crate::wire::listener::ListenerPolicies;
 use crate::wire::stages::Stages;
 use crate::wire::websocket::codec::Codec;
@@ -167,16 +168,20 @@ impl ShardIo {
             return;
         }
         let Arrival {
-            socket,
-            listener,
+            accepted:
+                Accepted {
+                    socket,
+                    listener,
+                    origin,
+                    relayed,
+                },
             number,
-            origin,
             is_welcome,
         } = arrival;
         let policy = self.handshakes.policy(listener);
-        let has_stages = policy.has_stages();
+        let has_stages = policy.has_stages() && relayed.is_none();
         let kind = policy.connection_type();
-        let id = match (is_welcome, has_stages) {
+        let id = match (is_welcome, has_stages || relayed.is_some()) {
             (true, false) => self.shard.connect(number, origin),
             (true, true) => self.shard.admit(number, origin, kind),
             (false, _) => {
@@ -185,7 +190,17 @@ impl ShardIo {
             }
         };
         let mut transport = Transport::new(socket);
-        if is_welcome && has_stages {
+        if let Some(Relayed { facts, framing }) = relayed.filter(|_| is_welcome).map(|one| *one) {
+            transport.stages = framing.map(|framing| Box::new(Stages::relayed(framing)));
+            self.shard.greet(
+                id,
+                Greeting {
+                    tls: policy.tls_offer(),
+                    ..Greeting::PLAIN
+                },
+            );
+            self.shard.open(id, facts);
+        } else if is_welcome && has_stages {
             transport.stages = Some(Box::new(Stages::new(Arc::clone(policy))));
         }
         let socket = self.sockets.insert(id, transport);

@@ -23,6 +23,7 @@ fn listener_policy(
         allow_non_tls,
         tls: tls.map(|tls| world.acceptor(&tls)),
         websocket: None,
+        gateway: None,
     })
 }
 

@@ -192,6 +192,16 @@ impl Acceptor {
         Ok((Arc::new(config), witness))
     }
 
+    /// The configuration for one handshake of a client that speaks HTTP.
+    ///
+    /// # Errors
+    /// When rustls refuses the configuration.
+    pub fn for_http(&self) -> Result<ServerConfig, Error> {
+        let mut config = Arc::unwrap_or_clone(self.begin()?.0);
+        config.alpn_protocols = vec![super::HTTP2.to_vec(), super::HTTP1.to_vec()];
+        Ok(config)
+    }
+
     /// For a listener without client certificates, such as the monitor's. It shares no sessions
     /// with the others: a session without a certificate must not be resumed where one is required.
     ///

@@ -12,7 +12,7 @@ use super::stream::Stream;
 use super::{Acceptor, Secured, algorithms};
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
-use rustls::{AlertDescription, ProtocolVersion};
+use rustls::{AlertDescription, CommonState, ProtocolVersion};
 use std::sync::Arc;
 
 /// Received bytes that may wait before the handshake is finished. A long chain of certificates is
@@ -195,7 +195,17 @@ impl TlsHandshake {
     }
 }
 
-fn secured(connection: &UnbufferedServerConnection) -> Result<Secured, Failure> {
+/// Judges a handshake that was made elsewhere, with [`Acceptor::for_http`].
+///
+/// # Errors
+/// When the server does not accept the client's certificate.
+pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<Secured, Failure> {
+    let secured = secured(connection)?;
+    examine(acceptor, &secured.peer)?;
+    Ok(secured)
+}
+
+fn secured(connection: &CommonState) -> Result<Secured, Failure> {
     let suite = connection.negotiated_cipher_suite();
     let chain = connection.peer_certificates().unwrap_or_default();
     Ok(Secured {

@@ -34,6 +34,10 @@ pub use acceptor::Acceptor;
 pub use fault::Failure;
 use peer::PeerCertificate;
 
+/// The names of HTTP/2 and HTTP/1.1 in a TLS handshake (ALPN).
+pub const HTTP2: &[u8] = b"h2";
+pub const HTTP1: &[u8] = b"http/1.1";
+
 /// What a finished TLS handshake tells about a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secured {

@@ -37,6 +37,7 @@ pub struct Accepted {
 /// A request that was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused {
+    pub status: u16,
     pub response: Vec<u8>,
     /// For the log.
     pub reason: String,
@@ -206,17 +207,28 @@ fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
         "Connection: Upgrade".to_owned(),
         format!("Sec-WebSocket-Accept: {}", BASE64.encode(hash.as_ref())),
     ];
-    if agreement.compresses {
-        lines.push(format!(
-            "Sec-WebSocket-Extensions: {COMPRESSION}; server_no_context_takeover; client_no_context_takeover"
-        ));
-    }
-    if agreement.without_masks {
-        lines.push("Nats-No-Masking: true".to_owned());
-    }
-    let own = policy.options.headers.iter();
+    let own = agreed_headers(agreement, policy);
     lines.extend(own.map(|(name, value)| format!("{name}: {value}")));
     (lines.join("\r\n") + "\r\n\r\n").into_bytes()
+}
+
+/// The headers of an accepting response that do not depend on the version of HTTP.
+pub fn agreed_headers(agreement: Agreement, policy: &Policy) -> impl Iterator<Item = (&str, &str)> {
+    let extension = "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
+    let agreed = [
+        agreement
+            .compresses
+            .then_some(("Sec-WebSocket-Extensions", extension)),
+        agreement
+            .without_masks
+            .then_some(("Nats-No-Masking", "true")),
+    ];
+    let configured = policy
+        .options
+        .headers
+        .iter()
+        .map(|(name, value)| (&**name, &**value));
+    agreed.into_iter().flatten().chain(configured)
 }
 
 fn refused(status: u16, reason: &str) -> Refused {
@@ -233,6 +245,7 @@ fn refused(status: u16, reason: &str) -> Refused {
          X-Content-Type-Options: nosniff\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}\n"
     );
     Refused {
+        status,
         response: response.into_bytes(),
         reason: reason.to_owned(),
     }

@@ -59,6 +59,7 @@ var behaviours = []struct {
 	{"websocket", webSocket},
 	{"micro", microServices},
 	{"operator_mode", operatorMode},
+	{"auth_callout", authCallout},
 }
 
 // failure is why a behaviour failed: the server, or the client talking to it, did something else

@@ -38,6 +38,8 @@ pub(crate) struct Attack {
     config: String,
     /// Whether the broker has JetStream.
     has_streams: bool,
+    /// Whether nats-server has the attacked part too.
+    is_comparable: bool,
     growth_max_mib: u64,
 }
 
@@ -49,6 +51,7 @@ impl Attack {
             file: Location::caller().file(),
             config: String::new(),
             has_streams: false,
+            is_comparable: true,
             growth_max_mib: GROWTH_MAX_MIB,
         }
     }
@@ -63,6 +66,12 @@ impl Attack {
     /// Gives the broker JetStream, with an empty store.
     pub(crate) fn with_streams(mut self) -> Attack {
         self.has_streams = true;
+        self
+    }
+
+    /// For a part that nats-server does not have.
+    pub(crate) fn only_trunkline(mut self) -> Attack {
+        self.is_comparable = false;
         self
     }
 
@@ -247,16 +256,21 @@ pub(crate) fn fill_stream(target: &Target<'_>, messages: &[u8]) {
     target.settle(&mut client).expect("the server answers");
 }
 
-/// Deletes that stream and its consumers.
+/// Deletes that stream and its consumers. After a flood, JetStream may be so far behind that it
+/// drops requests. Then a client has to ask again.
 pub(crate) fn delete_stream(target: &Target<'_>) {
     let mut client = target.join();
-    client.patience(TEST_TIMEOUT);
-    let delete = request("$JS.API.STREAM.DELETE.S", "deleted", "");
-    let delete = format!("SUB deleted 1\r\n{delete}\r\n");
-    client.send(delete.as_bytes()).expect("the server reads");
-    let answer = client.message().expect("an answer").body;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    assert!(answer.contains(r#""success":true"#), "{answer}");
+    client.subscribe("deleted");
+    client.patience(Duration::from_secs(2));
+    let is_deleted = || {
+        client.publish("$JS.API.STREAM.DELETE.S deleted", b"");
+        let answer = client
+            .message()
+            .map(|answer| answer.body)
+            .unwrap_or_default();
+        String::from_utf8_lossy(&answer).contains(r#""success":true"#)
+    };
+    assert!(wait_until(TEST_TIMEOUT, is_deleted));
 }
 
 /// Resources of clients that the broker must free.

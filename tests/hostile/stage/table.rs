@@ -23,8 +23,12 @@ pub(super) fn add_row(path: &PathBuf, attack: &Attack, run: impl Fn(&Target<'_>)
         None => ours,
     };
     let theirs = Launch::nats_server().expect("nats-server is installed");
-    let [ours, theirs] =
-        [ours, theirs].map(|launch| attack.measure(launch, TIME, |trip| trip.took, &run));
+    let measure = |launch| attack.measure(launch, TIME, |trip| trip.took, &run);
+    let ours = measure(ours);
+    let theirs = match attack.is_comparable {
+        true => measure(theirs),
+        false => Err("–".to_owned()),
+    };
     let row = format!(
         "| [{}](../{}) | {} | {} |\n",
         attack.name,

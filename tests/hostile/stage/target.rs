@@ -50,6 +50,14 @@ impl<'a> Target<'a> {
         self.server.monitor()
     }
 
+    pub(crate) fn websocket(&self) -> SocketAddr {
+        self.server.websocket()
+    }
+
+    pub(crate) fn gateway(&self) -> SocketAddr {
+        self.server.gateway()
+    }
+
     /// Whether there is time left.
     pub(crate) fn goes_on(&self) -> bool {
         let now = Instant::now();

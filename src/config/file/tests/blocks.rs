@@ -114,7 +114,7 @@ fn a_user_needs_a_name_or_a_key_of_its_own() {
         (
             "[{user: a, clients: [STANDARD, TCP]}]",
             "invalid connection types [\"TCP\"]: there are STANDARD, WEBSOCKET, LEAFNODE, LEAFNODE_WS, \
-             MQTT, MQTT_WS, IN_PROCESS",
+             MQTT, MQTT_WS, IN_PROCESS, HTTP",
         ),
         (
             "[{user: a, clients: []}]",
@@ -665,6 +665,9 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "proxies" => ("proxies {", "}"),
         "proxy" => ("proxies { trusted: [{", "}] }"),
         "resolver" => ("resolver {", "}"),
+        "resolver_tls" => ("resolver_tls {", "}"),
+        "callout" => ("authorization { auth_callout {", "} }"),
+        "http_gateway" => ("http_gateway {", "}"),
         other => panic!("where does {other} stand?"),
     }
 }

@@ -107,7 +107,7 @@ impl<'a> ConnectionEntry<'a> {
         entry.reason = closed.reason.to_string();
         // nats-server shows this even without `auth`.
         entry.issuer_key = issuer_key(context, &closed.record);
-        if let Some(user) = &closed.record.token_user {
+        if let Some((user, _)) = &closed.record.token_user {
             // Here it is the name of the user, also without `auth`.
             entry.name_tag.clone_from(&user.name);
             entry.tags.clone_from(&user.tags);
@@ -180,14 +180,14 @@ impl<'a> ConnectionEntry<'a> {
             account,
             subscriptions_list: Vec::new(),
             subscriptions_list_detail: Vec::new(),
-            jwt: token_user.map(|_| record.token.clone()).unwrap_or_default(),
+            jwt: token_user.map(|(_, text)| text.clone()).unwrap_or_default(),
             issuer_key: if shown.auth {
                 issuer_key(context, record)
             } else {
                 "".into()
             },
             name_tag: name_tag.into(),
-            tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
+            tags: token_user.map_or_else(Vec::new, |(user, _)| user.tags.clone()),
         }
     }
 }
@@ -214,7 +214,7 @@ impl PeerCert {
 /// The key that has signed the user's token. For an nkey without a token it is the account.
 fn issuer_key(context: &MonitorContext, record: &ConnectionRecord) -> Box<str> {
     match &record.token_user {
-        Some(user) => user.issuer().into(),
+        Some((user, _)) => user.issuer().into(),
         None if record.has_nkey => context.account_name(record.account).into(),
         None => "".into(),
     }

@@ -14,13 +14,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Bytes of a request without its body.
-pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may stop reading.
-pub(super) const STUCK_MAX: Duration = Duration::from_secs(10);
+pub(crate) const STUCK_MAX: Duration = Duration::from_secs(10);
 
 /// All permits.
 #[derive(Clone, Debug)]
-pub(super) struct ConnectionPermits(Rc<Permits>);
+pub(crate) struct ConnectionPermits(Rc<Permits>);
 
 #[derive(Debug)]
 struct Permits {
@@ -35,7 +35,7 @@ struct Permits {
 }
 
 impl ConnectionPermits {
-    pub(super) fn new(count: usize) -> ConnectionPermits {
+    pub(crate) fn new(count: usize) -> ConnectionPermits {
         ConnectionPermits(Rc::new(Permits {
             free: Cell::new(count),
             idle: RefCell::default(),
@@ -47,7 +47,7 @@ impl ConnectionPermits {
 
     /// Takes a permit. If none is free, the connection that has been idle for longest is asked to
     /// close. If none is idle, this waits.
-    pub(super) async fn take(&self) -> Rc<ConnectionPermit> {
+    pub(crate) async fn take(&self) -> Rc<ConnectionPermit> {
         loop {
             let free = self.0.free.get();
             if free > 0 {
@@ -80,7 +80,7 @@ impl ConnectionPermits {
 
 /// The permit of one connection.
 #[derive(Debug)]
-pub(super) struct ConnectionPermit {
+pub(crate) struct ConnectionPermit {
     connection_permits: ConnectionPermits,
     dismissed: Rc<Notify>,
     /// Requests that are being answered.
@@ -90,12 +90,17 @@ pub(super) struct ConnectionPermit {
 
 impl ConnectionPermit {
     /// Returns when the connection has to close.
-    pub(super) async fn dismissed(&self) {
+    pub(crate) async fn dismissed(&self) {
         self.dismissed.notified().await;
     }
 
+    /// A number that stays the same while the connection stays idle. `None` while it is not.
+    pub(crate) fn idle_period(&self) -> Option<u64> {
+        (self.asking.get() == 0).then(|| self.idle_since.get())
+    }
+
     /// A request has arrived. Its answer ends when the result is dropped.
-    pub(super) fn asks(self: &Rc<ConnectionPermit>) -> Asking {
+    pub(crate) fn asks(self: &Rc<ConnectionPermit>) -> Asking {
         self.asking.set(self.asking.get() + 1);
         self.become_busy();
         Asking(Rc::clone(self))
@@ -128,7 +133,7 @@ impl Drop for ConnectionPermit {
 
 /// A request that is being answered.
 #[derive(Debug)]
-pub(super) struct Asking(Rc<ConnectionPermit>);
+pub(crate) struct Asking(Rc<ConnectionPermit>);
 
 impl Drop for Asking {
     fn drop(&mut self) {

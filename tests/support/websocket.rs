@@ -1,6 +1,6 @@
 //! A WebSocket client that sends any frames, and reads the NATS lines in those that come.
 
-use crate::support::RawClient;
+use super::RawClient;
 use std::io;
 use std::net::SocketAddr;
 use trunkline::wire::websocket::codec::Codec;
@@ -38,6 +38,33 @@ pub(crate) fn response(raw: &mut RawClient) -> io::Result<String> {
         head += &String::from_utf8_lossy(&raw.line()?);
     }
     Ok(head)
+}
+
+/// A masked frame.
+pub(crate) fn frame(head: Head, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Head {
+        mask: Some(MASK),
+        ..head
+    }
+    .write(&mut bytes);
+    let start = bytes.len();
+    bytes.extend_from_slice(payload);
+    unmask(&mut bytes[start..], MASK, 0);
+    bytes
+}
+
+/// The frame of a compressed message.
+pub(crate) fn compressed(message: &[u8]) -> Vec<u8> {
+    let mut payload = Vec::new();
+    Codec::default().deflate(std::iter::once(message), &mut payload);
+    frame(
+        Head {
+            is_compressed: true,
+            ..Head::of(Opcode::Binary, payload.len())
+        },
+        &payload,
+    )
 }
 
 impl WebSocket {
@@ -90,33 +117,17 @@ impl WebSocket {
             is_final,
             ..Head::of(opcode, payload.len())
         };
-        self.send_frame(head, payload);
+        self.send_bytes(&frame(head, payload));
     }
 
     /// Sends a compressed message.
     pub(crate) fn say_compressed(&mut self, text: &str) {
-        let mut payload = Vec::new();
-        let slices = std::iter::once(text.as_bytes());
-        self.codec.deflate(slices, &mut payload);
-        let head = Head {
-            is_compressed: true,
-            ..Head::of(Opcode::Binary, payload.len())
-        };
-        self.send_frame(head, &payload);
+        self.send_bytes(&compressed(text.as_bytes()));
     }
 
-    fn send_frame(&mut self, head: Head, payload: &[u8]) {
-        let head = Head {
-            mask: Some(MASK),
-            ..head
-        };
-        let mut bytes = Vec::new();
-        head.write(&mut bytes);
-        let start = bytes.len();
-        bytes.extend_from_slice(payload);
-        unmask(&mut bytes[start..], MASK, 0);
+    pub(crate) fn send_bytes(&mut self, bytes: &[u8]) {
         // The server may have closed the connection: the next read says so.
-        let _ = self.raw.send(&bytes);
+        let _ = self.raw.send(bytes);
     }
 
     /// The next line, without its line end. Skips `INFO` after the first line.

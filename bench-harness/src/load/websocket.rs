@@ -1,0 +1,114 @@
+//! The client's side of a WebSocket, as a stream of bytes (RFC 6455). *Hot path.*
+//!
+//! Frames are masked, so that the server has the work that real clients cause. The mask is always
+//! the same: it protects caching proxies from scripts, and there are neither here.
+
+use super::Address;
+use std::io;
+
+const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x8e];
+const FINAL_BINARY: u8 = 0x82;
+const CLOSE: u8 = 8;
+const RESPONSE_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct WebSocket {
+    /// The request, and later a frame, as far as it is not sent.
+    pub(super) unsent: Vec<u8>,
+    is_open: bool,
+    /// The response, and later the head of a frame, as far as it has come.
+    head: Vec<u8>,
+    /// Bytes of the current frame that have not come, and whether it has data.
+    left: usize,
+    is_data: bool,
+}
+
+impl WebSocket {
+    pub(super) fn new(server: &Address) -> WebSocket {
+        let request = format!(
+            "GET / HTTP/1.1\r\nHost: {server}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+             Sec-WebSocket-Key: dHJ1bmtsaW5lLWJlbmNoIQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+        );
+        WebSocket {
+            unsent: request.into_bytes(),
+            ..WebSocket::default()
+        }
+    }
+
+    /// Makes a frame of the first bytes. Returns how many it has taken.
+    pub(super) fn frame(&mut self, bytes: &[u8]) -> usize {
+        let len = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
+        match len.to_be_bytes() {
+            [0, short @ ..126] => self.unsent.extend([FINAL_BINARY, 0x80 | short]),
+            [high, low] => self.unsent.extend([FINAL_BINARY, 0x80 | 126, high, low]),
+        }
+        self.unsent.extend(MASK);
+        let start = self.unsent.len();
+        self.unsent.extend_from_slice(&bytes[..len.into()]);
+        let (words, rest) = self.unsent[start..].as_chunks_mut::<4>();
+        for word in words {
+            *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(MASK)).to_ne_bytes();
+        }
+        rest.iter_mut()
+            .zip(MASK)
+            .for_each(|(byte, mask)| *byte ^= mask);
+        len.into()
+    }
+
+    /// Moves the data in received bytes to their beginning. Returns its length. Control frames are
+    /// skipped: NATS servers send no pings, and close the socket after a close frame.
+    pub(super) fn unframe(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let (mut at, mut kept) = (0, 0);
+        while at < bytes.len() {
+            if self.left == 0 {
+                self.head.push(bytes[at]);
+                at += 1;
+                self.read_head()?;
+                continue;
+            }
+            let len = self.left.min(bytes.len() - at);
+            if self.is_data {
+                bytes.copy_within(at..at + len, kept);
+                kept += len;
+            }
+            (at, self.left) = (at + len, self.left - len);
+        }
+        Ok(kept)
+    }
+
+    fn read_head(&mut self) -> io::Result<()> {
+        if !self.is_open {
+            return self.read_response();
+        }
+        let big_endian = |bytes: &[u8]| {
+            bytes
+                .iter()
+                .fold(0, |len, byte| len << 8 | usize::from(*byte))
+        };
+        self.left = match &self.head[1..] {
+            [short @ ..126] => usize::from(*short),
+            [126, len @ ..] if len.len() == 2 => big_endian(len),
+            [127, len @ ..] if len.len() == 8 => big_endian(len),
+            [128..=255] => return Err(io::Error::other("the server has masked a frame")),
+            _ => return Ok(()),
+        };
+        self.is_data = self.head[0] & 0x0f < CLOSE;
+        self.head.clear();
+        Ok(())
+    }
+
+    fn read_response(&mut self) -> io::Result<()> {
+        let is_refused = self.head.ends_with(b"\n") && !self.head.starts_with(b"HTTP/1.1 101");
+        if is_refused || self.head.len() > RESPONSE_BYTES_MAX {
+            let said = String::from_utf8_lossy(&self.head);
+            return Err(io::Error::other(format!(
+                "no WebSocket, but {:.60}",
+                said.trim()
+            )));
+        }
+        if self.head.ends_with(b"\r\n\r\n") {
+            (self.is_open, self.head) = (true, Vec::new());
+        }
+        Ok(())
+    }
+}

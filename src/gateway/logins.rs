@@ -1,0 +1,162 @@
+//! From the header `Authorization` to a session.
+//!
+//! An HTTP connection keeps its sessions for later requests with the same header. So a password is
+//! compared once. No session passes to another connection after its login.
+//!
+//! A user with an nkey needs two requests. The first says only `Nkey`, and gets 401 with the nonce
+//! of a new session. The second has that nonce and its signature.
+
+use super::HttpClient;
+use super::response::Failure;
+use super::session::Session;
+use data_encoding::BASE64;
+use hyper::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use hyper::{HeaderMap, StatusCode};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Idle sessions of one connection.
+const IDLE_MAX: usize = 16;
+/// Nonces of one client that wait for their signatures, and how long each is kept. The server's
+/// time limit for logins holds too.
+const CHALLENGES_MAX: usize = 100;
+const CHALLENGE_KEPT: Duration = Duration::from_secs(10);
+
+/// Idle sessions, the newest last. Each has the hash of its header: behind a proxy, many users
+/// share a connection, and the time of a comparison must tell them nothing.
+#[derive(Default)]
+pub(super) struct Pool(RefCell<Vec<([u8; 32], Session)>>);
+
+/// Sessions that wait for a signature: by their client, and by nonce.
+#[derive(Default)]
+pub(super) struct Challenges(RefCell<BTreeMap<(Signer, String), Session>>);
+
+/// The address and the certificate that a session knows of its client.
+type Signer = (IpAddr, Option<[u8; 32]>);
+
+impl HttpClient {
+    /// A session of the user that these headers name.
+    pub(super) async fn session(&self, headers: &HeaderMap) -> Result<Session, Failure> {
+        while let Some(mut session) = self.pool.take(headers) {
+            if session.is_usable().await {
+                return Ok(session);
+            }
+        }
+        let text = str::from_utf8(authorization(headers)).map_err(|_| malformed())?;
+        let (scheme, rest) = text.split_once(' ').unwrap_or((text, ""));
+        let credentials = match (&*scheme.to_ascii_lowercase(), rest.trim()) {
+            ("", _) => json!({}),
+            ("basic", encoded) => {
+                let bytes = BASE64.decode(encoded.as_bytes()).map_err(|_| malformed())?;
+                let pair = str::from_utf8(&bytes)
+                    .ok()
+                    .and_then(|text| text.split_once(':'));
+                let (user, password) = pair.ok_or_else(malformed)?;
+                json!({"user": user, "pass": password})
+            }
+            ("bearer", token) if self.server.has_operators => json!({"jwt": token}),
+            ("bearer", token) => json!({"auth_token": token}),
+            ("nkey", parameters) => return self.signed_session(parameters).await,
+            _ => return Err(malformed()),
+        };
+        Session::open(self).await?.log_in(credentials).await
+    }
+
+    async fn signed_session(&self, parameters: &str) -> Result<Session, Failure> {
+        let parameter = |name: &str| {
+            let mut all = parameters
+                .split(',')
+                .filter_map(|one| one.trim().split_once('='));
+            all.find(|(own, _)| own.eq_ignore_ascii_case(name))
+                .map_or("", |(_, value)| value.trim_matches('"'))
+        };
+        let certificate = self
+            .secured
+            .as_ref()
+            .and_then(|secured| secured.peer.first());
+        let signer = (self.address.ip(), certificate.map(|own| own.sha256));
+        let waiting = self
+            .challenges
+            .0
+            .borrow_mut()
+            .remove(&(signer, parameter("nonce").to_owned()));
+        let Some(session) = waiting else {
+            return Err(self.challenges.add(signer, Session::open(self).await?));
+        };
+        session.log_in(json!({"nkey": parameter("nkey"), "jwt": parameter("jwt"), "sig": parameter("sig")})).await
+    }
+}
+
+impl Pool {
+    /// Keeps a session for later requests with these headers.
+    pub(super) fn keep(&self, headers: &HeaderMap, session: Session) {
+        let mut idle = self.0.borrow_mut();
+        if idle.len() == IDLE_MAX {
+            idle.remove(0);
+        }
+        idle.push((fingerprint(headers), session));
+    }
+
+    fn take(&self, headers: &HeaderMap) -> Option<Session> {
+        let (mut idle, wanted) = (self.0.borrow_mut(), fingerprint(headers));
+        let place = idle.iter().rposition(|(own, _)| *own == wanted)?;
+        Some(idle.remove(place).1)
+    }
+}
+
+impl Challenges {
+    /// Keeps a session for a while. Returns the response that asks for the signature.
+    fn add(self: &Rc<Self>, signer: Signer, session: Session) -> Failure {
+        let nonce = session.info.nonce.clone();
+        if nonce.is_empty() {
+            return Failure::new(
+                StatusCode::UNAUTHORIZED,
+                "this server has no users with nkeys",
+            );
+        }
+        let mut all = self.0.borrow_mut();
+        let own = all
+            .range((signer, String::new())..)
+            .take_while(|((of, _), _)| *of == signer);
+        if own.count() >= CHALLENGES_MAX {
+            return Failure::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many nonces wait for a signature",
+            );
+        }
+        let challenge = format!("Nkey nonce=\"{nonce}\"");
+        let (challenges, key) = (Rc::clone(self), (signer, nonce));
+        all.insert(key.clone(), session);
+        tokio::task::spawn_local(async move {
+            tokio::time::sleep(CHALLENGE_KEPT).await;
+            challenges.0.borrow_mut().remove(&key);
+        });
+        Failure::new(
+            StatusCode::UNAUTHORIZED,
+            "sign the nonce in WWW-Authenticate",
+        )
+        .with(WWW_AUTHENTICATE, challenge)
+    }
+}
+
+fn authorization(headers: &HeaderMap) -> &[u8] {
+    headers
+        .get(AUTHORIZATION)
+        .map_or(b"", |value| value.as_bytes())
+}
+
+fn fingerprint(headers: &HeaderMap) -> [u8; 32] {
+    Sha256::digest(authorization(headers)).into()
+}
+
+fn malformed() -> Failure {
+    Failure::new(
+        StatusCode::UNAUTHORIZED,
+        "Authorization must be Basic, Bearer or Nkey",
+    )
+}

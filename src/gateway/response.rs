@@ -1,0 +1,172 @@
+//! Responses: whole ones, streams of events, and errors.
+
+use crate::runtime::connection_permits::Asking;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::body::{Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
+use std::convert::Infallible;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use tokio::sync::mpsc::Receiver;
+
+pub(super) type Response = hyper::Response<Body>;
+
+pub(super) const JSON: &str = "application/json";
+/// The type of all payloads. A publisher must not be able to make a browser run one.
+pub(super) const BYTES: &str = "application/octet-stream";
+
+#[derive(Default)]
+pub(super) struct Body {
+    first: Bytes,
+    more: Option<Receiver<Bytes>>,
+    /// The connection is not idle while a stream goes on.
+    _asking: Option<Asking>,
+}
+
+/// Why a request has no success.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) status: StatusCode,
+    pub(super) text: String,
+    header: Option<(HeaderName, String)>,
+}
+
+pub(super) fn empty(status: StatusCode) -> Response {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response
+}
+
+pub(super) fn whole(status: StatusCode, kind: &'static str, bytes: impl Into<Bytes>) -> Response {
+    let mut response = empty(status);
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.body_mut().first = bytes.into();
+    response
+}
+
+/// Server-sent events. The first comment makes clients and proxies pass the head on at once.
+pub(super) fn events(more: Receiver<Bytes>) -> Response {
+    whole(StatusCode::OK, "text/event-stream", ": subscribed\n\n").map(|body| Body {
+        more: Some(more),
+        ..body
+    })
+}
+
+/// Sets a header, if HTTP can carry its value.
+pub(super) fn set(response: &mut Response, name: HeaderName, value: &str) {
+    if let Ok(value) = value.try_into() {
+        response.headers_mut().insert(name, value);
+    }
+}
+
+impl Body {
+    /// A whole body does not keep its connection: a client that never reads it counts as idle.
+    pub(super) fn asked_by(self, asking: Asking) -> Body {
+        Body {
+            _asking: self.more.is_some().then_some(asking),
+            ..self
+        }
+    }
+}
+
+impl hyper::body::Body for Body {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let next = match (std::mem::take(&mut self.first), &mut self.more) {
+            (first, _) if !first.is_empty() => Poll::Ready(Some(first)),
+            (_, Some(more)) => more.poll_recv(context),
+            (_, None) => Poll::Ready(None),
+        };
+        next.map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_empty() && self.more.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.more {
+            Some(_) => SizeHint::default(),
+            None => SizeHint::with_exact(self.first.len() as u64),
+        }
+    }
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Failure {
+        let schemes = || {
+            (
+                WWW_AUTHENTICATE,
+                "Basic realm=\"NATS\", Bearer, Nkey".to_owned(),
+            )
+        };
+        Failure {
+            status,
+            text: text.into(),
+            header: (status == StatusCode::UNAUTHORIZED).then(schemes),
+        }
+    }
+
+    pub(super) fn bad(text: impl Into<String>) -> Failure {
+        Failure::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    pub(super) fn with(self, name: HeaderName, value: impl Into<String>) -> Failure {
+        Failure {
+            header: Some((name, value.into())),
+            ..self
+        }
+    }
+
+    /// The failure for a `-ERR` of the session.
+    pub(super) fn of_session(text: String) -> Failure {
+        const STATUSES: &[(&str, StatusCode)] = &[
+            ("Permissions Violation", StatusCode::FORBIDDEN),
+            ("Auth", StatusCode::UNAUTHORIZED),
+            ("User Auth", StatusCode::UNAUTHORIZED),
+            ("Account Auth", StatusCode::UNAUTHORIZED),
+            ("Maximum Payload", StatusCode::PAYLOAD_TOO_LARGE),
+            ("maximum control line", StatusCode::BAD_REQUEST),
+            ("Invalid", StatusCode::BAD_REQUEST),
+        ];
+        let known = STATUSES
+            .iter()
+            .find(|(beginning, _)| text.starts_with(beginning));
+        Failure::new(
+            known.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
+            text,
+        )
+    }
+
+    pub(super) fn json(&self) -> String {
+        serde_json::json!({"error": self.text}).to_string()
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("the server has ended the session: {error}"),
+        )
+    }
+}
+
+impl From<Failure> for Response {
+    fn from(failure: Failure) -> Response {
+        let mut response = whole(failure.status, JSON, failure.json() + "\n");
+        if let Some((name, value)) = failure.header {
+            set(&mut response, name, &value);
+        }
+        response
+    }
+}
