@@ -104,7 +104,9 @@ pub mod price {
     pub const RECORD: usize = 32;
     pub const RECORD_BYTES: usize = 16;
     pub const KEYS: usize = 512;
-    /// Bytes of a compressed message that cost one step to inflate.
+    /// One byte of a compressed message: a few of them can make the inflater build new tables. And
+    /// the bytes of the result that cost one more step.
+    pub const COMPRESSED_BYTE: usize = 8;
     pub const INFLATED_BYTES: usize = 4;
     /// A byte of headers that is searched for tracing, and one entry in the trace of a message.
     pub const TRACE_HEADER_BYTE: usize = 2;

@@ -107,9 +107,8 @@ static PARTS: LazyLock<Parts> = LazyLock::new(|| {
     };
     Parts {
         listener_policy: Arc::new(ListenerPolicy {
-            proxy_protocol: false,
-            allow_non_tls: false,
             tls: Some(Arc::new(Acceptor::new(&tls, &files).expect("an acceptor"))),
+            ..ListenerPolicy::default()
         }),
         clients: [client(&version::TLS12), client(&version::TLS13)],
     }

@@ -76,6 +76,20 @@ fn compressed_floods() {
 }
 
 #[test]
+fn empty_blocks() {
+    // Four blocks with the fixed code and nothing in them take five bytes (RFC 1951, 3.2.6).
+    let mut blocks = [0x02, 0x08, 0x20, 0x80, 0x00].repeat(800_000);
+    blocks.push(0);
+    let head = Head {
+        is_compressed: true,
+        ..Head::of(Opcode::Binary, blocks.len())
+    };
+    let frames = frame(head, &blocks);
+    let attack = Attack::named("two WebSockets send messages of 4 MB that inflate to nothing");
+    attack.config(CONFIG).run(|target| flood(target, &frames));
+}
+
+#[test]
 fn compression_bombs() {
     let bomb = compressed(&vec![b' '; 64 << 20]);
     Attack::named("messages that inflate to 64 MiB, before any login")

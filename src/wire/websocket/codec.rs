@@ -1,7 +1,7 @@
 //! Compression of messages (RFC 7692), without anything that one message leaves for the next.
 //!
-//! So one codec serves all connections of a shard, and a connection owns nothing for it. It takes
-//! no memory before the first compressed message.
+//! So one codec serves all connections of a shard. A connection holds an inflater only while it is
+//! in the middle of a message. The codec takes no memory before the first compressed message.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
@@ -13,7 +13,7 @@ const PIECE_BYTES: usize = 32 * 1024;
 #[derive(Debug, Default)]
 pub struct Codec {
     deflater: Option<Compress>,
-    inflater: Option<Decompress>,
+    inflater: Option<Box<Decompress>>,
     piece: Vec<u8>,
     /// An empty buffer for frames that are put together.
     spare: Vec<u8>,
@@ -27,6 +27,14 @@ const SPARE_BYTES_MAX: usize = 256 * 1024;
 pub enum Unreadable {
     Damaged,
     TooLong,
+}
+
+/// A compressed message that has arrived in part. It takes some 45 KiB, however long the message is.
+#[derive(Debug)]
+pub struct Inflation {
+    inflater: Box<Decompress>,
+    /// A sender may end its stream with the message. The bytes after that mean nothing.
+    has_ended: bool,
 }
 
 impl Codec {
@@ -57,48 +65,80 @@ impl Codec {
         }
     }
 
-    /// Inflates a message of at most `max` bytes, and gives it to `take` in pieces.
+    /// Begins to inflate a message.
+    pub fn begin(&mut self) -> Inflation {
+        let spare = self.inflater.take();
+        let mut inflater = spare.unwrap_or_else(|| Box::new(Decompress::new(false)));
+        inflater.reset(false);
+        Inflation {
+            inflater,
+            has_ended: false,
+        }
+    }
+
+    /// Inflates the next `part` of a message, and gives the result to `take` in pieces.
     ///
     /// # Errors
-    /// After some pieces, perhaps.
+    /// If the message is damaged, or has more than `max` inflated bytes. Some pieces may come first.
+    pub fn inflate_part(
+        &mut self,
+        message: &mut Inflation,
+        mut part: &[u8],
+        max: usize,
+        mut take: impl FnMut(&mut [u8]),
+    ) -> Result<(), Unreadable> {
+        let inflater = &mut message.inflater;
+        let count = |before: u64, now: u64| usize::try_from(now - before).unwrap_or(0);
+        self.piece.resize(PIECE_BYTES, 0);
+        while !message.has_ended {
+            let (read, written) = (inflater.total_in(), inflater.total_out());
+            let status = inflater.decompress(part, &mut self.piece, FlushDecompress::None);
+            message.has_ended = status.map_err(|_| Unreadable::Damaged)? == Status::StreamEnd;
+            if inflater.total_out() > max as u64 {
+                return Err(Unreadable::TooLong);
+            }
+            let read = count(read, inflater.total_in());
+            let written = count(written, inflater.total_out());
+            take(&mut self.piece[..written]);
+            part = &part[read..];
+            if part.is_empty() && written < PIECE_BYTES {
+                break;
+            }
+            if read == 0 && written == 0 && !message.has_ended {
+                return Err(Unreadable::Damaged);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a message after its last part.
+    ///
+    /// # Errors
+    /// As for [`Codec::inflate_part`].
+    pub fn finish(
+        &mut self,
+        mut message: Inflation,
+        max: usize,
+        take: impl FnMut(&mut [u8]),
+    ) -> Result<(), Unreadable> {
+        let inflated = self.inflate_part(&mut message, TAIL, max, take);
+        self.inflater = Some(message.inflater);
+        inflated
+    }
+
+    /// Inflates a whole message at once, as a client may. A shard must not: it can take long.
+    ///
+    /// # Errors
+    /// As for [`Codec::inflate_part`].
     pub fn inflate(
         &mut self,
         message: &[u8],
         max: usize,
         mut take: impl FnMut(&mut [u8]),
     ) -> Result<(), Unreadable> {
-        let inflater = self.inflater.get_or_insert_with(|| Decompress::new(false));
-        inflater.reset(false);
-        self.piece.resize(PIECE_BYTES, 0);
-        let mut len = 0;
-        for part in [message, TAIL] {
-            let mut part = part;
-            loop {
-                let (read, written) = (inflater.total_in(), inflater.total_out());
-                let status = inflater.decompress(part, &mut self.piece, FlushDecompress::None);
-                let status = status.map_err(|_| Unreadable::Damaged)?;
-                let count = |before: u64, now: u64| usize::try_from(now - before).unwrap_or(0);
-                let read = count(read, inflater.total_in());
-                let written = count(written, inflater.total_out());
-                len += written;
-                if len > max {
-                    return Err(Unreadable::TooLong);
-                }
-                take(&mut self.piece[..written]);
-                part = &part[read..];
-                if status == Status::StreamEnd {
-                    // A sender may end its stream with the message.
-                    return Ok(());
-                }
-                if read == 0 && written == 0 {
-                    if part.is_empty() {
-                        break;
-                    }
-                    return Err(Unreadable::Damaged);
-                }
-            }
-        }
-        Ok(())
+        let mut inflation = self.begin();
+        self.inflate_part(&mut inflation, message, max, &mut take)?;
+        self.finish(inflation, max, take)
     }
 }
 

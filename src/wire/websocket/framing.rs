@@ -5,12 +5,13 @@
 //!
 //! Invariants
 //! - A frame is charged for, also an empty one.
-//! - What a client can make the stage keep is limited: a compressed message until it is whole, the
-//!   payload of one control frame, and one answer to a ping. Only the newest ping is answered.
+//! - Compressed bytes are inflated and charged for as they come, in small parts.
+//! - What a client can make the stage keep is limited: one inflater, the payload of one control
+//!   frame, and one answer to a ping. Only the newest ping is answered.
 //! - After the close frame, no other one is sent.
 
 use super::Policy;
-use super::codec::{Codec, Unreadable};
+use super::codec::{Codec, Inflation, Unreadable};
 use super::head::{CONTROL_BYTES_MAX, Head, Opcode, PartialHead, Violation, unmask};
 use crate::base::budget::price;
 use crate::wire::stages::{Intake, Reader, StreamEnd};
@@ -20,11 +21,9 @@ use std::sync::Arc;
 const COMPRESSED_MIN: usize = 64;
 /// Browsers get nothing longer in one frame (nats-server).
 const BROWSER_FRAME_MAX: usize = 4096;
-/// A compressed message may take so many times the largest payload before it is inflated, and in
-/// any case no more than the other constant (nats-server).
-const MESSAGE_PAYLOADS_MAX: usize = 8;
-const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The same before the client has logged in.
+/// So many compressed bytes are inflated between two looks at the budget. They give at most 258 KiB.
+const COMPRESSED_PART_MAX: usize = 256;
+/// The longest inflated message of a client that has not logged in.
 const UNKNOWN_BYTES_MAX: usize = 16 * 1024;
 
 /// What the request of a connection has settled.
@@ -70,8 +69,7 @@ struct Frame {
 #[derive(Debug)]
 enum Message {
     Plain,
-    /// It is inflated when it is whole.
-    Compressed(Vec<u8>),
+    Compressed(Inflation),
 }
 
 /// The payload of the close frame.
@@ -91,6 +89,16 @@ enum End {
 impl From<Violation> for End {
     fn from(text: Violation) -> End {
         End::Broken(text)
+    }
+}
+
+impl From<Unreadable> for End {
+    fn from(why: Unreadable) -> End {
+        let text = match why {
+            Unreadable::TooLong => "compressed message is too long",
+            Unreadable::Damaged => "invalid compressed message",
+        };
+        End::Broken(text.to_owned())
     }
 }
 
@@ -143,14 +151,17 @@ impl Framing {
         let Some(mut frame) = self.frame.take() else {
             let (taken, head) = self.head.read(bytes)?;
             if let Some(head) = head {
-                self.begin(head)?;
+                self.begin(head, codec)?;
                 let frame = Frame { head, taken: 0 };
                 self.go_on(frame, codec, session, unread)?;
             }
             return Ok(taken);
         };
         let left = usize::try_from(frame.head.len - frame.taken).unwrap_or(usize::MAX);
-        let part = left.min(bytes.len());
+        let mut part = left.min(bytes.len());
+        if matches!(self.message, Some(Message::Compressed(_))) {
+            part = part.min(COMPRESSED_PART_MAX);
+        }
         let part = &mut bytes[..part];
         if let Some(mask) = frame.head.mask {
             unmask(part, mask, frame.taken);
@@ -159,11 +170,9 @@ impl Framing {
         if frame.head.opcode.is_control() {
             self.control.extend_from_slice(part);
         } else if let Some(Message::Compressed(message)) = &mut self.message {
-            let len = message.len() + part.len();
-            if len > longest(&self.policy, session.is_known()) {
-                return Err(too_long());
-            }
-            message.extend_from_slice(part);
+            let max = longest(&self.policy, session.is_known());
+            codec.inflate_part(message, part, max, |piece| pass_on(piece, session, unread))?;
+            session.pay(part.len() * price::COMPRESSED_BYTE);
         } else {
             let taken = session.read(part);
             unread.extend_from_slice(&part[taken..]);
@@ -174,7 +183,7 @@ impl Framing {
     }
 
     /// Checks whether a frame may come now.
-    fn begin(&mut self, head: Head) -> Result<(), Violation> {
+    fn begin(&mut self, head: Head, codec: &mut Codec) -> Result<(), Violation> {
         let fault = if head.mask.is_none() && !self.agreement.without_masks {
             "mask bit missing"
         } else if head.opcode.is_control() {
@@ -191,7 +200,7 @@ impl Framing {
                 }
                 (_, None) => {
                     self.message = Some(match head.is_compressed {
-                        true => Message::Compressed(Vec::new()),
+                        true => Message::Compressed(codec.begin()),
                         false => Message::Plain,
                     });
                     return Ok(());
@@ -220,36 +229,13 @@ impl Framing {
             _ if !frame.head.is_final => {}
             _ => {
                 if let Some(Message::Compressed(message)) = self.message.take() {
-                    return self.inflate(&message, codec, session, unread);
+                    let max = longest(&self.policy, session.is_known());
+                    codec.finish(message, max, |piece| pass_on(piece, session, unread))?;
+                    session.pay(price::RECORD);
                 }
             }
         }
         Ok(())
-    }
-
-    fn inflate(
-        &self,
-        message: &[u8],
-        codec: &mut Codec,
-        session: &mut impl Reader,
-        unread: &mut Vec<u8>,
-    ) -> Result<(), End> {
-        let max = match session.is_known() {
-            true => self.policy.payload_max.max(UNKNOWN_BYTES_MAX),
-            false => UNKNOWN_BYTES_MAX,
-        };
-        let inflated = codec.inflate(message, max, |piece| {
-            let has_room = session.pay(piece.len() / price::INFLATED_BYTES);
-            let taken = match unread.is_empty() && has_room {
-                true => session.read(piece),
-                false => 0,
-            };
-            unread.extend_from_slice(&piece[taken..]);
-        });
-        inflated.map_err(|why| match why {
-            Unreadable::TooLong => too_long(),
-            Unreadable::Damaged => End::Broken("invalid compressed message".to_owned()),
-        })
     }
 
     /// The peer closes the connection. It gets its own words back.
@@ -363,16 +349,22 @@ impl Framing {
     }
 }
 
-/// The longest compressed message that is kept until it is whole.
+/// The most bytes that a compressed message may inflate to.
 fn longest(policy: &Policy, is_known: bool) -> usize {
     match is_known {
-        true => (policy.payload_max * MESSAGE_PAYLOADS_MAX).min(MESSAGE_BYTES_MAX),
+        true => policy.payload_max.max(UNKNOWN_BYTES_MAX),
         false => UNKNOWN_BYTES_MAX,
     }
 }
 
-fn too_long() -> End {
-    End::Broken("compressed message is too long".to_owned())
+/// Gives inflated bytes to the session, and keeps what it has no budget for.
+fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
+    let has_room = session.pay(piece.len() / price::INFLATED_BYTES);
+    let taken = match !piece.is_empty() && unread.is_empty() && has_room {
+        true => session.read(piece),
+        false => 0,
+    };
+    unread.extend_from_slice(&piece[taken..]);
 }
 
 fn write_frame(opcode: Opcode, payload: &[u8], into: &mut Vec<u8>) {

@@ -241,8 +241,6 @@ fn compressed_messages_have_limits_before_and_after_the_login() {
         Codec::default().deflate(std::iter::once(&vec![b'x'; len][..]), &mut deflated);
         frame(Opcode::Binary, true, true, &deflated)
     };
-    let noise: Vec<u8> = noise(UNKNOWN_BYTES_MAX);
-    let begun = |len: usize| frame(Opcode::Binary, false, true, &noise[..len]);
     let is_refused = |bytes: Vec<u8>, is_known: bool| {
         let mut session = Session::with(usize::MAX);
         session.is_known = is_known;
@@ -251,11 +249,15 @@ fn compressed_messages_have_limits_before_and_after_the_login() {
     assert!(!is_refused(bomb(100_000), true) && is_refused(bomb(100_001), true));
     assert!(!is_refused(bomb(UNKNOWN_BYTES_MAX), false));
     assert!(is_refused(bomb(UNKNOWN_BYTES_MAX + 1), false));
-    assert!(!is_refused(begun(UNKNOWN_BYTES_MAX), false));
-    let mut longer = noise.clone();
-    longer.push(0);
-    let longer = frame(Opcode::Binary, false, true, &longer);
-    assert!(is_refused(longer.clone(), false) && !is_refused(longer, true));
+}
+
+#[test]
+fn compressed_bytes_that_give_nothing_are_charged_for() {
+    let empty_blocks = [0, 0, 0, 0xff, 0xff].repeat(10_000);
+    let mut bytes = frame(Opcode::Binary, true, true, &empty_blocks);
+    let intake = compressing().open(&mut bytes, &mut Codec::default(), &mut Session::with(1000));
+    assert!(intake.end.is_none());
+    assert!(intake.taken < 2 * COMPRESSED_PART_MAX);
 }
 
 /// What a client reads from the frames of one batch: the payloads, and the frames' sizes.
