@@ -8,6 +8,8 @@
 // The rules on clocks are for the broker. Here a person decides how long a test runs.
 #![allow(clippy::disallowed_methods)]
 
+#[path = "sim/accounts.rs"]
+mod accounts;
 #[path = "sim/budgets.rs"]
 mod budgets;
 #[path = "sim/chance.rs"]
@@ -38,6 +40,8 @@ mod promise;
 mod reload;
 #[path = "sim/rest.rs"]
 mod rest;
+#[path = "sim/room.rs"]
+mod room;
 #[path = "sim/server_lines.rs"]
 mod server_lines;
 #[path = "sim/settings.rs"]
@@ -46,6 +50,9 @@ mod settings;
 mod sockets;
 #[path = "sim/streams.rs"]
 mod streams;
+#[path = "support/tokens.rs"]
+#[expect(dead_code, reason = "no client here has a file")]
+mod tokens;
 #[path = "sim/work.rs"]
 mod work;
 #[path = "sim/world.rs"]
