@@ -1,5 +1,5 @@
 //! Runs every wire dialogue in `tests/transcripts` against Trunkline with one and with two shards,
-//! and against `nats-server`.
+//! and against `nats-server`; then against both over WebSocket.
 //!
 //! The same files run against all of them, so they describe nats-server's real behaviour.
 //! `tests/transcripts/README.md` describes the format. `TRANSCRIPT` selects files by a part of
@@ -25,22 +25,55 @@ use support::{Launch, Server};
 
 #[test]
 fn trunkline_with_one_shard() {
-    hold_for(&|settings| ours(Launch::trunkline(1), settings));
+    hold_for(Transport::Tcp, &|settings| {
+        ours(Launch::trunkline(1), settings)
+    });
 }
 
 #[test]
 fn trunkline_with_two_shards() {
-    hold_for(&|settings| ours(Launch::trunkline(2), settings));
+    hold_for(Transport::Tcp, &|settings| {
+        ours(Launch::trunkline(2), settings)
+    });
 }
 
 #[test]
 fn nats_server() {
     let launch = Launch::nats_server().unwrap_or_else(|missing| panic!("{missing}"));
-    hold_for(&|settings| theirs(launch.clone(), settings));
+    hold_for(Transport::Tcp, &|settings| theirs(launch.clone(), settings));
+}
+
+#[test]
+fn trunkline_over_websocket() {
+    hold_for(Transport::WebSocket, &|settings| {
+        ours(Launch::trunkline(2), settings)
+    });
+}
+
+#[test]
+fn nats_server_over_websocket() {
+    let launch = Launch::nats_server().unwrap_or_else(|missing| panic!("{missing}"));
+    hold_for(Transport::WebSocket, &|settings| {
+        theirs(launch.clone(), settings)
+    });
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Transport {
+    Tcp,
+    WebSocket,
+}
+
+impl Transport {
+    /// The line of the configuration that opens its port.
+    fn config(self) -> Option<&'static str> {
+        (self == Transport::WebSocket)
+            .then_some("websocket { listen: \"127.0.0.1:-1\", no_tls: true }")
+    }
 }
 
 /// Runs every transcript against a separate server, and reports all differences.
-fn hold_for(launch: &(dyn Fn(&[Setting]) -> Launch + Sync)) {
+fn hold_for(transport: Transport, launch: &(dyn Fn(&[Setting]) -> Launch + Sync)) {
     let files = transcripts();
     let next = AtomicUsize::new(0);
     let failures = Mutex::new(Vec::new());
@@ -48,7 +81,7 @@ fn hold_for(launch: &(dyn Fn(&[Setting]) -> Launch + Sync)) {
         for _ in 0..WORKERS {
             scope.spawn(|| {
                 while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if let Err(failure) = hold(file, launch) {
+                    if let Err(failure) = hold(file, transport, launch) {
                         let name = file
                             .file_name()
                             .unwrap_or_default()
@@ -74,13 +107,22 @@ fn hold_for(launch: &(dyn Fn(&[Setting]) -> Launch + Sync)) {
     );
 }
 
-fn hold(file: &Path, launch: &dyn Fn(&[Setting]) -> Launch) -> Result<(), String> {
+fn hold(
+    file: &Path,
+    transport: Transport,
+    launch: &dyn Fn(&[Setting]) -> Launch,
+) -> Result<(), String> {
     let text = fs::read_to_string(file).map_err(|error| format!(": {error}"))?;
     let script = Script::parse(&text)?;
-    let server = launch(&script.settings)
-        .start()
-        .map_err(|error| format!(": {error}"))?;
-    dialogue::run(&script, &server).map_err(|failure| {
+    if script.is_tcp_only && transport != Transport::Tcp {
+        return Ok(());
+    }
+    let mut launch = launch(&script.settings);
+    if let Some(line) = transport.config() {
+        launch = launch.config_line(line);
+    }
+    let server = launch.start().map_err(|error| format!(": {error}"))?;
+    dialogue::run(&script, &Reached(&server, transport)).map_err(|failure| {
         format!(
             "{failure}\n    log: {}",
             server.log().replace('\n', "\n         ")
@@ -88,17 +130,24 @@ fn hold(file: &Path, launch: &dyn Fn(&[Setting]) -> Launch) -> Result<(), String
     })
 }
 
-impl Peer for Server {
+/// A server, and how its clients reach it.
+struct Reached<'a>(&'a Server, Transport);
+
+impl Peer for Reached<'_> {
     fn address(&self) -> SocketAddr {
-        self.address()
+        match self.1 {
+            Transport::Tcp => self.0.address(),
+            Transport::WebSocket => support::websocket::bridge(self.0.websocket()),
+        }
     }
 
     fn log(&self) -> String {
-        self.log()
+        self.0.log()
     }
 
     fn reload(&self, config: &str) -> Result<bool, String> {
-        self.reload(config)
+        self.0
+            .reload(&format!("{config}{}", self.1.config().unwrap_or_default()))
     }
 }
 

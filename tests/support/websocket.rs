@@ -1,8 +1,9 @@
 //! A WebSocket client that sends any frames, and reads the NATS lines in those that come.
 
 use super::RawClient;
-use std::io;
-use std::net::SocketAddr;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::thread;
 use trunkline::wire::websocket::codec::Codec;
 use trunkline::wire::websocket::head::{Head, Opcode, PartialHead, unmask};
 
@@ -65,6 +66,34 @@ pub(crate) fn compressed(message: &[u8]) -> Vec<u8> {
         },
         &payload,
     )
+}
+
+/// An address for one plain connection, whose bytes go through a WebSocket to `server`.
+pub(crate) fn bridge(server: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free");
+    let address = listener.local_addr().expect("it has an address");
+    let mut socket = WebSocket::connect(server, "");
+    thread::spawn(move || {
+        let (mut plain, _) = listener.accept()?;
+        plain.set_nodelay(true)?;
+        let (from, to) = (plain.try_clone()?, socket.raw.stream().try_clone()?);
+        thread::spawn(move || frame_all(from, to));
+        while socket.read_frame().is_ok() {
+            plain.write_all(&std::mem::take(&mut socket.unread))?;
+        }
+        plain.shutdown(Shutdown::Write)
+    });
+    address
+}
+
+/// Sends what each read brings as one frame.
+fn frame_all(mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
+    let mut bytes = vec![0; 64 << 10];
+    while let Ok(len @ 1..) = from.read(&mut bytes) {
+        // The server may have closed the connection, and its last words are still on their way.
+        let _ = to.write_all(&frame(Head::of(Opcode::Binary, len), &bytes[..len]));
+    }
+    to.shutdown(Shutdown::Write)
 }
 
 impl WebSocket {

@@ -10,6 +10,8 @@ use std::time::Duration;
 pub(crate) struct Script {
     pub(crate) settings: Vec<Setting>,
     pub(crate) lines: Vec<Line>,
+    /// Over WebSocket, at least one of the servers answers otherwise.
+    pub(crate) is_tcp_only: bool,
 }
 
 /// A setting of the server.
@@ -105,13 +107,16 @@ impl Script {
         let mut script = Self {
             settings: Vec::new(),
             lines: Vec::new(),
+            is_tcp_only: false,
         };
         for (number, text) in (1..).zip(text.lines()) {
             let failed = |why| format!(":{number}: {text}\n    {why}");
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
-            if let Some(setting) = text.strip_prefix('@') {
+            if text == "@tcp-only" {
+                script.is_tcp_only = true;
+            } else if let Some(setting) = text.strip_prefix('@') {
                 script
                     .settings
                     .push(parse_setting(setting).map_err(failed)?);
