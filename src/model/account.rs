@@ -74,20 +74,36 @@ pub struct JetstreamLimits {
     pub memory_max_stream_bytes: i64,
     pub storage_max_stream_bytes: i64,
     pub max_bytes_required: bool,
+    /// These are the limits of the tier [`JetstreamLimits::TIER`] in the account's token.
+    #[serde(skip)]
+    pub is_tier: bool,
+}
+
+impl JetstreamLimits {
+    /// The tier of streams with one replica, which are all streams of a single server.
+    pub const TIER: &str = "R1";
+
+    /// What `$JS.API.INFO` shows as the limits of an account that has tiers.
+    pub const ZERO: JetstreamLimits = JetstreamLimits::all(0);
+
+    const fn all(limit: i64) -> JetstreamLimits {
+        JetstreamLimits {
+            max_memory: limit,
+            max_storage: limit,
+            max_streams: limit,
+            max_consumers: limit,
+            max_ack_pending: limit,
+            memory_max_stream_bytes: limit,
+            storage_max_stream_bytes: limit,
+            max_bytes_required: false,
+            is_tier: false,
+        }
+    }
 }
 
 impl Default for JetstreamLimits {
     fn default() -> JetstreamLimits {
-        JetstreamLimits {
-            max_memory: -1,
-            max_storage: -1,
-            max_streams: -1,
-            max_consumers: -1,
-            max_ack_pending: -1,
-            memory_max_stream_bytes: -1,
-            storage_max_stream_bytes: -1,
-            max_bytes_required: false,
-        }
+        JetstreamLimits::all(-1)
     }
 }
 

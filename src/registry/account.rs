@@ -294,9 +294,10 @@ fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
     if !limits.has_jetstream() {
         return None;
     }
-    let limits = match limits.tiered_limits.is_empty() {
-        true => &limits.jetstream,
-        false => limits.tiered_limits.get("R1")?,
+    let is_tier = !limits.tiered_limits.is_empty();
+    let limits = match is_tier {
+        true => limits.tiered_limits.get(JetstreamLimits::TIER)?,
+        false => &limits.jetstream,
     };
     let unless_zero = |limit: i64| if limit > 0 { limit } else { -1 };
     Some(JetstreamLimits {
@@ -308,6 +309,7 @@ fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
         memory_max_stream_bytes: unless_zero(limits.mem_max_stream_bytes),
         storage_max_stream_bytes: unless_zero(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,
+        is_tier,
     })
 }
 

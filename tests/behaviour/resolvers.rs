@@ -22,6 +22,7 @@ on_both_servers!(
     a_url_has_the_tokens,
     a_cache_asks_the_system_account,
     streams_wait_for_their_account,
+    streams_have_the_limits_of_their_tier,
 );
 on_1_2_and_4_shards!(
     bad_files_and_answers_refuse_their_own_logins,
@@ -295,6 +296,28 @@ fn streams_wait_for_their_account(launch: Launch) {
     let server = start();
     Admin::join(&server, &realm).update(&account, &text);
     assert_eq!(member_of(&server, &account).ask("S", "")["seq"], 2);
+}
+
+fn streams_have_the_limits_of_their_tier(launch: Launch) {
+    let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
+    let (realm, account, mut limits) = (Realm::new(), KeyPair::new_account(), unlimited());
+    let tier = |streams: u32| json!({"disk_storage": 100_000, "streams": streams});
+    limits["tiered_limits"] = json!({"R1": tier(1), "R3": tier(5)});
+    store(
+        &folder,
+        &account,
+        &account_token(&realm, &account, json!({"limits": limits})),
+    );
+    let launch = launch.flags(["-js", "-sd", &streams.path().to_string_lossy()]);
+    let server = start_on_directory(launch, &realm, &folder, "type: full");
+    let mut client = member_of(&server, &account);
+    client.ask("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
+    let second = client.ask("$JS.API.STREAM.CREATE.T", r#"{"name":"T"}"#);
+    assert_eq!(second["error"]["err_code"], 10027);
+    let info = client.ask("$JS.API.INFO", "");
+    assert_eq!(info["limits"]["max_storage"], 0);
+    assert_eq!(info["tiers"]["R1"]["limits"]["max_storage"], 100_000);
+    assert_eq!(info["tiers"]["R1"]["streams"], 1);
 }
 
 fn bad_files_and_answers_refuse_their_own_logins(shards: u32) {

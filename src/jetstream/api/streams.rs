@@ -129,6 +129,18 @@ pub struct AccountInfo {
 /// What an account uses, and what it may use.
 #[derive(Clone, Debug, Serialize)]
 pub struct AccountStats {
+    #[serde(flatten)]
+    pub whole: Tier,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub domain: String,
+    pub api: ApiCounts,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tiers: BTreeMap<&'static str, Tier>,
+}
+
+/// Use and limits of all streams of an account, or of those with the same number of replicas.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Tier {
     pub memory: u64,
     pub storage: u64,
     pub reserved_memory: u64,
@@ -136,9 +148,23 @@ pub struct AccountStats {
     pub streams: usize,
     pub consumers: usize,
     pub limits: AccountLimits,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub domain: String,
-    pub api: ApiCounts,
+}
+
+impl AccountStats {
+    /// Shows `whole` as a tier too, if its limits are those of one.
+    pub fn new(mut whole: Tier, domain: String, api: ApiCounts) -> AccountStats {
+        let mut tiers = BTreeMap::new();
+        if whole.limits.is_tier {
+            tiers.insert(AccountLimits::TIER, whole);
+            whole.limits = AccountLimits::ZERO;
+        }
+        AccountStats {
+            whole,
+            domain,
+            api,
+            tiers,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]

@@ -332,7 +332,7 @@ impl Registrar {
         requests: &ApiCounts,
     ) -> Vec<u8> {
         let reserved = &self.reserved;
-        let stats = AccountStats {
+        let whole = api::Tier {
             memory: used.memory,
             storage: used.storage,
             reserved_memory: reserved.memory,
@@ -340,9 +340,8 @@ impl Registrar {
             streams: self.streams.len(),
             consumers: used.consumers,
             limits: self.limits,
-            domain: server.domain.clone(),
-            api: *requests,
         };
+        let stats = AccountStats::new(whole, server.domain.clone(), *requests);
         api::answer(call.answer, Ok(AccountInfo { stats: Some(stats) }))
     }
 
