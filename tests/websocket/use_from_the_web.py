@@ -25,8 +25,8 @@ http_gateway {{ listen: "127.0.0.1:-1", tls: $CERTIFICATE, allowed_origins: "{SI
 """
 
 
-def run(folder, *command):
-    return subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True, timeout=600).stdout
+def run(folder, *command, text=None):
+    return subprocess.run(command, cwd=folder, check=True, input=text, stdout=subprocess.PIPE, text=True, timeout=600).stdout
 
 
 def wait_for(what, find):
@@ -40,7 +40,7 @@ def wait_for(what, find):
 class Broker:
     def __init__(self, folder):
         self.folder = folder
-        ports = json.loads(wait_for("the ports file", lambda: next(folder.glob("*.ports"), None)).read_text())
+        ports = json.loads(wait_for("the ports file", lambda: "".join(file.read_text() for file in folder.glob("*.ports"))))
         self.websocket, self.gateway = ports["websocket"][0], ports["http_gateway"][0]
 
     def curl(self, path, *flags):
@@ -62,8 +62,8 @@ def use_curl(broker):
 
 def use_browser(broker):
     modules = ROOT / "tests/clients/node"
-    (broker.folder / "entry.js").write_text(f'export {{ wsconnect }} from "{modules}/node_modules/@nats-io/nats-core";')
-    client = run(broker.folder, modules / "node_modules/.bin/esbuild", "entry.js", "--bundle", "--format=esm")
+    entry = 'export { wsconnect } from "@nats-io/nats-core";'
+    client = run(modules, "node_modules/.bin/esbuild", "--bundle", "--format=esm", text=entry)
     with sync_playwright() as playwright:
         # The page has a public name, and the broker is on this machine.
         flags = ["--ignore-certificate-errors", "--disable-features=LocalNetworkAccessChecks"]
@@ -102,6 +102,7 @@ def use_browser(broker):
 
 
 def use_generated_requests(broker):
+    (broker.folder / "schemathesis.toml").write_text('[parameters]\nbucket = "settings"\n')
     command = [pathlib.Path(sys.executable).with_name("schemathesis"), "run", f"{broker.gateway}/v1/openapi.json"]
     command += ["--url", broker.gateway, "--tls-verify", "cert.pem", "--max-examples", EXAMPLES, "--generation-deterministic"]
     # A subscription has no end. 503 is the documented answer to a request without responders.
@@ -113,8 +114,8 @@ def use_generated_requests(broker):
 
 with tempfile.TemporaryDirectory() as name:
     folder = pathlib.Path(name)
-    run(folder, *"openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=broker".split(),
-        "-addext", "subjectAltName=IP:127.0.0.1")
+    run(folder, *"openssl req -x509 -newkey ec -nodes -keyout key.pem -out cert.pem -subj /CN=broker".split(),
+        "-pkeyopt", "ec_paramgen_curve:P-256", "-addext", "subjectAltName=IP:127.0.0.1")
     (folder / "server.conf").write_text(CONFIG)
     process = subprocess.Popen([pathlib.Path(BROKER).resolve(), "-c", "server.conf", "-l", "log"], cwd=folder)
     try:

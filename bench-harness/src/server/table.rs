@@ -328,6 +328,7 @@ mod tests {
             let has_place = server
                 .command
                 .iter()
+                .chain([&server.config])
                 .any(|argument| argument.contains(place));
             assert!(has_place, "{}", server.name);
         }

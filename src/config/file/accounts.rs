@@ -8,6 +8,7 @@ use super::{
     Field, Placed, Reader, exports, imports, jetstream, mappings, permissions, subjects, users,
 };
 use crate::base::ids::AccountId;
+use crate::claims::is_public_key;
 use crate::config::language::{List, Map, Position, Value};
 use crate::model::{Account, AccountLimits, MessageTrace, User};
 use nkeys::KeyPairType;
@@ -106,7 +107,7 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
 
 fn nkey<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<String> {
     let text = field.text();
-    if !users::is_public_key(text, &KeyPairType::Account) {
+    if !is_public_key(text, &KeyPairType::Account) {
         let reason = format!("Not a valid public nkey for an account: {}", shown(text));
         reader.fault(field.position(), reason);
     }

@@ -4,6 +4,7 @@
 
 use super::{Field, Placed, Reader, permissions};
 use crate::base::ids::AccountId;
+use crate::claims::is_public_key;
 use crate::config::language::{Map, Position, Value};
 use crate::config::system_names::{GROUPS_FILE, USERS_FILE};
 use crate::model::{ConnectionType, Credentials, PeerRule, Permissions, Secret, User};
@@ -142,11 +143,6 @@ fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<
         reader.fault(field.position(), reason);
     }
     found
-}
-
-/// Whether `text` is a public nkey of this type.
-pub(super) fn is_public_key(text: &str, of: &KeyPairType) -> bool {
-    nkeys::from_public_key(text).is_ok_and(|(prefix, _)| KeyPairType::from(prefix) == *of)
 }
 
 /// Reads the types of connections that a user may have. An empty list is refused, because

@@ -29,7 +29,7 @@ pub enum Unreadable {
     TooLong,
 }
 
-/// A compressed message that has arrived in part. It takes some 45 KiB, however long the message is.
+/// A compressed message that has arrived in part. It takes some 45 KiB at any length.
 #[derive(Debug)]
 pub struct Inflation {
     inflater: Box<Decompress>,
@@ -79,7 +79,7 @@ impl Codec {
     /// Inflates the next `part` of a message, and gives the result to `take` in pieces.
     ///
     /// # Errors
-    /// If the message is damaged, or has more than `max` inflated bytes. Some pieces may come first.
+    /// If the message is damaged, or inflates to more than `max` bytes. Pieces may come first.
     pub fn inflate_part(
         &mut self,
         message: &mut Inflation,

@@ -21,7 +21,7 @@ use std::sync::Arc;
 const COMPRESSED_MIN: usize = 64;
 /// Browsers get nothing longer in one frame (nats-server).
 const BROWSER_FRAME_MAX: usize = 4096;
-/// So many compressed bytes are inflated between two looks at the budget. They give at most 258 KiB.
+/// The budget is checked after so many compressed bytes. They give at most 258 KiB.
 const COMPRESSED_PART_MAX: usize = 256;
 /// The longest inflated message of a client that has not logged in.
 const UNKNOWN_BYTES_MAX: usize = 16 * 1024;

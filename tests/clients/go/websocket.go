@@ -15,7 +15,7 @@ func webSocket(b *bench) {
 	must(os.WriteFile(config, []byte(block), 0o600))
 	server := b.start("-c", config)
 	url := nats.Option(func(options *nats.Options) error {
-		options.Url = server.websocket
+		options.Servers = []string{server.websocket}
 		return nil
 	})
 	plain := b.connect(server)

@@ -6,7 +6,6 @@ import os
 import time
 from collections import Counter
 
-from nats import errors
 from nats.js import api
 from nats.js.errors import (
     APIError,
@@ -142,7 +141,7 @@ async def pull_consumers(bench):
             check_equal(meta.num_pending, 100 - len(seen), "pending messages after this one")
             await message.ack()
     check_equal(seen, numbers(0, 100), "the messages")
-    await missing(worker.fetch(2, timeout=0.1), errors.TimeoutError)
+    await missing(worker.fetch(2, timeout=0.1), asyncio.TimeoutError)
     # A request that waits gets the message when it is stored.
     waiting = asyncio.create_task(worker.fetch(1, timeout=5, heartbeat=0.1))
     await asyncio.sleep(0.3)
@@ -191,7 +190,7 @@ async def acknowledgements(bench):
             for message in await worker.fetch(1, timeout=0.1):
                 returned.append((message.data, message.metadata.num_delivered))
                 await message.ack_sync()
-        except errors.TimeoutError:
+        except asyncio.TimeoutError:
             pass
     check_equal(returned, [(again.data, 2), (later.data, 2), (silent.data, 2)], "messages delivered again, in order")
     info = await worker.consumer_info()
@@ -210,7 +209,7 @@ async def acknowledgements(bench):
         times.append(time.monotonic())
         check_equal(message.metadata.num_delivered, delivery, "deliveries")
     check(times[2] - times[0] > 0.3, f"the pauses last: {times}")
-    await missing(stubborn.fetch(1, timeout=0.5), errors.TimeoutError)
+    await missing(stubborn.fetch(1, timeout=0.5), asyncio.TimeoutError)
     advisory = await advisories.next_msg(timeout=WAIT_SECONDS_MAX)
     check(b'"deliveries":3' in advisory.data, f"the advisory tells the deliveries: {advisory.data}")
 

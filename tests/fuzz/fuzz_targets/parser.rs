@@ -139,9 +139,10 @@ fn run<'a>(pieces: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Outcome {
                     assert!(wanted > left.len(), "it asks for what it has");
                     // Spaces before the arguments do not count, as in nats-server.
                     let is_blank = |byte: &&u8| matches!(**byte, b' ' | b'\t');
-                    let blanks = left.iter().filter(is_blank).count();
-                    let longest = 6 + blanks + limits.control_line + 2 + limits.payload + 2;
-                    assert!(wanted <= longest || wanted == left.len() + 1);
+                    // Counting them takes long, so it comes last.
+                    let blanks = || left.iter().filter(is_blank).count();
+                    let longest = 6 + limits.control_line + 2 + limits.payload + 2;
+                    assert!(wanted <= longest || wanted == left.len() + 1 || wanted <= longest + blanks());
                     break;
                 }
                 Err(error) => return (found, Some(error)),

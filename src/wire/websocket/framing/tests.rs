@@ -12,6 +12,9 @@ struct Session {
     read: Vec<u8>,
     budget: usize,
     is_known: bool,
+    /// The steps that the stage has paid, and how many it may pay.
+    paid: usize,
+    steps_max: Option<usize>,
 }
 
 impl Session {
@@ -32,8 +35,9 @@ impl Reader for Session {
         taken
     }
 
-    fn pay(&mut self, _steps: usize) -> bool {
-        self.budget > 0
+    fn pay(&mut self, steps: usize) -> bool {
+        self.paid += steps;
+        self.budget > 0 && self.steps_max.is_none_or(|max| self.paid < max)
     }
 
     fn is_known(&self) -> bool {
@@ -255,7 +259,11 @@ fn compressed_messages_have_limits_before_and_after_the_login() {
 fn compressed_bytes_that_give_nothing_are_charged_for() {
     let empty_blocks = [0, 0, 0, 0xff, 0xff].repeat(10_000);
     let mut bytes = frame(Opcode::Binary, true, true, &empty_blocks);
-    let intake = compressing().open(&mut bytes, &mut Codec::default(), &mut Session::with(1000));
+    let mut session = Session {
+        steps_max: Some(1000),
+        ..Session::with(usize::MAX)
+    };
+    let intake = compressing().open(&mut bytes, &mut Codec::default(), &mut session);
     assert!(intake.end.is_none());
     assert!(intake.taken < 2 * COMPRESSED_PART_MAX);
 }
