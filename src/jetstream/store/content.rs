@@ -164,6 +164,11 @@ impl Content {
             .map_or(self.tail_start, |piece| piece.start)
     }
 
+    /// Whether the byte before `offset` is in a piece in memory.
+    pub(super) fn has_piece_before(&self, offset: u32) -> bool {
+        self.piece_at(offset.saturating_sub(1)).is_some()
+    }
+
     /// Frees the piece that begins at `start`, unless a record was read from it since the last
     /// call. Returns whether it is gone.
     pub(super) fn free(&mut self, start: u32) -> bool {

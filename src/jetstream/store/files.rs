@@ -35,6 +35,8 @@ pub(super) struct Files {
     pub(super) removed: Ranges,
     pub(super) states: States,
     pub(super) cache: Cache,
+    /// Where the last read has ended.
+    pub(super) last_read: Option<(FileNumber, u32)>,
     pub(super) emptied: Emptied,
     pub(super) compactor: Compactor,
     /// Messages that cannot be read, and whether another attempt may help.
@@ -96,6 +98,7 @@ impl Files {
             removed: Ranges::default(),
             states: States::default(),
             cache: Cache::default(),
+            last_read: None,
             emptied: Emptied::default(),
             compactor: Compactor::default(),
             damaged: BTreeMap::new(),

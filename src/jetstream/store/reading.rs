@@ -1,5 +1,6 @@
 //! Reads records from the files, and frees the memory of others. *Hot path.*
 
+use super::content::PIECE_BYTES;
 use super::files::{Files, Purpose};
 use super::orders::{FileNumber, FileResult, Work};
 use super::record;
@@ -11,7 +12,23 @@ use std::ops::Range;
 /// Reads that fail one after the other before a message counts as damaged.
 const READ_ATTEMPTS: u32 = 3;
 
+/// What is read for a message at a random place, such as the value of a key. Each byte that is read
+/// is verified, and takes the place of another one in the cache.
+const RANDOM_READ_BYTES: usize = 4 << 10;
+
 impl Files {
+    /// How much to read from `offset` on: a whole piece if a reader seems to go through the file. It
+    /// does if it comes from a piece in memory, or has skipped little since the last read.
+    fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
+        let last = self.last_read.filter(|(file, _)| *file == segment.number());
+        let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
+        let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
+        match is_near || segment.content.has_piece_before(offset) {
+            true => PIECE_BYTES,
+            false => RANDOM_READ_BYTES,
+        }
+    }
+
     /// Orders what is missing to read a message.
     pub(super) fn read(
         &mut self,
@@ -26,7 +43,7 @@ impl Files {
         if self.compactor.is_replacing(number) {
             return Lookup::Reading;
         }
-        let mut range = segment.to_read(offset);
+        let mut range = segment.to_read(offset, self.read_ahead(segment, offset));
         for purpose in self.orders.purposes() {
             if let Purpose::Read(file, out) = purpose
                 && *file == number
@@ -43,6 +60,7 @@ impl Files {
             offset: range.start,
             bytes: range.end - range.start,
         };
+        self.last_read = Some((number, range.end));
         let purpose = Purpose::Read(number, range);
         self.orders.add(purpose, vec![(number, work)]);
         Lookup::Reading

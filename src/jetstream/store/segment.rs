@@ -6,7 +6,7 @@
 //! - Entries of removed messages go when they are more than half. So a segment of which little is
 //!   left takes little memory.
 
-use super::content::{Content, PIECE_BYTES};
+use super::content::Content;
 use super::head;
 use super::orders::FileNumber;
 use super::record::{self, Record, Salt, length};
@@ -396,13 +396,13 @@ impl Segment {
         found.next().map(|(sequence, _)| sequence)
     }
 
-    /// What to read from the file to get the record at `offset`: some more, up to the next one that
-    /// is in memory.
-    pub(super) fn to_read(&self, offset: u32) -> Range<u32> {
+    /// What to read from the file to get the record at `offset`: it and those behind it, up to
+    /// `bytes_max` or to the next one that is in memory.
+    pub(super) fn to_read(&self, offset: u32, bytes_max: usize) -> Range<u32> {
         let limit = self.content.next_in_memory(offset);
         let start = self.entries.partition_point(|entry| entry.offset < offset);
         let later = self.entries.iter().skip(start).map(Entry::end);
-        let is_near = |end: &u32| *end <= limit && (*end - offset) as usize <= PIECE_BYTES;
+        let is_near = |end: &u32| *end <= limit && (*end - offset) as usize <= bytes_max;
         let first = later.clone().next().unwrap_or(offset);
         offset..later.take_while(is_near).last().unwrap_or(first)
     }

@@ -5,6 +5,7 @@ mod crashes;
 #[allow(dead_code, reason = "the simulator of the server uses the rest")]
 mod disk;
 mod model;
+mod reading;
 
 use super::*;
 use crate::base::rng::Rng;
