@@ -7,7 +7,7 @@
 //!   would let streams wait for one another. On ext4 on a virtual disk, 1, 4 and 8 threads did 134,
 //!   1173 and 1970 flushes a second.
 //! - Copies of what is left in a file can wait. Other work goes first, and at most
-//!   [`PATIENT_THREADS`] copy.
+//!   `PATIENT_THREADS` copy.
 //! - The queue needs no limit of its own: a log has one wave in flight, and one read for each
 //!   place that is read.
 #![allow(
