@@ -60,6 +60,26 @@ fn messages_pass_between_all_kinds_of_clients() {
 }
 
 #[test]
+fn frames_stay_whole_for_a_client_that_reads_late() {
+    on_each(PLAIN, "write_deadline: \"2m\"", |server, _| {
+        let mut web = WebSocket::join(server.websocket(), "", QUIET);
+        web.say("SUB a 1\r\nPING\r\n");
+        assert_eq!(web.line(), "PONG");
+        let mut plain = server.join(QUIET);
+        // More than the buffers of the sockets hold.
+        let body = |number: u32| format!("{number:05}").repeat(40_000);
+        for number in 0..60 {
+            plain.publish("a", body(number).as_bytes());
+        }
+        plain.sync().expect("the server answers");
+        for number in 0..60 {
+            assert_eq!(web.line(), "MSG a 1 200000");
+            assert!(web.line() == body(number), "message {number}");
+        }
+    });
+}
+
+#[test]
 fn messages_may_be_cut_anywhere() {
     on_each(PLAIN, "", |server, _| {
         let mut web = WebSocket::join(server.websocket(), "", QUIET);

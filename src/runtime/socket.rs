@@ -160,6 +160,11 @@ pub(super) struct InFlight {
 #[derive(Debug)]
 pub(super) enum Load {
     Plain(Batch),
+    /// A batch as it is, behind the head of its WebSocket frame.
+    Framed {
+        head: Vec<u8>,
+        batch: Batch,
+    },
     /// What stages have made of a batch, and what they send by themselves.
     Staged {
         bytes: Vec<u8>,
@@ -191,6 +196,7 @@ impl Load {
     pub(super) fn len(&self) -> usize {
         match self {
             Load::Plain(batch) => batch.len(),
+            Load::Framed { head, batch } => head.len() + batch.len(),
             Load::Staged { bytes, .. } => bytes.len(),
         }
     }
@@ -198,6 +204,7 @@ impl Load {
     pub(super) fn as_one_slice(&self) -> Option<&[u8]> {
         match self {
             Load::Plain(batch) => batch.as_one_slice(),
+            Load::Framed { .. } => None,
             Load::Staged { bytes, .. } => Some(bytes),
         }
     }
@@ -208,6 +215,7 @@ impl Load {
     fn of_batch(&self, sent: usize) -> usize {
         match self {
             Load::Plain(_) => sent,
+            Load::Framed { head, .. } => sent.saturating_sub(head.len()),
             Load::Staged { bytes, batch } => {
                 let batch = batch.as_ref().map_or(0, Batch::len);
                 if sent == bytes.len() {
@@ -320,16 +328,19 @@ impl Socket {
         let descriptor = self.descriptor();
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         let send = |bytes: &[u8]| rustix::net::send(descriptor, &bytes[skip..], flags);
+        let send_slices = |head: &[u8], batch: &Batch| {
+            let rest = batch.slices(skip.saturating_sub(head.len()));
+            let slices = head.get(skip..).into_iter().chain(rest).take(SLICES_MAX);
+            let slices: Vec<IoSlice<'_>> = slices.map(IoSlice::new).collect();
+            let nothing = &mut SendAncillaryBuffer::default();
+            sendmsg(descriptor, &slices, nothing, flags)
+        };
         let sent = match load {
+            Load::Framed { head, batch } => send_slices(head, batch),
             Load::Staged { bytes, .. } => send(bytes),
             Load::Plain(batch) => match batch.as_one_slice() {
                 Some(bytes) => send(bytes),
-                None => {
-                    let slices = batch.slices(skip).take(SLICES_MAX).map(IoSlice::new);
-                    let slices: Vec<IoSlice<'_>> = slices.collect();
-                    let nothing = &mut SendAncillaryBuffer::default();
-                    sendmsg(descriptor, &slices, nothing, flags)
-                }
+                None => send_slices(&[], batch),
             },
         };
         match sent {
@@ -370,6 +381,13 @@ mod tests {
         };
         for (load, whole) in [
             (Load::Plain(batch(1_000)), 1_000),
+            (
+                Load::Framed {
+                    head: vec![0; 4],
+                    batch: batch(1_000),
+                },
+                1_000,
+            ),
             (staged(1_029, Some(1_000)), 1_000),
             (staged(100, Some(10)), 10),
             (staged(100, None), 0),

@@ -172,6 +172,21 @@ impl Stages {
         open_decrypted(self.websocket.as_deref_mut(), bytes, codec, session)
     }
 
+    /// If a batch of `len` bytes can be sent unchanged, appends what comes before it to `into`.
+    /// Returns whether it can. If not, [`Stages::seal`] follows.
+    pub fn write_head(&mut self, len: usize, into: &mut Vec<u8>) -> bool {
+        let (None, Some(websocket)) = (&self.tls, &mut self.websocket) else {
+            return false;
+        };
+        let Some(head) = websocket.plain_head(len) else {
+            return false;
+        };
+        into.append(&mut self.outgoing);
+        websocket.answer_ping(into);
+        head.write(into);
+        true
+    }
+
     /// Appends to `into` what has to be sent for a batch of the session: its `slices`, which have
     /// `len` bytes in all, as the stages change them, and before them what the stages owe.
     ///

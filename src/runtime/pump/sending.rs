@@ -109,6 +109,10 @@ impl ShardIo {
         };
         self.moved += batch.len();
         let mut bytes = self.spare.pop().unwrap_or_default();
+        // A small batch is copied: as one slice it can go through the ring.
+        if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &mut bytes) {
+            return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
+        }
         if stages
             .seal(batch.slices(0), batch.len(), &mut self.codec, &mut bytes)
             .is_err()
@@ -169,7 +173,7 @@ impl ShardIo {
         let Some(sent) = progress.rest_from else {
             return self.finished(id, load);
         };
-        if let Load::Plain(batch) = &mut load {
+        if let Load::Plain(batch) | Load::Framed { batch, .. } = &mut load {
             batch.keep();
         }
         socket.in_flight = Some(InFlight {
@@ -215,6 +219,7 @@ impl ShardIo {
     fn finished(&mut self, id: ConnectionId, load: Load) {
         match load {
             Load::Plain(batch) => self.shard.sends().batch_finished(id, batch),
+            Load::Framed { head, batch } => self.finished_staged(id, head, Some(batch)),
             Load::Staged { bytes, batch } => self.finished_staged(id, bytes, batch),
         }
     }
