@@ -17,8 +17,8 @@ const READ_ATTEMPTS: u32 = 3;
 const RANDOM_READ_BYTES: usize = 4 << 10;
 
 impl Files {
-    /// How much to read from `offset` on: a whole piece if a reader seems to go through the file. It
-    /// does if it comes from a piece in memory, or has skipped little since the last read.
+    /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
+    /// It does if it comes from a piece in memory, or has skipped little since the last read.
     fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
         let last = self.last_read.filter(|(file, _)| *file == segment.number());
         let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
