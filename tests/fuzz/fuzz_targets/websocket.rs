@@ -65,8 +65,17 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
     };
     let whole = read(Framing::new(Arc::clone(&policy), agreement), &bytes, &[]);
     let cut = read(Framing::new(policy, agreement), &bytes, &cuts);
-    assert_eq!(whole, cut);
+    if is_unreadable(&whole.1) && is_unreadable(&cut.1) {
+        // A message is inflated as it arrives, so the cuts decide how much comes before the error.
+        assert!(whole.0.starts_with(&cut.0) || cut.0.starts_with(&whole.0));
+    } else {
+        assert_eq!(whole, cut);
+    }
 });
+
+fn is_unreadable(end: &Option<StreamEnd>) -> bool {
+    matches!(end, Some(StreamEnd::Malformed(why)) if why.contains("compressed message"))
+}
 
 fn write(part: &Part<'_>, into: &mut Vec<u8>) {
     let mut deflated = Vec::new();
