@@ -172,7 +172,7 @@ const HARNESS_MAY_USE: &[&str] = &["protocol", "subject"];
 /// Parts of the load generator that may use all of the broker, and why.
 const HARNESS_EXCEPTIONS: &[(&str, &str)] = &[
     (
-        "bench-harness/benches/",
+        "bench-harness/micro/",
         "they count instructions of the broker's parts, and do not check results",
     ),
     (

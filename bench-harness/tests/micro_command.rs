@@ -26,7 +26,7 @@ impl Clone {
             folder,
             _turn: TURN.lock().unwrap_or_else(PoisonError::into_inner),
         };
-        clone.file("bench-harness/benches/micro/main.rs", "");
+        clone.file("bench-harness/micro/main.rs", "");
         clone.file("bench-harness/baselines/.keep", "");
         clone.file("src/base/mod.rs", "");
         let lock = "[[package]]\nname = \"gungraun\"\nversion = \"0.20.0\"\n";
@@ -246,7 +246,7 @@ fn a_run_that_fails_or_finds_nothing_is_no_good_news() {
     let clone = Clone::new();
     clone.program("cargo", "exit 101");
     let error = clone.micro(&judge()).expect_err("cargo failed");
-    assert!(error.contains("cargo bench failed"), "{error}");
+    assert!(error.contains("the benchmarks failed"), "{error}");
     clone.program("cargo", "true");
     let error = clone.micro(&judge()).expect_err("no counts");
     assert!(error.contains("no counts"), "{error}");

@@ -104,11 +104,11 @@ fn a_harness_that_borrows_the_router_is_found() {
         &["rs:2"],
     );
     assert_found(
-        &harness_uses(&source("bench-harness/benches/micro/router.rs", text)),
+        &harness_uses(&source("bench-harness/micro/router.rs", text)),
         &[],
     );
     assert_found(
-        &harness_uses(&source("bench-harness/src/benches/a.rs", text)),
+        &harness_uses(&source("bench-harness/src/micro/a.rs", text)),
         &["rs:2"],
     );
 }

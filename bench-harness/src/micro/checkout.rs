@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const BENCHMARKS: &str = "bench-harness/benches/micro/main.rs";
+const BENCHMARKS: &str = "bench-harness/micro/main.rs";
 const BASELINE: &str = "bench-harness/baselines/micro.toml";
 const LOCK: &str = "Cargo.lock";
 

@@ -1,4 +1,4 @@
-//! Runs `benches/micro` under callgrind. Each benchmark prints a line of JSON. Other output of
+//! Runs the program `micro` under callgrind. Each benchmark prints a line of JSON. Other output of
 //! cargo and the benchmarks goes to standard error.
 
 use super::checkout::Checkout;
@@ -63,18 +63,19 @@ pub(super) fn run(
     only: Option<&str>,
 ) -> Result<Vec<Count>, MicroError> {
     let mut command = toolbox.cargo(checkout);
-    command.args(["bench", "--locked"]);
-    command.args(["--bench", "micro", "--", "--output-format=json"]);
+    command.args(["run", "--release", "--locked"]);
+    // Without `--bench`, gungraun runs the functions as tests and counts nothing.
+    command.args(["--bin", "micro", "--", "--bench", "--output-format=json"]);
     if let Some(only) = only {
         command.arg(pattern(only));
     }
     let output = command
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| MicroError::new(format!("cargo bench cannot be started: {error}")))?;
+        .map_err(|error| MicroError::new(format!("cargo cannot be started: {error}")))?;
     if !output.status.success() {
         return Err(MicroError::new(format!(
-            "cargo bench failed ({}); what it said is above",
+            "the benchmarks failed ({}); the output is above",
             output.status
         )));
     }

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `checkout` | the clone of the repository whose code is counted |
 //! | `toolbox` | the programs that count, and how to install them |
-//! | `count` | runs `benches/micro` under callgrind |
+//! | `count` | runs the program `micro` under callgrind |
 //! | `circumstances` | everything besides the code that changes counts, such as the compiler |
 //! | `baseline` | the committed counts |
 //! | `judgement` | the comparison: the table, and whether the run fails |

@@ -1,5 +1,5 @@
 //! Instruction counts of the broker's pure parts, from parsing a line to a whole turn of a shard.
-//! `trunkline-bench micro` runs this and compares the counts. Without it, they are only printed.
+//! `trunkline-bench micro` runs this and compares the counts. `micro --bench` only prints them.
 //!
 //! | file | what is counted |
 //! |---|---|
@@ -14,8 +14,7 @@
 //! - Every benchmark repeats its operation [`OPERATIONS`](bench_harness::micro::OPERATIONS) times.
 //! - Preparation is not counted. Caches and buffers are warm, as on a busy broker.
 //! - Seeds are fixed and the time stands still, so two runs of one binary have equal counts.
-//! - The allocator is the broker's. Panics unwind, because Cargo's benchmarks need that; in the
-//!   broker they abort.
+//! - The allocator and the compiled library are those of the broker's release build.
 //!
 //! Each preparation checks that the benchmark does what its name says.
 
