@@ -116,9 +116,14 @@ async fn talk(
         async move {
             Ok::<_, Infallible>(match &client.policy.websocket {
                 Some(policy) => websocket::answer(request, &client, policy, asking).await,
-                None => api::answer(request, &client)
-                    .await
-                    .map(|body| body.asked_by(asking)),
+                None => {
+                    let mut response = api::answer(request, &client).await;
+                    // A client that never reads a whole body counts as idle.
+                    if response.body().is_stream() {
+                        response.body_mut().asked_by(asking);
+                    }
+                    response
+                }
             })
         }
     });

@@ -1,29 +1,17 @@
 //! Responses: whole ones, streams of events, and errors.
 
-use crate::runtime::connection_permits::Asking;
+use crate::runtime::http_body::HttpBody;
 use bytes::Bytes;
 use hyper::StatusCode;
-use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
-use std::convert::Infallible;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use tokio::sync::mpsc::Receiver;
 
-pub(super) type Response = hyper::Response<Body>;
+pub(super) type Response = hyper::Response<HttpBody>;
 
 pub(super) const JSON: &str = "application/json";
 /// The type of all payloads. A publisher must not be able to make a browser run one.
 pub(super) const BYTES: &str = "application/octet-stream";
-
-#[derive(Default)]
-pub(super) struct Body {
-    first: Bytes,
-    more: Option<Receiver<Bytes>>,
-    /// The connection is not idle while a stream goes on.
-    _asking: Option<Asking>,
-}
 
 /// Why a request has no success.
 #[derive(Debug)]
@@ -40,64 +28,27 @@ pub(super) fn empty(status: StatusCode) -> Response {
 }
 
 pub(super) fn whole(status: StatusCode, kind: &'static str, bytes: impl Into<Bytes>) -> Response {
-    let mut response = empty(status);
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response.body_mut().first = bytes.into();
-    response
+    with_body(status, kind, HttpBody::new(bytes.into(), None, ()))
 }
 
 /// Server-sent events. The first comment makes clients and proxies pass the head on at once.
 pub(super) fn events(more: Receiver<Bytes>) -> Response {
-    whole(StatusCode::OK, "text/event-stream", ": subscribed\n\n").map(|body| Body {
-        more: Some(more),
-        ..body
-    })
+    let body = HttpBody::new(": subscribed\n\n".into(), Some(more), ());
+    with_body(StatusCode::OK, "text/event-stream", body)
+}
+
+fn with_body(status: StatusCode, kind: &'static str, body: HttpBody) -> Response {
+    let mut response = empty(status).map(|_| body);
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
 }
 
 /// Sets a header, if HTTP can carry its value.
 pub(super) fn set(response: &mut Response, name: HeaderName, value: &str) {
     if let Ok(value) = value.try_into() {
         response.headers_mut().insert(name, value);
-    }
-}
-
-impl Body {
-    /// A whole body does not keep its connection: a client that never reads it counts as idle.
-    pub(super) fn asked_by(self, asking: Asking) -> Body {
-        Body {
-            _asking: self.more.is_some().then_some(asking),
-            ..self
-        }
-    }
-}
-
-impl hyper::body::Body for Body {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match (std::mem::take(&mut self.first), &mut self.more) {
-            (first, _) if !first.is_empty() => Poll::Ready(Some(first)),
-            (_, Some(more)) => more.poll_recv(context),
-            (_, None) => Poll::Ready(None),
-        };
-        next.map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.first.is_empty() && self.more.is_none()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self.more {
-            Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(self.first.len() as u64),
-        }
     }
 }
 

@@ -1,24 +1,18 @@
 //! Sends pages, and limits how many bytes of pages are being sent at a time.
 
-use crate::runtime::connection_permits::Asking;
+use crate::runtime::http_body::HttpBody;
 use bytes::Bytes;
-use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY,
     CONTENT_TYPE, HeaderValue, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::{Response, StatusCode};
 use std::cell::Cell;
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 use tokio::sync::mpsc::Receiver;
 
 /// Bytes of all pages that are being sent. A page of 50,000 connections has some 30 MB.
 const BYTES_MAX: usize = 256 << 20;
-/// Bytes that hyper gets at a time. The rest is known to be unsent.
-const PIECE_BYTES: usize = 64 * 1024;
 /// Pages up to this size are always sent. All connections together cannot hold much of them.
 const SMALL_BYTES_MAX: usize = 64 * 1024;
 /// A page up to this size fits the socket's buffers, so its connection is free at once, even if the
@@ -135,14 +129,11 @@ impl Outgoing {
 
     fn response(&self, reply: Reply) -> Response<Sending> {
         self.0.add(reply.body.len());
-        let mut response = Response::new(Sending {
-            left: reply.body.into(),
-            more: reply.more,
-            owed: 0,
+        let counted = Counted {
+            bytes: reply.body.len(),
             outgoing: self.clone(),
-            asking: None,
-        });
-        response.body_mut().owed = response.body().left.len();
+        };
+        let mut response = Response::new(Sending::new(reply.body.into(), reply.more, counted));
         *response.status_mut() = reply.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
@@ -191,59 +182,19 @@ impl Owed {
     }
 }
 
-/// A body that is sent in pieces.
+/// The body of a page.
+pub(super) type Sending = HttpBody<Counted>;
+
+/// A page counts among the [`Outgoing`] ones until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Sending {
-    left: Bytes,
-    more: Option<Receiver<Bytes>>,
-    /// Bytes that it counts for until it is dropped.
-    owed: usize,
+pub(super) struct Counted {
+    bytes: usize,
     outgoing: Outgoing,
-    /// Keeps the permit of the connection while the body is being sent.
-    asking: Option<Asking>,
 }
 
-impl Sending {
-    pub(super) fn asked_by(&mut self, asking: Asking) {
-        self.asking = Some(asking);
-    }
-}
-
-impl Body for Sending {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.left.is_empty() {
-            let Some(more) = &mut self.more else {
-                return Poll::Ready(None);
-            };
-            return more
-                .poll_recv(context)
-                .map(|next| Some(Ok(Frame::data(next?))));
-        }
-        let piece = self.left.len().min(PIECE_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(self.left.split_to(piece)))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.left.is_empty() && self.more.is_none()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self.more {
-            Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(self.left.len() as u64),
-        }
-    }
-}
-
-impl Drop for Sending {
+impl Drop for Counted {
     fn drop(&mut self) {
-        self.outgoing.0.remove(self.owed);
+        self.outgoing.0.remove(self.bytes);
     }
 }
 

@@ -24,6 +24,7 @@
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
 //! | [`tasks`] | threads beside the shards that run tokio |
 //! | `connection_permits` | which HTTP connections stay when there are too many |
+//! | `http_body` | the body of a response of the monitor or the HTTP gateway |
 //! | `conversation` | another thread as a client of a shard |
 //! | **the machine** | |
 //! | [`machine`] | cores, scheduler, locked memory, what the process uses |
@@ -43,6 +44,7 @@ pub mod doorbell;
 mod engine;
 pub mod environment;
 pub mod files;
+pub(crate) mod http_body;
 pub mod idle;
 mod inbox;
 pub mod listener;
