@@ -172,19 +172,14 @@ impl Stages {
         open_decrypted(self.websocket.as_deref_mut(), bytes, codec, session)
     }
 
-    /// If a batch of `len` bytes can be sent unchanged, appends what comes before it to `into`.
-    /// Returns whether it can. If not, [`Stages::seal`] follows.
+    /// Whether a batch of `len` bytes can be sent unchanged, behind what this call appends to
+    /// `into`. If not, [`Stages::seal`] follows with the same `into`.
     pub fn write_head(&mut self, len: usize, into: &mut Vec<u8>) -> bool {
         let (None, Some(websocket)) = (&self.tls, &mut self.websocket) else {
             return false;
         };
-        let Some(head) = websocket.plain_head(len) else {
-            return false;
-        };
         into.append(&mut self.outgoing);
-        websocket.answer_ping(into);
-        head.write(into);
-        true
+        websocket.begin_batch(len, into)
     }
 
     /// Appends to `into` what has to be sent for a batch of the session: its `slices`, which have
@@ -207,9 +202,7 @@ impl Stages {
             return self.encrypt(slices, len, into);
         };
         let mut framed = codec.take_buffer();
-        websocket.answer_ping(&mut framed);
-        let sealed = if let Some(head) = websocket.plain_head(len) {
-            head.write(&mut framed);
+        let sealed = if websocket.begin_batch(len, &mut framed) {
             let whole = framed.len() + len;
             #[expect(
                 clippy::map_identity,

@@ -303,12 +303,18 @@ impl Framing {
         }
     }
 
-    /// The head for a batch of this length, if the batch leaves as it is.
+    /// Appends what comes before a batch of this length: an owed pong, and the head of the frame if
+    /// the batch leaves as it is. Returns whether it does. If not, [`Framing::wrap`] follows.
     #[inline]
-    pub fn plain_head(&self, len: usize) -> Option<Head> {
+    pub fn begin_batch(&mut self, len: usize, into: &mut Vec<u8>) -> bool {
+        self.answer_ping(into);
         let is_split = self.agreement.browser.is_some() && len > BROWSER_FRAME_MAX;
         let is_deflated = self.agreement.compresses && len > COMPRESSED_MIN;
-        (!is_split && !is_deflated).then(|| Head::of(Opcode::Binary, len))
+        let is_plain = !is_split && !is_deflated;
+        if is_plain {
+            Head::of(Opcode::Binary, len).write(into);
+        }
+        is_plain
     }
 
     /// Appends a batch that does not leave as it is.

@@ -270,15 +270,12 @@ fn compressed_bytes_that_give_nothing_are_charged_for() {
 
 /// What a client reads from the frames of one batch: the payloads, and the frames' sizes.
 fn wrapped(agreement: Agreement, batch: &[u8]) -> (Vec<u8>, Vec<usize>) {
-    let framing = framing(agreement);
+    let mut framing = framing(agreement);
     let mut codec = Codec::default();
     let mut bytes = Vec::new();
-    match framing.plain_head(batch.len()) {
-        Some(head) => {
-            head.write(&mut bytes);
-            bytes.extend_from_slice(batch);
-        }
-        None => framing.wrap(batch.chunks(1_000), &mut codec, &mut bytes),
+    match framing.begin_batch(batch.len(), &mut bytes) {
+        true => bytes.extend_from_slice(batch),
+        false => framing.wrap(batch.chunks(1_000), &mut codec, &mut bytes),
     }
     let (mut plain, mut collected, mut sizes) = (Vec::new(), Vec::new(), Vec::new());
     let (mut left, mut is_compressed) = (&bytes[..], false);
