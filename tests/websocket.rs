@@ -116,6 +116,36 @@ fn compression_is_for_clients_that_ask() {
     });
 }
 
+/// The length is far beyond what Trunkline deflates in one turn.
+#[test]
+fn large_messages_arrive_whole_with_compression() {
+    let block = format!("{PLAIN}, compression: true");
+    on_each(&block, "write_deadline: \"2m\"", |server, _| {
+        let subscribe = |subject: &str| {
+            let asks = "Sec-WebSocket-Extensions: permessage-deflate\r\n";
+            let mut web = WebSocket::join(server.websocket(), asks, QUIET);
+            web.say(&format!("SUB {subject} 1\r\nPING\r\n"));
+            assert_eq!(web.line(), "PONG");
+            web
+        };
+        let text: String = (0..900).map(|n| format!("{n:05}").repeat(200)).collect();
+        let mut plain = server.join(QUIET);
+        let mut alone = subscribe("one");
+        plain.publish("one", text.as_bytes());
+        assert_eq!(alone.line(), "MSG one 1 900000");
+        assert!(alone.line() == text);
+        assert!(alone.message_bytes < 90_000, "{}", alone.message_bytes);
+        let mut crowd = [(); 5].map(|()| subscribe("all"));
+        plain.publish("all", text.as_bytes());
+        plain.publish("all", b"end");
+        for web in &mut crowd {
+            assert_eq!(web.line(), "MSG all 1 900000");
+            assert!(web.line() == text);
+            assert_eq!([(); 2].map(|()| web.line()), ["MSG all 1 3", "end"]);
+        }
+    });
+}
+
 #[test]
 fn requests_are_refused_with_the_same_status() {
     on_each(PLAIN, "", |server, is_ours| {

@@ -108,6 +108,9 @@ pub mod price {
     /// the bytes of the result that cost one more step.
     pub const COMPRESSED_BYTE: usize = 8;
     pub const INFLATED_BYTES: usize = 4;
+    /// Compressing a message: the deflater clears its tables. And each byte of the message.
+    pub const DEFLATION: usize = 1024;
+    pub const DEFLATED_BYTE: usize = 2;
     /// A byte of headers that is searched for tracing, and one entry in the trace of a message.
     pub const TRACE_HEADER_BYTE: usize = 2;
     pub const TRACE_STEP: usize = 64;

@@ -131,6 +131,24 @@ impl Batch {
             })
     }
 
+    /// A copy of the bytes, in batches of [`BATCH_BYTES`].
+    pub(super) fn pieces(&self) -> Vec<Batch> {
+        let mut pieces = Vec::new();
+        let mut piece = Batch::default();
+        for mut slice in self.slices(0) {
+            while !slice.is_empty() {
+                if piece.is_full() {
+                    pieces.push(std::mem::take(&mut piece));
+                }
+                let (first, rest) = slice.split_at(slice.len().min(piece.room_for(1)));
+                piece.copied.extend_from_slice(first);
+                slice = rest;
+            }
+        }
+        pieces.push(piece);
+        pieces
+    }
+
     /// The whole batch as one slice, if it has no shared tail.
     pub fn as_one_slice(&self) -> Option<&[u8]> {
         self.splices.is_empty().then_some(self.copied.as_slice())

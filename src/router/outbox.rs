@@ -486,6 +486,19 @@ impl Outboxes {
         Some(batch)
     }
 
+    /// Cuts the next batch into batches of the usual size, if a large message has made it long.
+    pub fn cut_next(&mut self, slot: Slot) {
+        let outbox = &mut self.boxes[slot.index()];
+        if outbox.full.front().unwrap_or(&outbox.open).len() <= 2 * BATCH_BYTES {
+            return;
+        }
+        let long = outbox.full.pop_front();
+        let long = long.unwrap_or_else(|| std::mem::take(&mut outbox.open));
+        for piece in long.pieces().into_iter().rev() {
+            outbox.full.push_front(piece);
+        }
+    }
+
     /// The kernel has taken so many bytes of the batch in flight.
     pub fn sent(&mut self, slot: Slot, bytes: usize) {
         let outbox = &mut self.boxes[slot.index()];

@@ -58,6 +58,8 @@ pub(super) struct Socket {
     pub(super) waiting: Waiting,
     /// The last turn in which bytes came.
     pub(super) received_in_turn: u64,
+    /// The last turn in which the connection has got some of the budget for deflating.
+    pub(super) deflated_in_turn: u64,
     /// Something was sent since bytes last came.
     pub(super) was_sent_to: bool,
     /// The handshake is in the queue of those that can go on.
@@ -263,6 +265,7 @@ impl Socket {
             is_arriving: false,
             waiting: Waiting::default(),
             received_in_turn: 0,
+            deflated_in_turn: 0,
             was_sent_to: false,
             is_handshake_queued: false,
             in_flight: None,

@@ -97,6 +97,13 @@ impl Sends<'_> {
         self.sessions.router.outboxes.take(id.slot)
     }
 
+    /// Makes sure that the next batch of a connection is short, even with a large message in it.
+    pub fn cut_next_batch(&mut self, id: ConnectionId) {
+        if self.sessions.slots.is_current(id) {
+            self.sessions.router.outboxes.cut_next(id.slot);
+        }
+    }
+
     /// The kernel did not take the whole batch at once. From now on the shard watches its progress.
     pub fn batch_delayed(&mut self) {
         let deadline = self.sessions.settings.options.write_deadline;

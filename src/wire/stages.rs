@@ -172,14 +172,21 @@ impl Stages {
         open_decrypted(self.websocket.as_deref_mut(), bytes, codec, session)
     }
 
+    /// Whether [`Stages::seal`] would deflate the next batch, which takes long.
+    #[inline]
+    pub fn would_deflate(&self, codec: &Codec) -> bool {
+        let websocket = self.websocket.as_ref();
+        websocket.is_some_and(|websocket| websocket.deflates(codec))
+    }
+
     /// Whether a batch of `len` bytes can be sent unchanged, behind what this call appends to
     /// `into`. If not, [`Stages::seal`] follows with the same `into`.
-    pub fn write_head(&mut self, len: usize, into: &mut Vec<u8>) -> bool {
+    pub fn write_head(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
         let (None, Some(websocket)) = (&self.tls, &mut self.websocket) else {
             return false;
         };
         into.append(&mut self.outgoing);
-        websocket.begin_batch(len, into)
+        websocket.begin_batch(len, codec, into)
     }
 
     /// Appends to `into` what has to be sent for a batch of the session: its `slices`, which have
@@ -202,7 +209,7 @@ impl Stages {
             return self.encrypt(slices, len, into);
         };
         let mut framed = codec.take_buffer();
-        let sealed = if websocket.begin_batch(len, &mut framed) {
+        let sealed = if websocket.begin_batch(len, codec, &mut framed) {
             let whole = framed.len() + len;
             #[expect(
                 clippy::map_identity,

@@ -1,5 +1,5 @@
-//! Attacks on the WebSocket port: requests without an end, floods of tiny frames, and compression
-//! bombs (advisories 2026-02 and 2026-11).
+//! Attacks on the WebSocket port: requests without an end, floods of tiny frames, compression
+//! bombs (advisories 2026-02 and 2026-11), and deliveries that take long to compress.
 
 use crate::stage::{Attack, Target};
 use crate::support::RawClient;
@@ -102,5 +102,25 @@ fn compression_bombs() {
                 while raw.exactly(1).is_ok() {}
                 assert!(raw.has_ended());
             }
+        });
+}
+
+#[test]
+fn deliveries_to_compress() {
+    let mut message = b"PUB a 1000000\r\n".to_vec();
+    let mut noise = vec![0; 1_000_000];
+    aws_lc_rs::rand::fill(&mut noise).expect("random bytes");
+    message.extend(noise);
+    message.extend(b"\r\n");
+    let subscribe = binary(b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\n");
+    Attack::named("200 WebSockets with compression get messages of 1 MB of random bytes")
+        .config(CONFIG)
+        .config("max_pending: 4MB")
+        .run(|target| {
+            let mut listeners: Vec<RawClient> = (0..200).map(|_| upgraded(target)).collect();
+            for listener in &mut listeners {
+                listener.send(&subscribe).expect("the server reads");
+            }
+            target.while_listening(&listeners, || target.flood(target.join(), &message));
         });
 }

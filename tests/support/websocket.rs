@@ -19,6 +19,8 @@ pub(crate) struct WebSocket {
     /// The message that is coming.
     message: Vec<u8>,
     is_compressed: bool,
+    /// The bytes of all messages that have come, as they were on the wire.
+    pub(crate) message_bytes: usize,
     /// The payloads of control frames that have come.
     pub(crate) pongs: Vec<Vec<u8>>,
     pub(crate) closed: Option<Vec<u8>>,
@@ -120,6 +122,7 @@ impl WebSocket {
             unread: Vec::new(),
             message: Vec::new(),
             is_compressed: false,
+            message_bytes: 0,
             pongs: Vec::new(),
             closed: None,
         }
@@ -216,6 +219,7 @@ impl WebSocket {
 
     fn take_message(&mut self) {
         let message = std::mem::take(&mut self.message);
+        self.message_bytes += message.len();
         if !std::mem::take(&mut self.is_compressed) {
             return self.unread.extend(message);
         }

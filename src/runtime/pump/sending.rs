@@ -3,6 +3,8 @@
 //! Invariants
 //! - Parcels leave before sends: an answer must not arrive before what it is based on.
 //! - At most one load of a connection is in flight, so staged loads leave in the order of sealing.
+//! - A turn deflates short batches only, until the codec's budget is spent. Then the connections
+//!   that have spent it wait for the next turn, and the batches of the others leave uncompressed.
 #![allow(unsafe_code)]
 
 use super::shard_io::{ShardIo, socket_of};
@@ -22,6 +24,15 @@ const FEW_LOADS: usize = 4;
 /// Emptied buffers for staged loads that a shard keeps, and how large they may be.
 const SPARE: usize = 16;
 const SPARE_BYTES_MAX: usize = 256 * 1024;
+
+/// What a shard keeps for staged loads between two turns.
+#[derive(Debug, Default)]
+pub(super) struct Staging {
+    /// Emptied buffers.
+    spare: Vec<Vec<u8>>,
+    /// Connections that wait for the next turn's budget for deflating.
+    pub(super) next_turn: Vec<ConnectionId>,
+}
 
 impl ShardIo {
     /// Pushes parcels and sends outboxes in the middle of a turn if they are large: they are still
@@ -92,13 +103,20 @@ impl ShardIo {
         if socket.wants_send {
             return;
         }
-        let batch = if self.shard.sends().holds_back(id) {
-            None
-        } else {
-            self.shard.sends().take_batch(id)
-        };
         let Some(stages) = &mut socket.transport.stages else {
             return;
+        };
+        let batch = if self.shard.sends().holds_back(id) {
+            None
+        } else if socket.deflated_in_turn == self.pulse.turns && !self.codec.may_deflate() {
+            self.staging.next_turn.push(id);
+            None
+        } else {
+            if stages.would_deflate(&self.codec) {
+                socket.deflated_in_turn = self.pulse.turns;
+                self.shard.sends().cut_next_batch(id);
+            }
+            self.shard.sends().take_batch(id)
         };
         let Some(mut batch) = batch else {
             if stages.owe_bytes() {
@@ -108,9 +126,9 @@ impl ShardIo {
             return;
         };
         self.moved += batch.len();
-        let mut bytes = self.spare.pop().unwrap_or_default();
+        let mut bytes = self.staging.spare.pop().unwrap_or_default();
         // A small batch is copied: as one slice it can go through the ring.
-        if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &mut bytes) {
+        if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &self.codec, &mut bytes) {
             return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
         }
         if stages
@@ -228,9 +246,9 @@ impl ShardIo {
         if let Some(batch) = batch {
             self.shard.sends().batch_finished(id, batch);
         }
-        if self.spare.len() < SPARE && bytes.capacity() <= SPARE_BYTES_MAX {
+        if self.staging.spare.len() < SPARE && bytes.capacity() <= SPARE_BYTES_MAX {
             bytes.clear();
-            self.spare.push(bytes);
+            self.staging.spare.push(bytes);
         }
         if let Some(socket) = self.sockets.get(id)
             && (socket.wants_send || socket.stages_owe_bytes())

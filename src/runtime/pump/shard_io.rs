@@ -5,6 +5,7 @@
 
 use super::closing::Closing;
 use super::handshakes::Handshakes;
+use super::sending::Staging;
 use super::unarmed::Unarmed;
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ConnectionId, ShardId};
@@ -46,8 +47,7 @@ pub(super) struct ShardIo {
     pub(super) handshakes: Handshakes,
     /// Connections whose stages have something to send by themselves, or had to wait with a batch.
     pub(super) stages_to_send: Vec<ConnectionId>,
-    /// Emptied buffers for staged loads.
-    pub(super) spare: Vec<Vec<u8>>,
+    pub(super) staging: Staging,
     /// Of all WebSocket connections.
     pub(super) codec: Codec,
     pub(super) closing: Closing,
@@ -83,7 +83,7 @@ impl ShardIo {
             late: Vec::new(),
             handshakes: Handshakes::new(listener_policies),
             stages_to_send: Vec::new(),
-            spare: Vec::new(),
+            staging: Staging::default(),
             codec: Codec::default(),
             closing: Closing::default(),
             pulse: Pulse::default(),
@@ -105,6 +105,8 @@ impl ShardIo {
         self.pulse.turn_begins(self.now);
         self.shard.set_now(self.now);
         self.shard.grant(CHORE_STEPS);
+        self.codec.begin_turn();
+        self.stages_to_send.append(&mut self.staging.next_turn);
     }
 
     /// Has the shard's doorbell wake the ring.
@@ -148,7 +150,8 @@ impl ShardIo {
     pub(super) fn has_more_work(&self) -> bool {
         let can_go_on = self.wants_room() && !self.shard.is_congested();
         // After the last flush, the end of a connection may have let a paused publisher go on.
-        let can_send = self.shard.has_output() || !self.stages_to_send.is_empty();
+        let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
+        let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
         let is_draining = self.shard.is_draining() || !self.late.is_empty();
         // No new bytes would wake the shard for receives that this turn has put off.

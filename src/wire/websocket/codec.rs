@@ -2,17 +2,25 @@
 //!
 //! So one codec serves all connections of a shard. A connection holds an inflater only while it is
 //! in the middle of a message. The codec takes no memory before the first compressed message.
+//!
+//! To deflate a byte costs as much as to deliver a small message, and each subscriber needs its own
+//! compressed copy. So the codec has a budget for each turn of the shard.
 
+use crate::base::budget::{Budget, price};
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
 /// What every compressed message ends with. It is left out on the wire.
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff];
 /// Inflated bytes come in pieces of this size.
 const PIECE_BYTES: usize = 32 * 1024;
+/// The budget of a turn for deflating: 128 KiB, or some 200 small messages.
+const DEFLATE_STEPS: u32 = 256 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Codec {
     deflater: Option<Compress>,
+    /// For deflating. A session pays for inflating.
+    budget: Budget,
     inflater: Option<Box<Decompress>>,
     piece: Vec<u8>,
     /// An empty buffer for frames that are put together.
@@ -38,6 +46,17 @@ pub struct Inflation {
 }
 
 impl Codec {
+    /// Grants the budget of a new turn.
+    pub fn begin_turn(&mut self) {
+        self.budget = Budget::of(DEFLATE_STEPS);
+    }
+
+    /// Whether the budget of this turn allows another [`Codec::deflate`].
+    #[inline]
+    pub fn may_deflate(&self) -> bool {
+        !self.budget.is_spent()
+    }
+
     /// An empty buffer. [`Codec::give_back`] follows.
     pub fn take_buffer(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.spare)
@@ -56,7 +75,9 @@ impl Codec {
             .deflater
             .get_or_insert_with(|| Compress::new(Compression::fast(), false));
         deflater.reset();
+        self.budget.charge(price::DEFLATION);
         for slice in slices {
+            self.budget.charge(slice.len() * price::DEFLATED_BYTE);
             deflate_some(deflater, slice, FlushCompress::None, into);
         }
         deflate_some(deflater, &[], FlushCompress::Sync, into);

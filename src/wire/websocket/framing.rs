@@ -6,6 +6,8 @@
 //! Invariants
 //! - A frame is charged for, also an empty one.
 //! - Compressed bytes are inflated and charged for as they come, in small parts.
+//! - A batch is deflated only while the codec has budget. Otherwise it leaves uncompressed, which
+//!   RFC 7692 allows for each message.
 //! - What a client can make the stage keep is limited: one inflater, the payload of one control
 //!   frame, and one answer to a ping. Only the newest ping is answered.
 //! - After the close frame, no other one is sent.
@@ -303,13 +305,19 @@ impl Framing {
         }
     }
 
+    /// Whether the next batch is compressed, unless it is very short.
+    #[inline]
+    pub fn deflates(&self, codec: &Codec) -> bool {
+        self.agreement.compresses && codec.may_deflate()
+    }
+
     /// Appends what comes before a batch of this length: an owed pong, and the head of the frame if
     /// the batch leaves as it is. Returns whether it does. If not, [`Framing::wrap`] follows.
     #[inline]
-    pub fn begin_batch(&mut self, len: usize, into: &mut Vec<u8>) -> bool {
+    pub fn begin_batch(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
         self.answer_ping(into);
         let is_split = self.agreement.browser.is_some() && len > BROWSER_FRAME_MAX;
-        let is_deflated = self.agreement.compresses && len > COMPRESSED_MIN;
+        let is_deflated = self.deflates(codec) && len > COMPRESSED_MIN;
         let is_plain = !is_split && !is_deflated;
         if is_plain {
             Head::of(Opcode::Binary, len).write(into);
@@ -325,7 +333,7 @@ impl Framing {
         into: &mut Vec<u8>,
     ) {
         let mut whole = Vec::new();
-        if !self.agreement.compresses {
+        if !self.deflates(codec) {
             slices.for_each(|slice| whole.extend_from_slice(slice));
             for part in whole.chunks(BROWSER_FRAME_MAX) {
                 write_frame(Opcode::Binary, part, into);

@@ -269,13 +269,12 @@ fn compressed_bytes_that_give_nothing_are_charged_for() {
 }
 
 /// What a client reads from the frames of one batch: the payloads, and the frames' sizes.
-fn wrapped(agreement: Agreement, batch: &[u8]) -> (Vec<u8>, Vec<usize>) {
+fn wrapped(agreement: Agreement, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, Vec<usize>) {
     let mut framing = framing(agreement);
-    let mut codec = Codec::default();
     let mut bytes = Vec::new();
-    match framing.begin_batch(batch.len(), &mut bytes) {
+    match framing.begin_batch(batch.len(), codec, &mut bytes) {
         true => bytes.extend_from_slice(batch),
-        false => framing.wrap(batch.chunks(1_000), &mut codec, &mut bytes),
+        false => framing.wrap(batch.chunks(1_000), codec, &mut bytes),
     }
     let (mut plain, mut collected, mut sizes) = (Vec::new(), Vec::new(), Vec::new());
     let (mut left, mut is_compressed) = (&bytes[..], false);
@@ -313,7 +312,7 @@ fn batches_become_frames_that_the_client_can_read() {
                 ..Agreement::default()
             };
             for len in [1, 64, 65, 4_096, 4_097, batch.len()] {
-                let (plain, sizes) = wrapped(agreement, &batch[..len]);
+                let (plain, sizes) = wrapped(agreement, &batch[..len], &mut Codec::default());
                 assert_eq!(plain, batch[..len]);
                 let is_split = match browser {
                     None => false,
@@ -328,5 +327,25 @@ fn batches_become_frames_that_the_client_can_read() {
                 assert!(is_split || sizes.len() == 1, "{agreement:?}");
             }
         }
+    }
+}
+
+#[test]
+fn batches_beyond_the_budget_of_a_turn_leave_uncompressed() {
+    let batch = vec![b'a'; 64 * 1024];
+    let mut codec = Codec::default();
+    for browser in [None, Some(Browser::Safari), Some(Browser::Other)] {
+        let agreement = Agreement {
+            compresses: true,
+            browser,
+            ..Agreement::default()
+        };
+        codec.begin_turn();
+        let are_compressed = [(); 3].map(|()| {
+            let (plain, sizes) = wrapped(agreement, &batch, &mut codec);
+            assert!(plain == batch, "{agreement:?}");
+            sizes.iter().sum::<usize>() < batch.len()
+        });
+        assert_eq!(are_compressed, [true, true, false], "{agreement:?}");
     }
 }
