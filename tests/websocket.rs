@@ -3,10 +3,14 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+#[path = "websocket/certificates.rs"]
+mod certificates;
 #[path = "websocket/conformance.rs"]
 mod conformance;
 #[path = "websocket/http2.rs"]
 mod http2;
+#[path = "websocket/options.rs"]
+mod options;
 mod support;
 
 use std::time::Duration;
