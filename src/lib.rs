@@ -12,11 +12,12 @@
 //! | [`model`] | accounts and users as plain values |
 //! | [`config`] | options, typed and checked; one table drives flags, defaults, help and reload |
 //! | [`protocol`] | bytes to operations and back |
-//! | [`wire`] | byte stages between a socket and its session: PROXY protocol, TLS |
+//! | [`wire`] | byte stages between a socket and its session: PROXY protocol, TLS, WebSocket, S2 |
 //! | [`account`] | accounts, compiled: what crosses between them |
 //! | [`auth`] | users, compiled: who a client is |
 //! | [`events`] | what the JSON of all events has in common |
 //! | [`interest`] | who wants what, as one shard knows it, and the answers it remembers |
+//! | [`cluster`] | the other servers of the cluster, and which links lead to them |
 //! | [`mesh`] | lanes to the other shards, and the parcels that travel on them |
 //! | [`router`] | publish to fanout to deliveries; outboxes |
 //! | [`tracing`] | message traces: where a message went |
@@ -31,6 +32,7 @@
 //! | [`system`] | the services of the system account, from what the monitor knows |
 //! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
 //! | [`gateway`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
+//! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`top`] | the view of `trunkline top`: it uses no other room |
 #![deny(unsafe_code)]
@@ -39,6 +41,7 @@ pub mod account;
 pub mod auth;
 pub mod base;
 pub mod claims;
+pub mod cluster;
 pub mod config;
 pub mod events;
 pub mod gateway;
@@ -49,6 +52,7 @@ pub mod lookup;
 pub mod mesh;
 pub mod model;
 pub mod monitor;
+pub mod peering;
 pub mod protocol;
 pub mod registry;
 pub mod router;

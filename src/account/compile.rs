@@ -29,8 +29,21 @@ impl Accounts {
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
+        Accounts::compile_in(None, accounts, system)
+    }
+
+    /// The same for a server in the cluster with this name.
+    ///
+    /// # Errors
+    /// If an account is invalid.
+    pub fn compile_in(
+        cluster: Option<&str>,
+        accounts: &[model::Account],
+        system: AccountId,
+    ) -> Result<Accounts, AccountError> {
         let empty = Accounts {
             system,
+            cluster: cluster.map(Arc::from),
             ..Accounts::default()
         };
         empty.with(&empty.changes(accounts))
@@ -69,6 +82,9 @@ impl Accounts {
             let account = next.compile_own(*id, model, before)?;
             let has_other_exports =
                 before.is_some_and(|before| !Arc::ptr_eq(&before.exports, &account.exports));
+            if before.is_none_or(|before| before.name != account.name) {
+                next.by_name.insert_mut(account.name.as_str().into(), *id);
+            }
             next.accounts.set(id.index(), account);
             if has_other_exports && let Some(importers) = self.importers.get(id.index()) {
                 to_link.extend(importers.accounts());
@@ -104,7 +120,7 @@ impl Accounts {
         let kept = before.filter(|before| before.model.mappings == model.mappings);
         let mappings = match kept {
             Some(before) => Arc::clone(&before.mappings),
-            None => Arc::new(mappings(model)?),
+            None => Arc::new(mappings(model, self.cluster.as_deref())?),
         };
         let kept = before.filter(|before| before.model.exports == model.exports);
         let exports = match kept {
@@ -177,7 +193,7 @@ impl Accounts {
     }
 }
 
-fn mappings(account: &model::Account) -> Result<Mappings, AccountError> {
+fn mappings(account: &model::Account, cluster: Option<&str>) -> Result<Mappings, AccountError> {
     let mut mappings = Mappings::default();
     for mapping in &account.mappings {
         let destinations = mapping.destinations.iter().map(|destination| Destination {
@@ -186,9 +202,8 @@ fn mappings(account: &model::Account) -> Result<Mappings, AccountError> {
             cluster: destination.cluster.as_deref(),
         });
         let destinations: Vec<_> = destinations.collect();
-        // The server is not in a cluster, so it ignores destinations for clusters.
         mappings
-            .add(&mapping.source, &destinations, None)
+            .add(&mapping.source, &destinations, cluster)
             .map_err(|error| {
                 AccountError::in_mapping(account, &mapping.source, &error.to_string())
             })?;

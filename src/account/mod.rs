@@ -38,6 +38,7 @@ use connections::Connections;
 use export::Exports;
 use links::Importers;
 use pages::Pages;
+use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use system_services::SystemServices;
@@ -55,6 +56,10 @@ pub struct Accounts {
     accounts: Pages<Account>,
     /// By the [`AccountId`] of the exporter.
     importers: Pages<Importers>,
+    /// Other servers know accounts by their names.
+    by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
+    /// The name of the server's cluster, for mappings.
+    cluster: Option<Arc<str>>,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,
@@ -92,6 +97,11 @@ impl Accounts {
     /// The name of an account, or `$G` if there is no such account.
     pub fn name(&self, account: AccountId) -> &str {
         self.get(account).map_or("$G", |account| &account.name)
+    }
+
+    /// The account with this name. An account that was removed keeps its name.
+    pub fn named(&self, name: &[u8]) -> Option<AccountId> {
+        self.by_name.get(std::str::from_utf8(name).ok()?).copied()
     }
 
     pub fn system(&self) -> AccountId {

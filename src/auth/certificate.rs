@@ -12,6 +12,7 @@
 
 use super::distinguished_name::{Attribute, DOMAIN_COMPONENT, DistinguishedName};
 use crate::base::go_text::go_quote;
+use crate::wire::tls::peer::{self, PeerCertificate};
 use crate::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
 use std::fmt::Write;
 
@@ -45,6 +46,25 @@ const OLDER_ORDER: Order = [
     (COMMON_NAME, "CN"),
     (SERIAL_NUMBER, "SERIALNUMBER"),
 ];
+
+impl From<&PeerCertificate> for CertificateFacts {
+    fn from(own: &PeerCertificate) -> CertificateFacts {
+        let attribute = |part: &peer::Attribute| Attribute {
+            oid: part.oid.clone(),
+            value: part.value.clone(),
+        };
+        CertificateFacts {
+            emails: own.emails.clone(),
+            dns_names: own.dns_names.clone(),
+            uris: own.uris.clone(),
+            subject: own
+                .subject
+                .iter()
+                .map(|set| set.iter().map(attribute).collect())
+                .collect(),
+        }
+    }
+}
 
 impl CertificateFacts {
     /// The user that the certificate names.

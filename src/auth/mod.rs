@@ -20,6 +20,7 @@ mod nonce;
 mod password;
 mod permissions;
 mod reload_verdict;
+mod servers;
 mod signature;
 mod tokens;
 
@@ -37,3 +38,4 @@ pub use nonce::{Nonce, NonceKey};
 pub use password::{Claimant, PasswordCheck};
 pub use permissions::Permissions;
 pub use reload_verdict::{Eviction, ReloadVerdict};
+pub use servers::admits_server;

@@ -25,7 +25,7 @@ struct Rules {
 impl Permissions {
     /// # Panics
     /// If a subject is invalid. The maker of the model has checked them.
-    pub(super) fn new(permissions: &model::Permissions) -> Permissions {
+    pub fn new(permissions: &model::Permissions) -> Permissions {
         Permissions {
             publish: Rules::new(&permissions.publish),
             subscribe: Rules::new(&permissions.subscribe),

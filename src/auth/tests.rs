@@ -394,6 +394,8 @@ fn a_certificate_takes_the_place_of_a_name() {
         ];
         options.auth = Auth::Users(users);
         options.tls = Some(Tls {
+            checks_known_urls: false,
+            insecure: false,
             certificates: Vec::new(),
             ca_file: None,
             verify: true,

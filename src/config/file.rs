@@ -13,8 +13,10 @@
 //!   all blocks are read.
 
 mod accounts;
+mod addresses;
 mod blocks;
 mod callout;
+mod cluster;
 mod crossings;
 mod exports;
 mod gathered;

@@ -2,6 +2,7 @@
 //!
 //! *Control path.* Pure. All options that a server runs with have passed here.
 
+use super::cluster::Cluster;
 use super::duration::GoDuration;
 use super::table::{Draft, Options, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
@@ -35,6 +36,8 @@ impl Draft {
             jetstream_on,
             mut jetstream,
             store_dir,
+            cluster,
+            cluster_port,
         } = self;
         listen_on_unix_socket(&mut options)?;
         options.tls = tls_flags.apply(options.tls)?;
@@ -82,6 +85,7 @@ impl Draft {
             jetstream.store_dir = store_dir;
         }
         options.jetstream = jetstream_on.then_some(jetstream);
+        options.cluster = finish_cluster(cluster, cluster_port, jetstream_on)?;
         give_jetstream_to_global_account(&mut options);
         map_domain(&mut options);
         options.trace_verbose &= options.trace;
@@ -89,6 +93,30 @@ impl Draft {
         check(&options)?;
         Ok(options)
     }
+}
+
+/// `None` without a port for routes.
+fn finish_cluster(
+    cluster: Cluster,
+    port: Option<u16>,
+    has_jetstream: bool,
+) -> Result<Option<Cluster>, Contradiction> {
+    let has_blank = |name: &String| name.contains(char::is_whitespace);
+    let text = if cluster.name.as_ref().is_some_and(has_blank) {
+        "cluster name cannot contain spaces"
+    } else if cluster.pool_size == 0 && !cluster.accounts.is_empty() {
+        "pool_size cannot be negative if pinned accounts are specified"
+    } else if port.is_none() && !cluster.routes.is_empty() {
+        "solicited routes require cluster capabilities, e.g. --cluster"
+    } else if port.is_some() && has_jetstream {
+        "JetStream in a cluster is not supported yet: remove the cluster or JetStream"
+    } else {
+        return Ok(port.map(|port| Cluster { port, ..cluster }));
+    };
+    Err(Contradiction {
+        keys: &["cluster"],
+        text: text.to_owned(),
+    })
 }
 
 /// Options that exclude each other, or one with an impossible value.

@@ -93,6 +93,7 @@ pub(super) const HEADINGS: &[(Group, &str)] = &[
     (Group::Jetstream, "JetStream Options"),
     (Group::Authorization, "Authorization Options"),
     (Group::Tls, "TLS Options"),
+    (Group::Cluster, "Cluster Options"),
     (Group::Limits, "Limits"),
     (Group::Monitor, "Monitoring Options"),
     (Group::Shards, "Shard Options"),

@@ -60,3 +60,8 @@ impl HostPort {
         (!host.is_empty()).then_some(HostPort { host, port })
     }
 }
+
+/// The host of a listener, as the log and the monitor show it. An empty one means all addresses.
+pub fn listening_host(host: &str) -> &str {
+    if host.is_empty() { "0.0.0.0" } else { host }
+}

@@ -6,6 +6,7 @@
 //! - An [`Options`] value is checked when it is made. Its users do not check it again.
 //! - An option of nats-server that Trunkline does not support is refused by name, never ignored.
 
+pub mod cluster;
 pub mod command_line;
 pub(crate) mod crossings;
 pub mod duration;
@@ -35,12 +36,13 @@ pub mod websocket;
 #[cfg(test)]
 mod tests;
 
+pub use cluster::Cluster;
 pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
 pub(crate) use file::shown;
 pub use file::{Configured, FileRequest};
-pub use host_port::{HostPort, host_port};
+pub use host_port::{HostPort, host_port, listening_host};
 pub use identity::{Identity, JETSTREAM_API_LEVEL, NATS_SERVER_VERSION};
 pub use jetstream::Jetstream;
 pub use labels::Labels;

@@ -75,6 +75,11 @@ impl Options {
         }
     }
 
+    /// The configured name of the cluster, if the server is in one.
+    pub fn cluster_name(&self) -> Option<&str> {
+        self.cluster.as_ref()?.name.as_deref()
+    }
+
     /// Whether the server has a monitoring port.
     pub fn is_monitored(&self) -> bool {
         self.monitor_port.is_some() || self.monitor_https_port.is_some()
@@ -138,6 +143,13 @@ impl Options {
             .is_some_and(|gateway| gateway.tls.is_none())
         {
             warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
+        }
+        let cluster_tls = self.cluster.as_ref().and_then(|one| one.tls.as_ref());
+        if cluster_tls.is_some_and(|tls| tls.insecure) {
+            warnings.push(
+                "TLS certificate chain and hostname of solicited routes will not be verified. DO NOT USE IN PRODUCTION!"
+                    .to_owned(),
+            );
         }
         let jetstream = self.jetstream.as_ref();
         if jetstream.is_some_and(|jetstream| jetstream.store_dir.is_none()) {

@@ -21,6 +21,7 @@ use self::declare::{options, row};
 use self::row::Reload::{Applied, Compared, Elsewhere, Refused};
 use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
 use self::value::{Shown, Store};
+use super::cluster::{Cluster, RouteUrl};
 use super::host_port::HostPort;
 use super::jetstream::Jetstream;
 use super::labels::Labels;
@@ -430,6 +431,42 @@ options! {
         proxy_protocol: bool = switch() {
             help: "Connections begin with a header of the PROXY protocol, version 1 or 2",
             keys: &["proxy_protocol"], reload: Refused("ProxyProtocol"),
+        }
+    }
+
+    Cluster {
+        // `None` without a port for routes.
+        cluster: Option<Cluster> = block(MAP) {
+            help: "Routes to the other servers of a cluster; its keys are below",
+            keys: &["cluster"], reload: Compared("Cluster", Effect::Applied, compare::cluster),
+        }
+        _ = text(|draft, text| draft.listen_for_routes(text)) {
+            help: "Cluster URL for solicited routes",
+            flags: &["cluster", "cluster_listen"], operand: "<cluster-url>",
+        }
+        _ = text(|draft, text| {
+            let urls = text.split(',').filter(|url| !url.trim().is_empty());
+            draft.cluster.routes = urls.map(RouteUrl::parse).collect::<Result<_, _>>()?;
+            Ok(())
+        }) {
+            help: "Routes to solicit and connect",
+            flags: &["routes"], operand: "<rurl-1, rurl-2>",
+        }
+        _ = text(|draft, text| draft.cluster.name.store(text)) {
+            help: "Cluster Name, if not set one will be dynamically generated",
+            flags: &["cluster_name"], operand: "<string>",
+        }
+        _ = switch(|draft, on| { draft.cluster.no_advertise = on; Ok(()) }) {
+            help: "Do not advertise known cluster information to clients",
+            flags: &["no_advertise"],
+        }
+        _ = text(|draft, text| draft.cluster.advertise.store(text)) {
+            help: "Cluster URL to advertise to other servers",
+            flags: &["cluster_advertise"], operand: "<string>",
+        }
+        _ = integer(|draft, retries| draft.cluster.connect_retries.store(retries), 0..=INT32_MAX, Zero::Itself) {
+            help: "For implicit routes, number of connect retries",
+            flags: &["connect_retries"], operand: "<number>",
         }
     }
 

@@ -31,6 +31,10 @@ pub struct Tls {
     pub pinned_certs: Option<BTreeSet<[u8; 32]>>,
     /// Handshakes per second.
     pub connection_rate_limit: Option<u32>,
+    /// Between servers: a certificate must name the host of a configured route.
+    pub checks_known_urls: bool,
+    /// Between servers: any certificate of a server that is dialled is accepted.
+    pub insecure: bool,
 }
 
 /// Whether Trunkline has a cipher suite or curve of nats-server.
@@ -145,6 +149,8 @@ impl Default for Tls {
             curves: Vec::new(),
             pinned_certs: None,
             connection_rate_limit: None,
+            checks_known_urls: false,
+            insecure: false,
         }
     }
 }

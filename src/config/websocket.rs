@@ -85,15 +85,6 @@ pub struct Origin {
 }
 
 impl Websocket {
-    /// The host to listen on.
-    pub fn listening_host(&self) -> &str {
-        if self.host.is_empty() {
-            "0.0.0.0"
-        } else {
-            &self.host
-        }
-    }
-
     /// `ws` or `wss`.
     pub fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "wss" } else { "ws" }

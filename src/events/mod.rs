@@ -20,6 +20,8 @@ pub struct EventServer<'a> {
     pub host: &'a str,
     pub id: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
+    pub cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
     pub domain: &'a str,
     #[serde(rename = "ver")]
     pub version: &'a str,
@@ -45,6 +47,7 @@ impl<'a> EventServer<'a> {
             name: &info.server_name,
             host: &info.host,
             id: &info.server_id,
+            cluster: &info.topology.cluster,
             domain: &info.domain,
             version: &info.version,
             tags: labels.tags(),

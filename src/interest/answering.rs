@@ -8,14 +8,14 @@ use super::cache::Found;
 use super::fanout::{Answer, GroupFanout, Hop, Recipients};
 use super::patterns::Patterns;
 use super::popularity::{FEW, Popularity};
-use super::space::{Layer, Scope};
+use super::space::{Audience, Layer, Scope};
 use super::subscribers::Subscribers;
 use super::tallies::Tallies;
 use super::trie::Walk;
 use super::{Interest, Memo, NONE, PatternId, SubscriptionId};
 use crate::account::Accounts;
 use crate::base::budget::{Budget, price};
-use crate::base::ids::{AccountId, ShardSet};
+use crate::base::ids::{ShardSet, Slot};
 use crate::base::limits::{SCRATCH_KEPT, SHARDS_MAX};
 use crate::subject::Subject;
 use std::sync::Arc;
@@ -36,6 +36,7 @@ pub struct Known<'a> {
 pub(super) struct Scratch {
     pub(super) patterns: Vec<PatternId>,
     pub(super) plain: Vec<SubscriptionId>,
+    pub(super) links: Vec<Slot>,
     pub(super) walk: Walk,
     pub(super) head: Vec<u8>,
     /// For a subject that stands for others ([`super::once`]), and where its answer was found last.
@@ -124,6 +125,7 @@ impl Interest {
         let Interest {
             patterns,
             own,
+            remote,
             popularity,
             scratch,
             ..
@@ -134,9 +136,13 @@ impl Interest {
         scratch.walk.names_last = false;
         scratch.patterns.clear();
         scratch.plain.clear();
+        scratch.links.clear();
         scratch.match_layer(patterns, Layer::own(account), subject, hash);
         if scope.audience().has_importers() && own.shadows.has_importers(account) {
             scratch.match_layer(patterns, Layer::importers(account), subject, hash);
+        }
+        if remote.patterns > 0 && scope.audience().has_links() {
+            scratch.match_layer(patterns, Layer::links(account), subject, hash);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
         let mut shards = ShardSet::EMPTY;
@@ -145,13 +151,21 @@ impl Interest {
             let wanted = &patterns[*id];
             shards = shards.union(wanted.shards);
             has_groups |= own.groups.count(*id) > 0;
+            if wanted.layer().is_links() {
+                remote.add_links(wanted.plain, &mut scratch.links);
+                continue;
+            }
             let mut at = wanted.plain;
             while at != NONE {
                 scratch.plain.push(at);
                 at = own.subscriptions[at].place.next();
             }
         }
-        let recipients = scratch.patterns.len() + scratch.plain.len();
+        let recipients = scratch.patterns.len() + scratch.plain.len() + scratch.links.len();
+        if scratch.links.len() > 1 {
+            scratch.links.sort_unstable();
+            scratch.links.dedup();
+        }
         let parts = visited + recipients;
         self.budget
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * parts);
@@ -161,8 +175,9 @@ impl Interest {
             scratch.plain.retain(is_shown);
         }
         let load = load_elsewhere(patterns, popularity, &scratch.patterns);
-        let hops = hops(&own.accounts, &self.responses, account, bytes);
-        let is_here_only = shards.is_empty() && !has_groups;
+        let hops = hops(&own.accounts, &self.responses, scope, bytes);
+        let needs_fanout = has_groups || !scratch.links.is_empty();
+        let is_here_only = shards.is_empty() && !needs_fanout;
         let (recipients, sid) = match scratch.plain.as_slice() {
             _ if hops.is_some() => {
                 let mut fanout = own.fan_out(bytes, scratch, shards);
@@ -179,7 +194,7 @@ impl Interest {
                 };
                 (one, subscription.sid.as_slice())
             }
-            [] if !has_groups && load == 0 => (Recipients::Shards(shards), &b""[..]),
+            [] if !needs_fanout && load == 0 => (Recipients::Shards(shards), &b""[..]),
             _ => {
                 let mut fanout = own.fan_out(bytes, scratch, shards);
                 fanout.set_load_elsewhere(load, bytes);
@@ -222,7 +237,7 @@ impl Scratch {
 }
 
 fn parts_of(group: &GroupFanout) -> u64 {
-    (group.members.len() + group.elsewhere.len() + 1) as u64
+    (group.members.len() + group.elsewhere.len() + group.links.len() + 1) as u64
 }
 
 /// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they
@@ -250,16 +265,18 @@ fn load_elsewhere(patterns: &Patterns, popularity: &Popularity, found: &[Pattern
 pub(super) fn hops(
     accounts: &Accounts,
     responses: &[u8],
-    account: AccountId,
+    scope: Scope,
     subject: &[u8],
 ) -> Option<Arc<[Hop]>> {
     let mut hops = Vec::new();
-    accounts.services_for(account, subject, &mut |import, subject| {
-        hops.push(Hop::Request {
-            import,
-            subject: subject.into(),
+    if scope.audience() != Audience::ROUTED {
+        accounts.services_for(scope.account(), subject, &mut |import, subject| {
+            hops.push(Hop::Request {
+                import,
+                subject: subject.into(),
+            });
         });
-    });
+    }
     if !responses.is_empty() && subject.starts_with(responses) {
         hops.push(Hop::Response);
     }

@@ -281,7 +281,7 @@ impl Interest {
         }
     }
 
-    fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
+    pub(super) fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
         if !queue.is_empty() {
             self.check_groups(key, queue)?;
         }
@@ -311,16 +311,17 @@ impl Interest {
         }
     }
 
-    fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
+    pub(super) fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
         if key.layer.is_importers() {
             self.own.shadows.pattern_added(key.layer.account());
         }
+        self.remote.patterns += usize::from(key.layer.is_links());
         self.patterns.add(key)
     }
 
     /// The subscriptions of a pattern have changed. Announces their new number if there is one, and
     /// removes the pattern if none is left.
-    fn changed(
+    pub(super) fn changed(
         &mut self,
         id: PatternId,
         queue: &[u8],
@@ -346,6 +347,7 @@ impl Interest {
         if key.layer.is_importers() {
             self.own.shadows.pattern_removed(key.layer.account());
         }
+        self.remote.patterns -= usize::from(key.layer.is_links());
         let hash = key.hash();
         self.patterns.remove(id, hash);
     }

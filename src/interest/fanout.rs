@@ -5,6 +5,7 @@
 //! | plain subscriptions of this shard | [`Recipients::One`], [`Fanout::targets`] |
 //! | queue groups, wherever their members are | [`Fanout::groups`] |
 //! | shards with plain subscriptions | [`Recipients::Shards`], [`Fanout::shards`] |
+//! | other servers with plain subscriptions, behind links of this shard | [`Fanout::links`] |
 //! | other accounts, through service imports | [`Fanout::hops`] |
 //!
 //! The head of a delivery is the same for every message of a subject to a subscription. The client
@@ -61,6 +62,10 @@ pub struct Fanout {
     pub groups: Vec<GroupFanout>,
     /// Shards with plain subscriptions. Each gets one copy over its lane.
     pub shards: ShardSet,
+    /// Links of this shard to servers with plain subscriptions. Each gets one copy.
+    pub links: Vec<Slot>,
+    /// Whether a link of this shard has plain subscriptions or members of a group behind it.
+    pub has_links: bool,
     /// Ways into other accounts. Few subjects have any.
     pub hops: Option<Arc<[Hop]>>,
     pub(super) heads: Vec<u8>,
@@ -101,8 +106,11 @@ pub struct GroupFanout {
     pub here: u32,
     /// Whether they are listed, and belong to as many connections.
     pub has_one_for_each_connection: bool,
-    /// How many members each other shard has.
+    /// How many members each other shard has, with those behind its links.
     pub elsewhere: Vec<(ShardId, u32)>,
+    /// How many members there are behind each link of this shard, and behind all of them.
+    pub links: Vec<(Slot, u32)>,
+    pub linked: u32,
     /// All members. A pick is drawn from this number.
     pub weight: u32,
 }
@@ -165,6 +173,12 @@ impl Answer {
         }
     }
 
+    /// Whether a link of this shard has a recipient behind it.
+    #[inline]
+    pub fn has_links(&self) -> bool {
+        matches!(&self.recipients, Recipients::Many(fanout) if fanout.has_links)
+    }
+
     /// The other shards that get a copy for their plain subscriptions.
     #[inline]
     pub fn shards(&self) -> ShardSet {
@@ -188,12 +202,12 @@ impl Answer {
         price::DELIVERY + self.head_of_one().len() / price::COPIED
     }
 
-    /// How many plain subscriptions and queue groups of this shard it names.
+    /// How many plain subscriptions, queue groups and links of this shard it names.
     pub fn width(&self) -> usize {
         match &self.recipients {
             Recipients::None | Recipients::Shards(_) => 0,
             Recipients::One { .. } => 1,
-            Recipients::Many(fanout) => fanout.targets.len() + fanout.groups.len(),
+            Recipients::Many(fanout) => fanout.width(),
         }
     }
 
@@ -212,10 +226,17 @@ impl Answer {
 }
 
 impl Fanout {
-    /// The queue group, if there is one and no other recipient.
+    #[inline]
+    fn width(&self) -> usize {
+        self.targets.len() + self.groups.len() + self.links.len()
+    }
+
+    /// The queue group, if there is one, no other recipient, and no link of this shard.
     pub fn only_group(&self) -> Option<&GroupFanout> {
         match &*self.groups {
-            [group] if self.targets.is_empty() && self.shards.is_empty() => Some(group),
+            [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
+                Some(group)
+            }
             _ => None,
         }
     }
@@ -230,7 +251,7 @@ impl Fanout {
     /// The price of all deliveries on this shard.
     #[inline]
     pub fn price_here(&self, tail_len: usize) -> usize {
-        self.price_of_heads + (self.targets.len() + self.groups.len()) * price_of_tail(tail_len)
+        self.price_of_heads + self.width() * price_of_tail(tail_len)
     }
 
     /// What a message costs the busiest other shard. 0 unless that is much.
@@ -271,6 +292,20 @@ impl Fanout {
         !self.lacks_heads
     }
 
+    /// The same recipients for another subject, if they are other servers and shards only.
+    pub(super) fn without_heads(&self) -> Option<Fanout> {
+        let has_heads = !self.targets.is_empty() || !self.groups.is_empty() || self.hops.is_some();
+        (self.has_links && !has_heads).then(|| Fanout {
+            shards: self.shards,
+            links: self.links.clone(),
+            has_links: true,
+            price_of_heads: self.price_of_heads,
+            load: self.load,
+            price_of_load: self.price_of_load,
+            ..Fanout::default()
+        })
+    }
+
     fn heap_bytes(&self) -> usize {
         let bytes_of = |hop: &Hop| match hop {
             Hop::Request { subject, .. } => size_of::<Hop>() + subject.len(),
@@ -280,6 +315,7 @@ impl Fanout {
         let groups = self.groups.iter().map(GroupFanout::heap_bytes);
         self.targets.capacity() * size_of::<Target>()
             + self.heads.capacity()
+            + self.links.capacity() * size_of::<Slot>()
             + self.groups.capacity() * size_of::<GroupFanout>()
             + groups.sum::<usize>()
             + self.names.capacity() * 10
@@ -288,10 +324,17 @@ impl Fanout {
 }
 
 impl GroupFanout {
+    /// How many members this shard and its links have. They have the lowest numbers.
+    #[inline]
+    pub fn served_here(&self) -> u32 {
+        self.here.saturating_add(self.linked)
+    }
+
     fn heap_bytes(&self) -> usize {
         self.name.len()
             + self.members.capacity() * size_of::<Target>()
             + self.parts.capacity() * size_of::<GroupId>()
+            + self.links.capacity() * size_of::<(Slot, u32)>()
             + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
     }
 }

@@ -5,7 +5,7 @@
 //! the shard wait while its subscriptions end.
 
 use super::{PatternId, SubscriptionId};
-use crate::base::ids::ShardId;
+use crate::base::ids::{ShardId, Slot};
 use crate::base::key_map::KeyMap;
 use crate::base::key_table::KeyTable;
 use crate::base::keyed::Keyed;
@@ -32,7 +32,9 @@ pub(super) struct Group {
     pub(super) members: Vec<SubscriptionId>,
     /// How many members each other shard has.
     pub(super) elsewhere: Vec<(ShardId, u32)>,
-    pattern: PatternId,
+    /// How many members there are behind each link of this shard.
+    pub(super) links: Vec<(Slot, u32)>,
+    pub(super) pattern: PatternId,
     /// Its place in the list of the pattern's groups.
     index: usize,
 }
@@ -118,10 +120,21 @@ impl Groups {
         self.drop_if_empty(id);
     }
 
+    /// Notes how many members there are behind a link. Returns how many there are behind all links
+    /// of this shard.
+    pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) -> u32 {
+        let links = &mut self.all[id].links;
+        links.retain(|(other, _)| *other != link);
+        if weight > 0 {
+            links.push((link, weight));
+        }
+        sum(links)
+    }
+
     /// Drops a group if no shard has a member of it.
     pub(super) fn drop_if_empty(&mut self, id: GroupId) {
         let group = &self.all[id];
-        if !group.members.is_empty() || !group.elsewhere.is_empty() {
+        if !group.members.is_empty() || !group.elsewhere.is_empty() || !group.links.is_empty() {
             return;
         }
         let (pattern, index) = (group.pattern, group.index);
@@ -140,7 +153,8 @@ impl Groups {
         }
     }
 
-    fn made(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
+    /// The group with this name. It is made if it is new.
+    pub(super) fn made(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
         if let Some(id) = self.find(pattern, name) {
             return id;
         }
@@ -149,6 +163,7 @@ impl Groups {
             name: name.into(),
             members: Vec::new(),
             elsewhere: Vec::new(),
+            links: Vec::new(),
             pattern,
             index: ids.len(),
         });
@@ -171,6 +186,22 @@ impl Group {
     /// How many members this shard has.
     pub(super) fn weight(&self) -> u32 {
         narrow(self.members.len())
+    }
+}
+
+/// The members of all these shards or links.
+pub(super) fn sum<K>(weights: &[(K, u32)]) -> u32 {
+    let weights = weights.iter().map(|(_, weight)| *weight);
+    weights.fold(0, u32::saturating_add)
+}
+
+/// Adds the members of a shard or link to a list that has one entry for each.
+pub(super) fn merge<K: Copy + PartialEq>(into: &mut Vec<(K, u32)>, weights: &[(K, u32)]) {
+    for (key, weight) in weights {
+        match into.iter_mut().find(|(other, _)| other == key) {
+            Some((_, sum)) => *sum = sum.saturating_add(*weight),
+            None => into.push((*key, *weight)),
+        }
     }
 }
 

@@ -11,6 +11,7 @@
 //! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
 //! | `patterns`, `trie` | all patterns, and those that match a subject |
 //! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
+//! | `remote`, `ledger` | what other servers want, and what they are told of this one |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `sketch`, `lookahead`, `once` | answers that are used again |
@@ -25,12 +26,14 @@ mod changes;
 mod epochs;
 mod fanout;
 mod groups;
+mod ledger;
 mod listing;
 mod lookahead;
 mod once;
 mod patterns;
 mod popularity;
 mod reload;
+mod remote;
 mod shadows;
 mod sketch;
 mod space;
@@ -53,14 +56,17 @@ use cache::Cache;
 use epochs::Epochs;
 use patterns::Patterns;
 use popularity::Popularity;
+use remote::Remote;
 use std::sync::Arc;
 
 pub use answering::Known;
 pub use cache::Memo;
 pub use changes::{TooMuch, Wants, Wish};
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
+pub use ledger::{Cursor, Entry, Ledger};
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
+pub use remote::{LinkInterest, RemoteWish};
 pub use space::{Audience, Layer, Scope};
 pub use subscribers::{Subscribers, Subscription};
 pub use tallies::Tallies;
@@ -77,6 +83,7 @@ const NONE: u32 = u32::MAX;
 pub struct Interest {
     patterns: Patterns,
     own: Subscribers,
+    remote: Remote,
     popularity: Popularity,
     tallies: Tallies,
     epochs: Epochs,
@@ -90,6 +97,8 @@ pub struct Interest {
     by_account: KeyMap<AccountId, usize>,
     /// What the subjects of responses for this shard begin with. Empty until one is expected.
     responses: Box<[u8]>,
+    /// The accounts in which the other shards know that.
+    responding: Vec<AccountId>,
     scratch: Scratch,
     hasher: Keyed,
     pub watches: Watches,
@@ -102,6 +111,7 @@ impl Interest {
         Interest {
             patterns: Patterns::new(hasher.clone(), seed),
             own: Subscribers::new(accounts, seed),
+            remote: Remote::default(),
             popularity: Popularity::default(),
             tallies: Tallies::default(),
             epochs: Epochs::new(seed),
@@ -111,6 +121,7 @@ impl Interest {
             budget: Budget::default(),
             by_account: KeyMap::new(),
             responses: Box::default(),
+            responding: Vec::new(),
             scratch: Scratch::default(),
             hasher,
             watches: Watches::default(),
@@ -141,9 +152,10 @@ impl Interest {
     }
 
     /// From now on, messages whose subjects begin with `prefix` are responses for this shard
-    /// ([`Hop::Response`]). This holds in every account. `services` knows the request of each
-    /// response.
-    pub fn expect_responses(&mut self, prefix: &[u8]) {
+    /// ([`Hop::Response`]). This holds in every account, and is announced in `account`. `services`
+    /// knows the request of each response.
+    pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
+        self.responding.push(account);
         self.responses = prefix.into();
     }
 

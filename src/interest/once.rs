@@ -33,8 +33,7 @@ impl Interest {
         if !self.own.hidden.is_empty() || self.has_literal(scope, bytes, hash) {
             return None;
         }
-        let account = scope.account();
-        if hops(&self.own.accounts, &self.responses, account, bytes).is_some() {
+        if hops(&self.own.accounts, &self.responses, scope, bytes).is_some() {
             return None;
         }
         let memo = self.general_answer(scope, bytes)?;
@@ -53,7 +52,10 @@ impl Interest {
                 let sid = self.own.subscriptions[*subscription].sid.as_slice();
                 (one, sid)
             }
-            Recipients::Many(_) => return None,
+            Recipients::Many(fanout) => {
+                let fanout = Box::new(fanout.without_heads()?);
+                (Recipients::Many(fanout), &b""[..])
+            }
         };
         self.budget.charge(price::LOOK_UP / 4);
         Some(Answer::new(bytes, sid, recipients, &mut self.scratch.head))
@@ -65,6 +67,7 @@ impl Interest {
         let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
         is_in(Layer::own(account))
             || self.own.shadows.has_importers(account) && is_in(Layer::importers(account))
+            || self.remote.patterns > 0 && is_in(Layer::links(account))
     }
 
     /// Where the answer is for the subject whose last token is a `*`. `None` when it is not

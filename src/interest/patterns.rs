@@ -31,6 +31,7 @@ pub(super) struct Wanted {
     /// The other shards that have plain subscriptions.
     pub(super) shards: ShardSet,
     /// The first plain subscription of this shard. [`super::subscribers::Place`] leads to the next.
+    /// In the layer of links, the first entry of `remote`.
     pub(super) plain: SubscriptionId,
     /// The number of the layer, and [`WILDCARD`].
     layer: u32,
@@ -102,6 +103,15 @@ impl Patterns {
 
     pub(super) fn len(&self) -> usize {
         self.all.len()
+    }
+
+    /// All patterns have numbers below this one.
+    pub(super) fn bound(&self) -> PatternId {
+        self.all.bound()
+    }
+
+    pub(super) fn get(&self, id: PatternId) -> Option<&Wanted> {
+        self.all.get(id)
     }
 
     pub(super) fn key<'a>(&self, layer: Layer, pattern: Pattern<'a>) -> Key<'a> {

@@ -7,7 +7,8 @@
 //! | layer | whose patterns | left out of |
 //! |---|---|---|
 //! | [`Layer::own`] | the clients of the account | |
-//! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::CLIENTS`] |
+//! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
+//! | [`Layer::links`] | other servers of the cluster | [`Audience::ROUTED`] |
 //!
 //! A message has an [`Audience`]: the layers in which its recipients are looked for. Not every kind
 //! of recipient may get every message. For instance, a message that a service import has brought to
@@ -36,8 +37,9 @@ const ACCOUNT_BITS: u32 = AccountId::BITS;
 pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 
 /// How many kinds of layers there are.
-pub(super) const LAYERS: usize = 2;
+pub(super) const LAYERS: usize = 3;
 const IMPORTERS: u8 = 1;
+const LINKS: u8 = 2;
 
 impl Layer {
     pub const fn own(account: AccountId) -> Layer {
@@ -46,6 +48,10 @@ impl Layer {
 
     pub const fn importers(account: AccountId) -> Layer {
         Layer(account.0 | (IMPORTERS as u32) << ACCOUNT_BITS)
+    }
+
+    pub const fn links(account: AccountId) -> Layer {
+        Layer(account.0 | (LINKS as u32) << ACCOUNT_BITS)
     }
 
     #[inline]
@@ -62,6 +68,11 @@ impl Layer {
     #[inline]
     pub fn is_importers(self) -> bool {
         self.kind() == usize::from(IMPORTERS)
+    }
+
+    #[inline]
+    pub fn is_links(self) -> bool {
+        self.kind() == usize::from(LINKS)
     }
 
     /// For a lane.
@@ -83,10 +94,20 @@ impl Layer {
 impl Audience {
     /// All kinds of recipients.
     pub const ALL: Audience = Audience(0);
-    /// The clients of the account.
-    pub const CLIENTS: Audience = Audience(IMPORTERS);
+    /// For a message that a service import has brought: the clients of the account, on any server.
+    pub const SERVED: Audience = Audience(IMPORTERS);
+    /// For a message of another server. It makes one hop only, and has passed the service imports
+    /// of its account there.
+    pub const ROUTED: Audience = Audience(LINKS);
+    /// The clients of the account on this server.
+    pub const CLIENTS: Audience = Audience(IMPORTERS | LINKS);
 
-    const BITS: u32 = 1;
+    const BITS: u32 = 2;
+
+    #[inline]
+    pub(super) fn has_links(self) -> bool {
+        self.0 & LINKS == 0
+    }
 
     #[inline]
     pub(super) fn has_importers(self) -> bool {
@@ -118,10 +139,9 @@ impl Scope {
         Scope::new(account, Audience::ALL)
     }
 
-    /// For a message that a service import has brought to the account: a request, a response, or
-    /// what a stream import makes of one of them.
+    /// For a request or a response that a service import has brought to the account.
     pub const fn served(account: AccountId) -> Scope {
-        Scope::new(account, Audience::CLIENTS)
+        Scope::new(account, Audience::SERVED)
     }
 
     #[inline]

@@ -1,8 +1,8 @@
 //! The subscriptions of one shard. *Hot path: finding a member of a large queue group. The rest
 //! runs when an answer is made.*
 
-use super::fanout::{Fanout, GroupFanout, Target};
-use super::groups::{GroupId, Groups};
+use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
+use super::groups::{GroupId, Groups, merge, sum};
 use super::shadows::Shadows;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
@@ -85,6 +85,10 @@ impl Subscribers {
         }
     }
 
+    pub fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
     /// Writes the head of a delivery of `subject`, for targets whose head the answer does not hold.
     pub fn write_head(&self, id: SubscriptionId, subject: &[u8], into: &mut Vec<u8>) {
         into.clear();
@@ -126,6 +130,14 @@ impl Subscribers {
         fanout.groups.get(index)
     }
 
+    /// The place of the group with that name among the groups of an answer.
+    pub fn index_of_group_in(&self, answer: &Answer, name: &[u8]) -> Option<usize> {
+        match answer.recipients() {
+            Recipients::Many(fanout) => self.index_of_group(fanout, name),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
+        }
+    }
+
     /// Gives back memory that is not needed any more.
     pub(super) fn give_back(&mut self) {
         if self.hidden.capacity() / 8 > self.hidden.len() {
@@ -162,15 +174,17 @@ impl Subscribers {
         }
     }
 
-    /// The recipients of a subject: the plain subscriptions and the groups of the patterns in
-    /// `scratch`, and `shards`.
+    /// The recipients of a subject: the plain subscriptions, the links and the groups of the
+    /// patterns in `scratch`, and `shards`.
     pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
         let mut fanout = Fanout {
             shards,
+            links: scratch.links.clone(),
+            has_links: !scratch.links.is_empty(),
             ..Fanout::default()
         };
         fanout.targets.reserve_exact(scratch.plain.len());
-        let mut head_bytes = 0;
+        let mut head_bytes = subject.len() * fanout.links.len();
         for id in &scratch.plain {
             let before = fanout.targets.last().copied();
             let target = self.target(&mut fanout, before, *id, subject);
@@ -186,21 +200,18 @@ impl Subscribers {
             let merged = &mut fanout.groups[index];
             merged.parts.push(id);
             merged.here = merged.here.saturating_add(group.weight());
-            for (shard, weight) in &group.elsewhere {
-                let known = merged.elsewhere.iter_mut();
-                match known.into_iter().find(|(other, _)| other == shard) {
-                    Some((_, sum)) => *sum = sum.saturating_add(*weight),
-                    None => merged.elsewhere.push((*shard, *weight)),
-                }
-                merged.weight = merged.weight.saturating_add(*weight);
-            }
+            merge(&mut merged.elsewhere, &group.elsewhere);
+            merge(&mut merged.links, &group.links);
         }
         let mut groups = std::mem::take(&mut fanout.groups);
         for group in &mut groups {
             if group.here as usize <= GROUP_MEMBERS_LISTED {
                 self.list_members(&mut fanout, group, subject);
             }
-            group.weight = group.weight.saturating_add(group.here);
+            group.linked = sum(&group.links);
+            let others = sum(&group.elsewhere).saturating_add(group.linked);
+            group.weight = others.saturating_add(group.here);
+            fanout.has_links |= group.linked > 0;
         }
         if groups.iter().any(|group| group.weight == 0) {
             // The subject is hidden from all of their members.
@@ -208,7 +219,7 @@ impl Subscribers {
             fanout.names = self.names_of(&groups);
         }
         fanout.groups = groups;
-        fanout.price_of_heads = fanout.targets.len() * price::DELIVERY
+        fanout.price_of_heads = (fanout.targets.len() + fanout.links.len()) * price::DELIVERY
             + fanout.groups.len() * price::PICK
             + head_bytes / price::COPIED;
         fanout.heads.shrink_to_fit();

@@ -163,7 +163,7 @@ impl Model {
         let mut expected = Expected::default();
         for wish in self.wishes.iter().filter(|wish| {
             wish.account == scope.account().0
-                && !(scope.audience() == Audience::CLIENTS && wish.imported.is_some())
+                && !(scope.audience() == Audience::SERVED && wish.imported.is_some())
                 && Model::matches(&wish.pattern, subject)
         }) {
             let called = Model::called(wish, subject);

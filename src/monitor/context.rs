@@ -2,12 +2,14 @@
 
 use super::path::base_path;
 use super::reply::Outgoing;
+use super::reply::Refusal;
 use super::server_state::ServerState;
 use super::surveyor::Surveyor;
 use crate::base::clock::{Now, WallClock};
 use crate::base::ids::AccountId;
 use crate::model::Account;
 use crate::runtime::machine::usage;
+use crate::session::route::RouteRecord;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -86,6 +88,14 @@ impl MonitorContext {
     /// The time of day now.
     pub fn now(&self) -> SystemTime {
         self.time_of_day(self.server_state.clock.now())
+    }
+
+    /// The links to other servers. Outside a cluster no shard is asked.
+    pub(super) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        match self.server_state.route_address {
+            Some(_) => self.surveyor.links().await,
+            None => Ok(Vec::new()),
+        }
     }
 
     pub(super) fn time_of_day(&self, at: Now) -> SystemTime {

@@ -48,6 +48,7 @@ pub mod targets;
 
 use crate::account::Accounts;
 use crate::base::go_text::go_error;
+use crate::cluster::MeshStatus;
 use crate::config::{Options, host_port};
 use crate::protocol::info::ServerInfo;
 use crate::runtime::listener;
@@ -204,12 +205,19 @@ impl Running {
     }
 
     /// Accounts have changed, in operator mode.
-    pub fn tell_accounts(&self, accounts: Arc<Accounts>) {
+    pub fn tell_accounts(&self, accounts: Arc<Accounts>, info: ServerInfo) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
+            server_state.info = info;
             server_state.accounts = accounts;
             server_state.accounts_at = server_state.clock.now();
         });
+    }
+
+    /// Shows how complete the mesh of the cluster is.
+    pub fn tell_mesh(&self, mesh: MeshStatus) {
+        self.server_state
+            .send_modify(|server_state| Arc::make_mut(server_state).mesh = mesh);
     }
 
     /// The shards are no longer pinned, for this reason, or are again.

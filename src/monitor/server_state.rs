@@ -2,6 +2,7 @@
 
 use crate::account::Accounts;
 use crate::base::clock::Now;
+use crate::cluster::MeshStatus;
 use crate::config::Options;
 use crate::logger::Logger;
 use crate::protocol::info::ServerInfo;
@@ -10,6 +11,7 @@ use crate::runtime::doorbell::Doorbells;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::StoreFigures;
 use crate::wire::tls::Acceptor;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// The state of the server that the shards do not know.
@@ -33,4 +35,7 @@ pub struct ServerState {
     pub store: Option<Arc<StoreFigures>>,
     /// TLS for clients' connections.
     pub tls: Option<Arc<Acceptor>>,
+    /// In a cluster.
+    pub route_address: Option<SocketAddr>,
+    pub mesh: MeshStatus,
 }

@@ -25,7 +25,9 @@ pub struct ServerInfo {
     pub port: u16,
     pub headers: bool,
     pub auth_required: bool,
-    pub connect_urls: Vec<String>,
+    pub topology: Arc<Topology>,
+    /// The `INFO` is for clients of a WebSocket.
+    pub is_for_websocket: bool,
     /// The host and port that clients of a WebSocket get, if the server has any.
     pub websocket: Option<(String, u16)>,
     /// Lame duck mode: the server will stop soon, and clients should reconnect to another one.
@@ -35,6 +37,24 @@ pub struct ServerInfo {
     pub domain: String,
     /// For events in the system account. Clients do not get them.
     pub labels: Arc<Labels>,
+}
+
+/// What clients learn of the cluster. All is empty if the server is in none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topology {
+    pub cluster: String,
+    /// The name is a generated one.
+    pub is_dynamic: bool,
+    pub connect_urls: Urls,
+    pub websocket_urls: Urls,
+}
+
+/// Where clients reach the servers of a cluster, as `host:port`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Urls {
+    pub all: Vec<String>,
+    /// So many at the beginning lead to this server.
+    pub own: usize,
 }
 
 /// All fields, in nats-server's order.
@@ -69,6 +89,10 @@ struct Fields<'a> {
     client_ip: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     nonce: Option<&'a str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    cluster: &'a str,
+    #[serde(skip_serializing_if = "is_false")]
+    cluster_dynamic: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     domain: &'a str,
     #[serde(flatten)]
@@ -136,7 +160,8 @@ impl ServerInfo {
             port: options.port,
             headers: !options.no_header_support,
             auth_required: false,
-            connect_urls: Vec::new(),
+            topology: Arc::default(),
+            is_for_websocket: false,
             websocket: None,
             ldm: false,
             jetstream: options.jetstream.is_some(),
@@ -156,13 +181,17 @@ impl ServerInfo {
             host,
             port,
             auth_required,
-            connect_urls: Vec::new(),
+            is_for_websocket: true,
             ..self.clone()
         }
     }
 
     /// Appends `INFO {…}\r\n` for one client.
     pub fn write_line(&self, into: &mut Vec<u8>, to: &Addressee<'_>, occasion: Occasion) {
+        let urls = match self.is_for_websocket {
+            true => &self.topology.websocket_urls,
+            false => &self.topology.connect_urls,
+        };
         let fields = Fields {
             server_id: &self.server_id,
             server_name: &self.server_name,
@@ -179,7 +208,10 @@ impl ServerInfo {
             tls_available: to.tls_available,
             max_payload: to.payload_max,
             jetstream: self.jetstream,
-            connect_urls: &self.connect_urls,
+            // Clients must not come back to a lame duck.
+            connect_urls: &urls.all[urls.own * usize::from(self.ldm)..],
+            cluster: &self.topology.cluster,
+            cluster_dynamic: self.topology.is_dynamic,
             ldm: self.ldm,
             client_id: to.client_id,
             client_ip: to.address.map(|ip| ip.to_canonical()),

@@ -22,3 +22,4 @@ pub mod op;
 pub mod parser;
 pub mod refused;
 pub mod reply;
+pub mod route;

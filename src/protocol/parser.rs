@@ -136,7 +136,7 @@ pub fn next_run<'a>(
 /// Counts the messages at the start of `bytes` that have `len` bytes, the control line `line`, and
 /// a CRLF at the end. The length of the line selects the comparison once for all of them.
 #[inline(always)]
-fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
+pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     match line.len() {
         ..=16 => repetitions_by::<8>(bytes, len, line),
         17..=32 => repetitions_by::<16>(bytes, len, line),

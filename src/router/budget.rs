@@ -80,7 +80,7 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     #[inline(always)]
-    fn route_by(
+    pub(super) fn route_by(
         &mut self,
         copy: &Copy<'_>,
         answer: &Answer,

@@ -10,7 +10,7 @@ use super::observed::Observed;
 use super::outbox::{Delivered, Passage};
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
-use super::{Counters, Outboxes};
+use super::{Counters, Links, Outboxes};
 use crate::base::budget::price;
 use crate::base::ids::{ShardId, ShardSet, Slot};
 use crate::base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
@@ -36,6 +36,7 @@ pub struct Copy<'a> {
 pub(super) struct Delivering<'a, W> {
     pub(super) outboxes: &'a mut Outboxes,
     pub(super) mesh: &'a mut Mesh,
+    pub(super) links: &'a mut Links,
     pub(super) counters: &'a mut Counters,
     pub(super) spent: &'a mut Vec<SubscriptionId>,
     pub(super) observed: Option<&'a mut Observed>,
@@ -48,11 +49,37 @@ pub(super) struct Delivering<'a, W> {
     pub(super) watch: &'a mut W,
 }
 
+/// Makes a [`Delivering`] of a router. It is no function, because an answer borrows the router's
+/// interest meanwhile.
+macro_rules! delivering {
+    ($router:ident, $tallies:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
+        $crate::router::delivering::Delivering {
+            no_echo: $no_echo,
+            outboxes: &mut $router.outboxes,
+            mesh: &mut $router.mesh,
+            links: &mut $router.links,
+            counters: &mut $router.counters,
+            spent: &mut $router.spent,
+            observed: $router.observed.as_mut(),
+            rng: &mut $router.rng,
+            scratch: &mut $router.scratch,
+            tallies: $tallies,
+            subscribers: $subscribers,
+            watch: $watch,
+        }
+    };
+}
+pub(super) use delivering;
+
 /// Lists that are filled anew for each message. They are kept because they have memory.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     /// The shards that were picked for queue groups, which are named by their index.
     picks: Vec<(ShardId, usize)>,
+    /// The same for the links of this shard.
+    pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The beginning of a line for a link.
+    pub(super) link_head: Vec<u8>,
     /// A head that the answer does not hold.
     head: Vec<u8>,
     /// A head with another subject than that of the answer.
@@ -65,6 +92,17 @@ pub(super) struct Scratch {
 impl<W: Watch> Delivering<'_, W> {
     /// Delivers to all recipients, here and on other shards. Returns whether there was one.
     pub(super) fn deliver_everywhere(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
+        self.deliver_with_groups(copy, answer, |fanout| 0..fanout.groups.len())
+    }
+
+    /// The same, but of the queue groups only those whose places `groups` gives.
+    #[inline(always)]
+    pub(super) fn deliver_with_groups<G: Iterator<Item = usize>>(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        groups: impl FnOnce(&Fanout) -> G,
+    ) -> bool {
         let shared = worth_sharing(copy, answer);
         let copy = Copy {
             shared: copy.shared.or(shared.as_ref()),
@@ -80,11 +118,12 @@ impl<W: Watch> Delivering<'_, W> {
                 true
             }
             Recipients::Many(fanout) => {
-                let (has_member, shards) = self.deliver_to_groups(&copy, fanout);
+                let (has_member, shards) = self.deliver_to_groups(&copy, fanout, groups(fanout));
                 if !shards.is_empty() {
                     self.send_to_shards(copy, fanout, shards);
                 }
-                reached || has_member || !shards.is_empty()
+                let is_linked = fanout.has_links && self.deliver_to_links(&copy, fanout, true);
+                reached || has_member || is_linked || !shards.is_empty()
             }
         }
     }
@@ -316,13 +355,23 @@ impl<W: Watch> Delivering<'_, W> {
 
     /// Picks a member of each queue group, and delivers to those of this shard. Returns whether
     /// there was one, and all shards that get a copy.
-    fn deliver_to_groups(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> (bool, ShardSet) {
+    fn deliver_to_groups(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        groups: impl Iterator<Item = usize>,
+    ) -> (bool, ShardSet) {
         let mut reached = false;
         let mut shards = fanout.shards;
         self.scratch.picks.clear();
-        for (index, group) in fanout.groups.iter().enumerate() {
+        for index in groups {
+            let group = &fanout.groups[index];
             let number = self.rng.below(group.weight);
-            if number < group.here && self.deliver_to_member(copy, fanout, group, number) {
+            let is_served = match group.linked {
+                0 => number < group.here && self.deliver_to_member(copy, fanout, group, number),
+                _ => number < group.served_here() && self.pick_here(copy, fanout, index, number),
+            };
+            if is_served {
                 reached = true;
             } else if let Some(shard) = pick_shard(group, self.rng) {
                 shards.insert(shard);

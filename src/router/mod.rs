@@ -9,6 +9,7 @@
 //! | `receiving` | messages that other shards send |
 //! | `delivering` | the way to each kind of recipient |
 //! | `sharing` | runs of messages for a queue group |
+//! | `links`, `forwarding` | interest and messages between this server and others |
 //! | `outbox`, `batch` | bytes for each connection |
 //! | `budget` | what routing may cost |
 //! | `observed`, `watch` | deliveries that the log, clients or traces observe |
@@ -28,6 +29,8 @@
 mod batch;
 mod budget;
 mod delivering;
+mod forwarding;
+mod links;
 mod moving;
 mod observed;
 mod outbox;
@@ -46,7 +49,7 @@ use crate::base::limits::GIVE_BACK_EVERY;
 use crate::base::rng::Rng;
 use crate::base::secrets::Secrets;
 use crate::interest::{
-    Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
+    Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
 };
 use crate::mesh::Mesh;
 use crate::subject::{Pattern, PatternSet};
@@ -58,6 +61,7 @@ use std::sync::Arc;
 pub use crate::mesh::Sender;
 pub use batch::Batch;
 pub use delivering::Copy;
+pub use links::{LinkTerms, Linking, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};
@@ -69,6 +73,7 @@ pub struct Router {
     interest: Interest,
     pub outboxes: Outboxes,
     pub mesh: Mesh,
+    pub links: Links,
     pub counters: Counters,
     rng: Rng,
     /// Subscriptions that have had their last delivery. Their sessions end them.
@@ -106,6 +111,11 @@ pub struct Counters {
     pub refused_by_group: u64,
     /// Messages handed on to another shard because the picked group had no member left here.
     pub handed_on: u64,
+    /// Messages that other servers have sent to this shard, and those put into its links.
+    pub from_links: Traffic,
+    pub to_links: Traffic,
+    /// Messages for which a link had no room, or whose control line is too long for a link.
+    pub dropped_link_full: u64,
 }
 
 impl Router {
@@ -123,6 +133,7 @@ impl Router {
             outboxes,
             mesh,
             counters: Counters::default(),
+            links: Links::default(),
             now: Now::ZERO,
             given_back: Now::ZERO,
             rng: Rng::from_seed(secrets.next_u64()),
@@ -149,8 +160,19 @@ impl Router {
 
     /// From now on, a subscription gets what the new stream imports of its account bring.
     pub fn renew(&mut self, id: SubscriptionId) {
-        let Router { interest, mesh, .. } = self;
-        interest.renew(id, &mut |wants| mesh.announce(wants));
+        self.change(|interest, mut announce| interest.renew(id, &mut announce));
+    }
+
+    /// Changes this shard's subscriptions, and announces that to the other shards and servers.
+    #[inline(always)]
+    fn change<T>(&mut self, act: impl FnOnce(&mut Interest, &mut dyn FnMut(&Wants<'_>)) -> T) -> T {
+        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        let result = act(&mut self.interest, &mut |wants| {
+            mesh.announce(wants);
+            links.note(wants);
+        });
+        Linking(self).tell_noted();
+        result
     }
 
     pub fn set_now(&mut self, now: Now) {
@@ -187,15 +209,13 @@ impl Router {
 
     /// Adds a subscription, and announces it to the other shards.
     pub fn subscribe(&mut self, wish: &Wish<'_>) -> Result<SubscriptionId, TooMuch> {
-        let Router { interest, mesh, .. } = self;
-        interest.subscribe(wish, &mut |wants| mesh.announce(wants))
+        self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
     }
 
     /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
     /// `services`, which may await responses for it.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
-        let Router { interest, mesh, .. } = self;
-        interest.unsubscribe(id, &mut |wants| mesh.announce(wants));
+        self.change(|interest, mut announce| interest.unsubscribe(id, &mut announce));
     }
 
     /// Lets a subscription end with its `max`-th delivery. It has had fewer.
@@ -300,16 +320,23 @@ impl Router {
         known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
     }
 
-    /// Announces to the other shards that messages of an account whose subjects begin with `prefix`
+    /// Announces to the other shards and servers that messages of an account whose subjects begin with `prefix`
     /// are responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
-        self.interest.expect_responses(prefix);
+        self.interest.expect_responses(account, prefix);
+        let (pattern, queue) = (&[prefix, b">"].concat(), b"");
         self.mesh.announce(&Wants {
             layer: Layer::own(account),
-            pattern: &[prefix, b">"].concat(),
-            queue: b"",
+            pattern,
+            queue,
             weight: 1,
         });
+        let entry = Entry {
+            account,
+            pattern,
+            queue,
+        };
+        Linking(self).tell_all(entry, 1);
     }
 
     /// Notes what another shard has announced.
@@ -321,9 +348,15 @@ impl Router {
         queue: &[u8],
         weight: u32,
     ) {
-        let pattern = Pattern::new(pattern).expect("shards announce patterns they have checked");
+        let checked = Pattern::new(pattern).expect("shards announce patterns they have checked");
         self.interest
-            .peer_wants(peer, layer, pattern, queue, weight);
+            .peer_wants(peer, layer, checked, queue, weight);
+        Linking(self).tell_of_peer(&Wants {
+            layer,
+            pattern,
+            queue,
+            weight,
+        });
     }
 
     /// The plain subscription of a connection that gets messages of `subject` in its account.

@@ -9,8 +9,7 @@ use crate::interest::{Answer, Recipients};
 impl Router {
     /// Adds a subscription that comes with its connection from another shard.
     pub fn subscribe_moved(&mut self, wish: &Wish<'_>) -> SubscriptionId {
-        let Router { interest, mesh, .. } = self;
-        interest.subscribe_moved(wish, &mut |wants| mesh.announce(wants))
+        self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
     }
 
     /// Counts messages that a subscription of a connection got on another shard.

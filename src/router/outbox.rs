@@ -179,6 +179,19 @@ impl Outboxes {
         self.limits = limits;
     }
 
+    /// Lets `act` fill an outbox that has a limit of its own.
+    #[inline]
+    pub(super) fn with_limit<T>(
+        &mut self,
+        pending: usize,
+        act: impl FnOnce(&mut Outboxes) -> T,
+    ) -> T {
+        let usual = std::mem::replace(&mut self.limits.pending, pending);
+        let result = act(self);
+        self.limits.pending = usual;
+        result
+    }
+
     /// Sets the time for all that follows in this turn.
     pub fn set_now(&mut self, now: Now) {
         self.now = now;

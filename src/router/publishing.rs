@@ -1,6 +1,6 @@
 //! Messages that are published on this shard. *Hot path.*
 
-use super::delivering::{Copy, Delivering};
+use super::delivering::{Copy, delivering};
 use super::watch::{Shown, Unwatched, Watch};
 use super::{Router, Sender};
 use crate::interest::{Known, Memo, Recipients, Scope};
@@ -120,19 +120,8 @@ impl Router {
                     hops: 0,
                 },
             };
-            let mut delivering = Delivering {
-                outboxes: &mut self.outboxes,
-                mesh: &mut self.mesh,
-                counters: &mut self.counters,
-                spent: &mut self.spent,
-                observed: self.observed.as_mut(),
-                rng: &mut self.rng,
-                scratch: &mut self.scratch,
-                tallies,
-                subscribers,
-                no_echo: (!echo).then_some(sender.slot()),
-                watch: &mut watch,
-            };
+            let no_echo = (!echo).then_some(sender.slot());
+            let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
             match answer.recipients() {
                 Recipients::None => {}
                 // The usual case, and so the only one that is inlined.

@@ -2,7 +2,7 @@
 
 use super::Router;
 use super::budget::paid_part;
-use super::delivering::{Copy, Delivering};
+use super::delivering::{Copy, Delivering, delivering};
 use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
 use crate::base::budget::price;
@@ -74,25 +74,24 @@ impl Router {
         };
         // A message that is handed on may come back to its publisher's shard.
         let is_own = carried.publisher.shard == self.mesh.shard();
-        let mut delivering = Delivering {
-            outboxes: &mut self.outboxes,
-            mesh: &mut self.mesh,
-            counters: &mut self.counters,
-            spent: &mut self.spent,
-            observed: self.observed.as_mut(),
-            rng: &mut self.rng,
-            scratch: &mut self.scratch,
-            tallies,
-            subscribers,
-            no_echo: (!carried.echo && is_own).then_some(carried.publisher.slot()),
-            watch: &mut watch,
-        };
+        let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
+        let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
         let mut count = carried.run.count;
         let mut is_response = false;
+        let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
+        if answer.has_links() {
+            let reached;
+            (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
+            is_response = carried.plain && answer.hops().is_some_and(responds);
+            if carried.plain && !is_response {
+                delivering.counters.dropped_interest_gone += (count - reached) as u64;
+            }
+            watch.conclude(&self.interest, subject);
+            return Some(Received { count, is_response });
+        }
         if carried.plain {
             let reached;
             (reached, count) = delivering.route_here(&copy, answer, budget);
-            let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
             is_response = !IS_FIRST && answer.hops().is_some_and(responds);
             let is_dropped = reached < count && !is_response;
             if is_dropped && !is_for_moving(answer, delivering.outboxes) {

@@ -9,6 +9,7 @@ use super::pump::moving::MovedConnection;
 use crate::auth::{CalloutRequest, CheckResult};
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use crate::base::peer_address::PeerAddress;
+use crate::cluster::{LinkFacts, LinkOrder};
 use crate::session::moving::Immovable;
 use crate::session::role::FileDone;
 use crate::session::settings::Settings;
@@ -17,6 +18,7 @@ use crate::shard::moving::Rest;
 use crate::shard::survey::{SurveyPage, SurveyQuery};
 use crate::wire::handshake::Relayed;
 use crate::wire::listener::{ListenerId, ListenerPolicies};
+use crate::wire::stages::Stages;
 use std::fmt;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -47,6 +49,10 @@ pub enum Directive {
     LameDuck,
     /// Take in a connection of the server itself, as a client of this account.
     Host(OwnedFd, AccountId),
+    /// Take in a link to another server.
+    Link(Box<NewLink>),
+    /// Do this with the link of that number.
+    Order(ClientNumber, LinkOrder),
     Run(CommandRequest),
     /// Move a client to another shard.
     Move(MoveRequest),
@@ -80,6 +86,17 @@ pub struct Arrival {
     /// Whether there is room for the connection. If not, the shard says so to the client and closes
     /// it.
     pub is_welcome: bool,
+}
+
+/// A connection to another server whose handshake is over.
+#[derive(Debug)]
+pub struct NewLink {
+    pub socket: OwnedFd,
+    /// `None` without TLS and compression.
+    pub stages: Option<Box<Stages>>,
+    /// Bytes that have come after the handshake, and have passed the stages.
+    pub opened: Vec<u8>,
+    pub facts: LinkFacts,
 }
 
 /// A command for a shard, and what to call with its outcome.

@@ -8,8 +8,11 @@ use super::doorbell::Doorbells;
 use super::idle::IdlePolicy;
 use super::password_worker::PasswordWorkers;
 use super::store::workers::StoreWorkers;
+use crate::base::ids::ClientNumber;
+use crate::cluster::LinkNews;
 use crate::logger::Logger;
 use crate::wire::listener::ListenerPolicies;
+use tokio::sync::mpsc::UnboundedSender;
 
 /// The same for all shards.
 #[derive(Clone, Debug)]
@@ -19,6 +22,8 @@ pub struct Environment {
     pub logger: Logger,
     pub passwords: PasswordWorkers,
     pub callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    /// To the membership of the cluster.
+    pub link_news: UnboundedSender<(ClientNumber, LinkNews)>,
     /// With JetStream.
     pub store: Option<StoreWorkers>,
     pub clock: Clock,

@@ -36,9 +36,10 @@ use super::ring::{Event, Ring};
 use super::store::workers::StoreWorkers;
 use crate::auth::Check;
 use crate::base::clock::Now;
-use crate::base::ids::ConnectionId;
+use crate::base::ids::{ClientNumber, ConnectionId};
 use crate::base::limits::{CHORE_STEPS, DRAIN_STEPS};
 use crate::base::log::{Level, Record};
+use crate::cluster::LinkNews;
 use crate::logger::Logger;
 use crate::shard::{Effect, Shard, Streams};
 use crate::wire::listener::ListenerId;
@@ -51,6 +52,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
+use tokio::sync::mpsc::UnboundedSender;
 
 /// Accepted connections that one turn begins.
 const NEWCOMERS_MAX: usize = 32;
@@ -74,6 +76,7 @@ pub(super) struct Pump {
     logger: Logger,
     passwords: PasswordWorkers,
     callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    link_news: UnboundedSender<(ClientNumber, LinkNews)>,
     store: Option<StoreWorkers>,
     account_changes: AccountChanges,
     moving: Moving,
@@ -98,6 +101,7 @@ impl Pump {
             logger,
             passwords,
             callouts,
+            link_news,
             store,
             clock,
             idle_policy,
@@ -116,6 +120,7 @@ impl Pump {
             reports,
             passwords,
             callouts,
+            link_news,
             store,
             account_changes,
             moving: Moving::default(),
@@ -310,6 +315,8 @@ impl Pump {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }
             Effect::AccountChanged(change) => self.account_changes.note(change),
+            // The thread has gone when the server stops.
+            Effect::Link(number, news) => drop(self.link_news.send((number, news))),
             Effect::File(work) => {
                 // Streams exist with JetStream only, and that has a store.
                 if let Some(store) = &mut self.store {

@@ -316,7 +316,7 @@ impl Services {
             scope,
             // The publisher has no subscriptions in another account. Its slot may also be that of
             // another connection here, if it is a connection of another shard.
-            echo: import_path.echo || scope.audience() == Audience::CLIENTS,
+            echo: import_path.echo || scope.audience() == Audience::SERVED,
             memo: &mut memo,
         };
         let mut reached = match (&mut import_path.journal, import_path.shown) {
@@ -337,7 +337,7 @@ impl Services {
                 }
             };
         }
-        if scope.audience() == Audience::CLIENTS {
+        if scope.audience() == Audience::SERVED {
             self.feed_streams(router, account, message, shared, import_path);
         }
         reached
@@ -366,7 +366,8 @@ impl Services {
                 continue;
             }
             let subject = import.subject_here(message.subject);
-            let scope = Scope::served(importer);
+            // Other servers get the message in the exporting account, and do the same.
+            let scope = Scope::new(importer, Audience::CLIENTS);
             let mut memo = Memo::default();
             if !router.is_heard(scope, &subject, &mut memo) {
                 continue;

@@ -5,6 +5,7 @@ use super::import_path::ImportPath;
 use super::latency::Outcome;
 use super::replies::Awaited;
 use super::requests::is_ack;
+use crate::base::budget::price;
 use crate::base::ids::AccountId;
 use crate::base::limits::RELAYED_PARCELS_MAX;
 use crate::events::client_info::{ClientInfo, Describe, Detail};
@@ -12,7 +13,7 @@ use crate::interest::Scope;
 use crate::mesh::Carried;
 use crate::model::ResponseKind;
 use crate::protocol::message::Message;
-use crate::router::Router;
+use crate::router::{Router, Sender};
 use crate::tracing::Journal;
 use bytes::Bytes;
 
@@ -56,16 +57,28 @@ impl Services {
         journal: Option<&mut Journal>,
     ) {
         let account = carried.scope.account();
-        let name = router.interest().accounts().name(account).to_owned();
-        let describe = |_| ClientInfo {
-            account: name.clone(),
-            ..ClientInfo::default()
-        };
+        let describe = member_of(account, router);
         let mut import_path = ImportPath::new(account, carried.publisher, carried.echo, &describe);
         import_path.shown = shown;
         import_path.journal = journal;
         let message = &carried.run.first;
         self.take_response(router, account, message, carried.shared, &mut import_path);
+    }
+
+    /// Takes a response that came from another server.
+    #[cold]
+    pub fn respond_from_link(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        sender: Sender,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+    ) {
+        router.charge(price::IMPORT);
+        let describe = member_of(account, router);
+        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        self.take_response(router, account, message, shared, &mut import_path);
     }
 
     /// Gives a response to its requester, or counts why the requester does not get it.
@@ -173,5 +186,14 @@ impl Services {
         let may = router.mesh.waiting() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!may);
         may
+    }
+}
+
+/// Describes a responder of which only the account is known.
+fn member_of(account: AccountId, router: &Router) -> impl Fn(Detail) -> ClientInfo + use<> {
+    let name = router.interest().accounts().name(account).to_owned();
+    move |_| ClientInfo {
+        account: name.clone(),
+        ..ClientInfo::default()
     }
 }

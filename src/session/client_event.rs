@@ -89,6 +89,7 @@ mod tests {
                 timestamp: "t",
             },
             server: EventServer {
+                cluster: "",
                 name: "n",
                 host: "h",
                 id: "N",

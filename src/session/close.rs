@@ -41,6 +41,11 @@ pub enum CloseReason {
     /// The account does not know the key any more that has signed the user's token. nats-server
     /// tells the client nothing.
     SignerGone,
+    /// Another link to the same server has taken the slot.
+    DuplicateRoute,
+    /// A reload has removed the route.
+    RouteRemoved,
+    ClusterNameConflict,
 }
 
 impl CloseReason {
@@ -77,6 +82,9 @@ impl CloseReason {
             | CloseReason::ParseError
             | CloseReason::ProtocolViolation
             | CloseReason::ServerShutdown
+            | CloseReason::DuplicateRoute
+            | CloseReason::RouteRemoved
+            | CloseReason::ClusterNameConflict
             | CloseReason::Kicked => None,
         }
     }
@@ -133,6 +141,9 @@ impl CloseReason {
             | CloseReason::NoRespondersRequiresHeaders
             | CloseReason::Kicked
             | CloseReason::ProxyNotTrusted
+            | CloseReason::DuplicateRoute
+            | CloseReason::RouteRemoved
+            | CloseReason::ClusterNameConflict
             | CloseReason::ProxyRequired => 1011,
         }
     }
@@ -171,6 +182,9 @@ impl fmt::Display for CloseReason {
             CloseReason::Kicked => "Kicked",
             CloseReason::ProxyNotTrusted => "Proxy Not Trusted",
             CloseReason::ProxyRequired => "Proxy Required",
+            CloseReason::DuplicateRoute => "Duplicate Route",
+            CloseReason::RouteRemoved => "Route Removed",
+            CloseReason::ClusterNameConflict => "Cluster Name Conflict",
         })
     }
 }

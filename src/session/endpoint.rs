@@ -22,6 +22,8 @@ pub struct Endpoint {
     pub(super) address: PeerAddress,
     /// How the peer has come.
     pub(super) kind: ConnectionType,
+    /// The peer is another server.
+    pub(super) is_route: bool,
     /// What its request for a WebSocket has said.
     pub(super) introduction: Option<Box<Introduction>>,
     pub(super) started_at: Now,
@@ -43,6 +45,7 @@ impl Endpoint {
             number,
             address,
             kind: ConnectionType::Standard,
+            is_route: false,
             introduction: None,
             started_at,
             round_trip: Duration::ZERO,
@@ -84,6 +87,7 @@ impl Endpoint {
             let _ = write!(line, "{behind}/");
         }
         let label = match self.kind {
+            _ if self.is_route => "rid",
             ConnectionType::Websocket => "wid",
             _ => "cid",
         };

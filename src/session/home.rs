@@ -18,6 +18,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
+use super::settings::Settings;
 use super::subscriptions::{Subscribe, Subscriptions};
 use crate::base::budget::price;
 use crate::base::clock::Now;
@@ -39,6 +40,7 @@ use crate::subject::Subject;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// No connection from outside has this number.
 const NUMBER: ClientNumber = ClientNumber(0);
@@ -406,8 +408,8 @@ impl Role for AccountHome {
         Ok(())
     }
 
-    fn has_write_deadline(&self) -> bool {
-        false
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
     }
 
     fn intake(&mut self) -> Option<&mut Intake> {

@@ -10,6 +10,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::member::{Member, Rules, publisher};
 use super::role::{Context, Ending, Handled, Role};
+use super::settings::Settings;
 use super::subscriptions::Subscribe;
 use crate::base::budget::price;
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
@@ -25,6 +26,7 @@ use crate::protocol::reply;
 use crate::services;
 use bytes::Bytes;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 /// No connection from outside has this number.
 const NUMBER: ClientNumber = ClientNumber(0);
@@ -171,8 +173,8 @@ impl Role for InternalClient {
 
     /// The other end runs when nothing else needs the core. What waits for it has a limit all the
     /// same.
-    fn has_write_deadline(&self) -> bool {
-        false
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
     }
 
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {

@@ -1,7 +1,7 @@
 //! Protocol state of one peer, in its role.
 //!
 //! A shard speaks to a [`Session`] through [`Role`], and does not know which role it is. To add a
-//! role, such as a route to another server:
+//! role, such as a leaf node:
 //! 1. write its file here, and implement [`Role`] in it;
 //! 2. add a variant to [`Session`], a function that makes it, and an arm to each `match` below.
 //!
@@ -10,6 +10,7 @@
 //! | `client` | a NATS client |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
+//! | `route` | a link to another server of the cluster |
 //!
 //! | parts that roles are made of | |
 //! |---|---|
@@ -45,6 +46,7 @@ mod permissions;
 mod profile;
 pub mod record;
 pub mod role;
+pub mod route;
 pub mod settings;
 pub mod slow_consumer;
 pub mod status;
@@ -52,6 +54,7 @@ mod subscriptions;
 
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
 use crate::base::peer_address::PeerAddress;
+use crate::cluster::LinkFacts;
 use crate::jetstream::home::{Home, Restored};
 use crate::jetstream::store::StreamDirectory;
 use crate::model::ConnectionType;
@@ -61,6 +64,7 @@ use close::CloseReason;
 use home::AccountHome;
 use internal_client::InternalClient;
 use role::{Context, Role};
+use route::Route;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -70,6 +74,7 @@ pub enum Session {
     Client(Box<Client>),
     Internal(Box<InternalClient>),
     Home(Box<AccountHome>),
+    Route(Box<Route>),
 }
 
 /// A session that can go on on another shard. Homes cannot: their streams count references without
@@ -118,6 +123,25 @@ impl Session {
         Session::Home(Box::new(AccountHome::new(id, account, home, context)))
     }
 
+    /// A link to another server.
+    pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
+        Session::Route(Box::new(Route::new(id, facts, context)))
+    }
+
+    pub fn as_route(&self) -> Option<&Route> {
+        match self {
+            Session::Route(route) => Some(route),
+            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+        }
+    }
+
+    pub fn as_route_mut(&mut self) -> Option<&mut Route> {
+        match self {
+            Session::Route(route) => Some(route),
+            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+        }
+    }
+
     /// Takes in a stream that was there before a restart. Only homes have streams.
     ///
     /// # Errors
@@ -130,7 +154,9 @@ impl Session {
     ) -> Result<(), &'static str> {
         match self {
             Session::Home(home) => home.restore_stream(directory, restored, context),
-            Session::Client(_) | Session::Internal(_) => Err("its account has no streams"),
+            Session::Client(_) | Session::Internal(_) | Session::Route(_) => {
+                Err("its account has no streams")
+            }
         }
     }
 
@@ -138,7 +164,7 @@ impl Session {
     pub fn streams(&self) -> Option<&Home> {
         match self {
             Session::Home(home) => Some(home.streams()),
-            Session::Client(_) | Session::Internal(_) => None,
+            Session::Client(_) | Session::Internal(_) | Session::Route(_) => None,
         }
     }
 
@@ -146,7 +172,7 @@ impl Session {
     pub fn into_movable(self) -> Option<MovableSession> {
         match self {
             Session::Client(client) => Some(MovableSession(client)),
-            Session::Internal(_) | Session::Home(_) => None,
+            Session::Internal(_) | Session::Home(_) | Session::Route(_) => None,
         }
     }
 
@@ -165,6 +191,7 @@ impl Session {
             Session::Client(client) => client.receive(bytes, context),
             Session::Internal(client) => client.receive(bytes, context),
             Session::Home(home) => home.receive(bytes, context),
+            Session::Route(route) => route.receive(bytes, context),
         }
     }
 }
@@ -177,6 +204,7 @@ impl Deref for Session {
             Session::Client(client) => &**client,
             Session::Internal(client) => &**client,
             Session::Home(home) => &**home,
+            Session::Route(route) => &**route,
         }
     }
 }
@@ -187,6 +215,7 @@ impl DerefMut for Session {
             Session::Client(client) => &mut **client,
             Session::Internal(client) => &mut **client,
             Session::Home(home) => &mut **home,
+            Session::Route(route) => &mut **route,
         }
     }
 }

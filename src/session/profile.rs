@@ -3,13 +3,12 @@
 
 use super::endpoint::Endpoint;
 use crate::account::{Account, Accounts};
-use crate::auth::{Attribute, CertificateFacts, Claim, Directory, Identity, Name, TokenUser};
+use crate::auth::{CertificateFacts, Claim, Directory, Identity, Name, TokenUser};
 use crate::base::log::Party;
 use crate::base::peer_address::PeerAddress;
 use crate::protocol::connect::ConnectOptions;
 use crate::protocol::reply::quoted;
 use crate::wire::tls::Secured;
-use crate::wire::tls::peer::{self, PeerCertificate};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ impl Profile {
     /// Notes the result of the TLS handshake, with the certificate that the client has shown.
     pub(super) fn note_handshake(&mut self, secured: Box<Secured>) {
         let own = secured.peer.first();
-        self.certificate = own.map(|own| Box::new(facts(own)));
+        self.certificate = own.map(|own| Box::new(CertificateFacts::from(own)));
         self.secured = Some(secured);
     }
 
@@ -160,22 +159,5 @@ impl Profile {
             account,
             user,
         }
-    }
-}
-
-fn facts(own: &PeerCertificate) -> CertificateFacts {
-    let attribute = |part: &peer::Attribute| Attribute {
-        oid: part.oid.clone(),
-        value: part.value.clone(),
-    };
-    CertificateFacts {
-        emails: own.emails.clone(),
-        dns_names: own.dns_names.clone(),
-        uris: own.uris.clone(),
-        subject: own
-            .subject
-            .iter()
-            .map(|set| set.iter().map(attribute).collect())
-            .collect(),
     }
 }

@@ -14,8 +14,9 @@ use super::status::ServerStatus;
 use crate::account::Change;
 use crate::auth::{Check, CheckResult};
 use crate::base::clock::Now;
-use crate::base::ids::{AccountId, ConnectionId};
+use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
 use crate::base::log::Log;
+use crate::cluster::LinkNews;
 use crate::interest::SubscriptionId;
 use crate::jetstream::api::Server;
 use crate::jetstream::home::StreamId;
@@ -28,6 +29,7 @@ use crate::tracing::Traces;
 use crate::wire::handshake::{ClientFacts, Greeting};
 use std::fmt;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// `Err`: the connection must be closed.
 pub type Handled = Result<(), CloseReason>;
@@ -102,9 +104,9 @@ pub trait Role: fmt::Debug {
         Ok(())
     }
 
-    /// Whether the connection is closed when its peer takes nothing for the write deadline.
-    fn has_write_deadline(&self) -> bool {
-        true
+    /// The connection is closed when its peer takes nothing for this time. `None` for never.
+    fn write_deadline(&self, settings: &Settings) -> Option<Duration> {
+        Some(settings.options.write_deadline)
     }
 
     /// Whether the session takes in bytes at present. `None` for a role that is never paused.
@@ -207,6 +209,8 @@ pub struct Requests {
     pub account_changes: Vec<Change>,
     /// Work on the files of streams.
     pub files: Vec<FileWork>,
+    /// What the membership of the cluster must know of links.
+    pub links: Vec<(ClientNumber, LinkNews)>,
     /// Sessions that have another deadline, another account, or more to do than their turn allowed.
     pub changed: Vec<ConnectionId>,
 }

@@ -4,14 +4,14 @@
 //! the server runs is in [`super::status`].
 
 use crate::account::{AccountError, Accounts};
-use crate::auth::{Directory, NonceKey};
+use crate::auth::{Directory, NonceKey, Permissions};
 use crate::base::ids::AccountId;
 use crate::config::reload::changes_accounts_only;
 use crate::config::{Options, Websocket};
 use crate::jetstream::capacity::Capacity;
 use crate::model::{self, Access, ConnectionType};
-use crate::protocol::info::ServerInfo;
-use crate::router::OutboxLimits;
+use crate::protocol::info::{ServerInfo, Topology};
+use crate::router::{LinkTerms, OutboxLimits};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,10 +40,48 @@ pub struct Settings {
     /// Whether clients may use headers.
     pub headers: bool,
     pub outbox: OutboxLimits,
+    pub routes: RouteSettings,
     /// What the streams of all accounts may store. It stays the same over reloads.
     pub capacity: Arc<Capacity>,
     /// Closed connections that a shard remembers for the monitor.
     pub closed_connections_max: usize,
+}
+
+/// What holds for links to other servers.
+#[derive(Clone, Debug)]
+pub struct RouteSettings {
+    pub terms: LinkTerms,
+    /// Bytes of memory for what one link announces.
+    pub interest_max: usize,
+    pub ping_interval: Duration,
+    pub ping_max: u32,
+    pub write_deadline: Duration,
+}
+
+/// With the default `ping_max`, a server that has gone silent is given up after 15 to 20 seconds.
+const ROUTE_PING_INTERVAL: Duration = Duration::from_secs(5);
+
+impl RouteSettings {
+    fn new(options: &Options) -> RouteSettings {
+        let cluster = options.cluster.clone().unwrap_or_default();
+        let permissions = cluster.permissions.as_ref().map(Permissions::new);
+        let usual_interval = options.ping_interval.min(ROUTE_PING_INTERVAL);
+        RouteSettings {
+            terms: LinkTerms {
+                permissions: permissions.map(Arc::new),
+                pending_max: cluster.max_pending,
+            },
+            interest_max: cluster.max_interest,
+            ping_interval: cluster.ping_interval.unwrap_or(usual_interval),
+            ping_max: cluster.ping_max.unwrap_or(options.ping_max),
+            write_deadline: cluster.write_deadline.unwrap_or(options.write_deadline),
+        }
+    }
+
+    /// The subjects that other servers are asked for. `None` for all.
+    pub fn import(&self) -> Option<&model::SubjectRules> {
+        Some(&self.terms.permissions.as_ref()?.written().publish)
+    }
 }
 
 /// The sessions for which new settings are not the same as those before.
@@ -74,7 +112,8 @@ impl Settings {
         info: ServerInfo,
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
-        let accounts = Accounts::compile(&options.accounts, options.system_account)?;
+        let cluster = options.cluster_name();
+        let accounts = Accounts::compile_in(cluster, &options.accounts, options.system_account)?;
         let new = |access: Access<'_>| Directory::new(&access, key);
         let others = options
             .other_accesses()
@@ -160,6 +199,21 @@ impl Settings {
         })
     }
 
+    /// The settings that follow these when the cluster has changed. They concern no session.
+    ///
+    /// # Errors
+    /// What is wrong with an account.
+    pub fn with_topology(&self, topology: Topology) -> Result<Settings, AccountError> {
+        let mut next = self.with_accounts(&[], &[])?;
+        next.info.topology = Arc::new(topology);
+        Ok(next)
+    }
+
+    /// The shortest time for which a send may be stuck.
+    pub fn write_deadline_min(&self) -> Duration {
+        self.options.write_deadline.min(self.routes.write_deadline)
+    }
+
     /// The users that clients can be that come this way.
     #[inline]
     pub fn directory(&self, kind: ConnectionType) -> &Arc<Directory> {
@@ -227,6 +281,7 @@ impl Settings {
                 pending: options.max_pending,
                 stall: !options.no_fast_producer_stall,
             },
+            routes: RouteSettings::new(options),
             capacity,
             closed_connections_max: match options.is_monitored() {
                 true => options.max_closed_clients,

@@ -9,6 +9,8 @@
 //! | a new configuration | bringing it to all sessions and subscriptions (`reload`) |
 //! | clients beyond a new limit | listing all clients (`surplus`) |
 //! | lame duck mode | telling all clients (`lame_duck`) |
+//! | servers that join or leave the cluster | telling all clients |
+//! | subscriptions that have ended on other shards | telling other servers |
 //!
 //! Invariants
 //! - A slice begins only while the budget lasts, and not while the lanes are full, because the
@@ -21,6 +23,7 @@ use super::lame_duck::LameDuck;
 use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
+use crate::router::Linking;
 
 /// Long work for all sessions, as far as any is unfinished.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ pub(super) struct Chores {
     pub(super) reloading: Option<Reloading>,
     pub(super) surplus: Option<Surplus>,
     pub(super) lame_duck: Option<LameDuck>,
+    /// The next slot whose client gets a new `INFO`.
+    pub(super) informing: Option<u32>,
 }
 
 impl Chores {
@@ -36,6 +41,8 @@ impl Chores {
             || sessions.router.outboxes.has_unread()
             || sessions.router.interest().watches.has_changed()
             || sessions.router.has_spent()
+            || sessions.router.links.has_fading()
+            || self.informing.is_some()
             || self.are_reloading()
             || self.lame_duck.as_ref().is_some_and(LameDuck::has_to_warn)
     }
@@ -54,6 +61,8 @@ impl Chores {
             None => sessions.catch_up(),
         }
         sessions.end_subscriptions();
+        Linking(&mut sessions.router).take_back_one();
+        self.informing = self.informing.and_then(|from| sessions.inform_some(from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading
             .take_if(|reloading| !reloading.go_on(sessions));

@@ -131,7 +131,10 @@ impl Sessions {
         let sent = self.router.outboxes.traffic(id.slot);
         let history = &mut self.history;
         let Some(client) = self.slots.client(id) else {
-            history.delivered_to_others.add(sent);
+            // Messages for links are not among the deliveries.
+            if self.router.links.get(id.slot).is_none() {
+                history.delivered_to_others.add(sent);
+            }
             return;
         };
         history.tally.ended += 1;

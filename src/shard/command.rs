@@ -1,12 +1,14 @@
 //! What the system services have a shard do, or ask it, beside what the monitor asks. *Control
 //! path, between the steps of a turn.*
 
+use super::routes::Routes;
 use super::sessions::Sessions;
 use crate::auth::{Explanation, Operation, explain};
 use crate::base::ids::{ClientNumber, ConnectionId};
 use crate::model;
 use crate::session::close::CloseReason;
 use crate::session::description::Description;
+use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::session::settings::Settings;
 
 /// Something to do or to tell.
@@ -22,6 +24,10 @@ pub enum Command {
     Explain(ClientNumber, Operation),
     /// Which of these subjects of the system account have subscribers.
     Wanted(Vec<Box<[u8]>>),
+    /// The links of the shard.
+    Routes,
+    /// A page of the subscriptions behind a link. The first one begins at 0.
+    RouteSubscriptions(ClientNumber, u32),
 }
 
 /// The answer to a [`Command`].
@@ -37,6 +43,9 @@ pub enum Outcome {
     Explained(Box<Explanation>),
     /// For each of the subjects.
     Wanted(Vec<bool>),
+    Routes(Vec<RouteRecord>),
+    /// With the beginning of the next page, if there is one.
+    RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
 }
 
 impl Sessions {
@@ -61,6 +70,11 @@ impl Sessions {
                 .numbered(*number)
                 .and_then(|client| explained(client, &self.settings, operation))
                 .unwrap_or(Outcome::NoSuchClient),
+            Command::Routes => Outcome::Routes(Routes(self).records()),
+            Command::RouteSubscriptions(number, from) => {
+                let (page, next) = Routes(self).subscriptions(*number, *from);
+                Outcome::RouteSubscriptions(page, next)
+            }
             Command::Wanted(subjects) => {
                 let system = self.settings.system;
                 let is_wanted = |subject: &[u8]| {

@@ -5,7 +5,6 @@
 //! same order.
 
 use super::sessions::Sessions;
-use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::ids::{ConnectionId, Slot};
 use crate::base::rng::Rng;
@@ -35,15 +34,7 @@ impl LameDuck {
         let Some(from) = self.warn_from else {
             return;
         };
-        self.warn_from = sessions.for_some(from, |sessions, id| {
-            sessions.step(id, |session, context| {
-                if session.send_info(&context.settings.info, context) {
-                    context.router.charge(price::ERROR);
-                }
-                Ok(())
-            });
-            true
-        });
+        self.warn_from = sessions.inform_some(from);
     }
 
     /// Whether clients are still to be told.

@@ -34,6 +34,7 @@
 //! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
 //! | `homes` | the accounts whose streams live here |
+//! | `routes` | links to other servers |
 //! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | what has become of connections |
 //! | `survey`, `command` | questions of the monitor, orders of the system services |
@@ -50,6 +51,7 @@ mod lanes;
 mod members;
 pub mod moving;
 mod reload;
+mod routes;
 mod sends;
 mod sessions;
 mod slots;
@@ -71,6 +73,7 @@ use crate::base::peer_address::PeerAddress;
 use crate::base::rng::Rng;
 use crate::base::secrets::Secrets;
 use crate::base::sequence::Sequence;
+use crate::cluster::LinkNews;
 use crate::interest::{Memo, Usage};
 use crate::mesh::Mesh;
 use crate::model::ConnectionType;
@@ -92,6 +95,7 @@ use lame_duck::LameDuck;
 use lanes::Unpacking;
 use moving::Rest;
 use reload::Reloading;
+pub use routes::Routes;
 pub use sends::Sends;
 use sessions::Sessions;
 use std::net::SocketAddr;
@@ -122,6 +126,8 @@ pub enum Effect {
     /// Do this work on a file, and say [`Streams::file_done`]. Linked orders are done in this
     /// order.
     File(FileWork),
+    /// Tell the membership of the cluster about the link with this number.
+    Link(ClientNumber, LinkNews),
 }
 
 /// One core's part of the broker.
@@ -457,10 +463,11 @@ impl Shard {
         !self.sessions.log.is_empty()
     }
 
-    /// Messages that have come from clients or gone to them, in all.
+    /// Messages that have come from connections or gone to them, in all.
     pub fn messages(&self) -> u64 {
         let counters = &self.sessions.router.counters;
-        counters.published.messages + counters.delivered.messages
+        let of_links = counters.from_links.messages + counters.to_links.messages;
+        counters.published.messages + counters.delivered.messages + of_links
     }
 
     pub fn snapshot(&self) -> Snapshot {
@@ -503,9 +510,13 @@ impl Shard {
         if let Some(mut unfinished) = self.chores.reloading.take() {
             while unfinished.go_on(&mut self.sessions) {}
         }
-        self.chores.reloading = Some(Reloading::begin(settings.into(), &mut self.sessions));
+        let settings: Arc<Settings> = settings.into();
+        if settings.info.topology != self.sessions.settings.info.topology {
+            self.chores.informing = Some(0);
+        }
+        self.chores.reloading = Some(Reloading::begin(settings, &mut self.sessions));
         if let Some(at) = self.stuck_check_at {
-            let deadline = self.sessions.settings.options.write_deadline;
+            let deadline = self.sessions.settings.write_deadline_min();
             let soon = self.sessions.now.after(deadline / 8);
             self.stuck_check_at = Some(at.min(soon));
         }

@@ -25,6 +25,7 @@
 
 use super::homes::Streams;
 use super::members::Member;
+use super::routes::Routes;
 use super::sessions::Sessions;
 use crate::base::ids::{AccountId, ConnectionId};
 use crate::interest::SubscriptionId;
@@ -76,6 +77,7 @@ impl Reloading {
         let router = &mut sessions.router;
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
         Streams(sessions).update(has_same_jetstream.then_some(&changed));
+        Routes(sessions).note_accounts(&changed);
         Reloading {
             phase: Phase::Settings(Member::default()),
             concerned,

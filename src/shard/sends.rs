@@ -106,7 +106,7 @@ impl Sends<'_> {
 
     /// The kernel did not take the whole batch at once. From now on the shard watches its progress.
     pub fn batch_delayed(&mut self) {
-        let deadline = self.sessions.settings.options.write_deadline;
+        let deadline = self.sessions.settings.write_deadline_min();
         let next = self.sessions.now.after(deadline / 8);
         self.stuck_check_at.get_or_insert(next);
     }

@@ -414,6 +414,19 @@ impl Sessions {
         (end < bound).then_some(end)
     }
 
+    /// Sends `INFO` to the clients in the next slots from `from` on. Gives the slot to go on with.
+    pub(super) fn inform_some(&mut self, from: u32) -> Option<u32> {
+        self.for_some(from, |sessions, id| {
+            sessions.step(id, |session, context| {
+                if session.send_info(&context.settings.info, context) {
+                    context.router.charge(price::ERROR);
+                }
+                Ok(())
+            });
+            true
+        })
+    }
+
     /// Calls `act` for the next sessions of some accounts, from `from` on. Returns the session to
     /// go on with, if there are more. That is a session for which `act` returns `false`: it is not
     /// done yet.
@@ -479,6 +492,9 @@ impl Sessions {
         self.members.homes.files_out += self.requests.files.len();
         let files = self.requests.files.drain(..);
         self.effects.extend(files.map(Effect::File));
+        let news = self.requests.links.drain(..);
+        self.effects
+            .extend(news.map(|(number, news)| Effect::Link(number, news)));
         into.append(&mut self.effects);
     }
 
@@ -488,9 +504,10 @@ impl Sessions {
             checks,
             account_changes,
             files,
+            links,
             ..
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
-        has_requests || !self.effects.is_empty()
+        has_requests || !links.is_empty() || !self.effects.is_empty()
     }
 }

@@ -23,7 +23,6 @@ impl Sessions {
     /// Closes connections whose batch in flight has not moved for the write deadline. Says when to
     /// look again; never, if nothing is in flight.
     pub(super) fn close_stuck(&mut self) -> Option<Now> {
-        let deadline = self.settings.options.write_deadline;
         let mut any_in_flight = false;
         let mut stuck = Vec::new();
         for slot in (0..self.slots.bound()).map(Slot) {
@@ -32,22 +31,22 @@ impl Sessions {
             };
             any_in_flight = true;
             let session = self.slots.in_slot(slot);
-            if session.is_some_and(|session| session.has_write_deadline())
-                && self.now.since(since) >= deadline
-            {
-                stuck.push(slot);
+            let deadline = session.and_then(|session| session.write_deadline(&self.settings));
+            if let Some(deadline) = deadline.filter(|deadline| self.now.since(since) >= *deadline) {
+                stuck.push((slot, deadline));
             }
         }
-        for slot in stuck {
+        for (slot, deadline) in stuck {
             let (chunks, bytes) = self.router.outboxes.backlog(slot);
             let text = format!(
                 "Slow Consumer Detected: WriteDeadline of {} exceeded with {chunks} chunks of {bytes} total bytes.",
                 GoDuration(deadline)
             );
-            self.history.tally.slow_consumers_deadline += 1;
+            let is_client = self.slots.client_in(slot).is_some();
+            self.history.tally.slow_consumers_deadline += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerWriteDeadline);
         }
-        any_in_flight.then(|| self.now.after(deadline / 8))
+        any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
     }
 
     /// Closes connections for which more bytes wait than the limit allows.

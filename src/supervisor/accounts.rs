@@ -17,7 +17,7 @@ use crate::lookup::{Fetched, TokenSource};
 use crate::model::Resolver;
 use crate::registry::{Outcome, Registry};
 use crate::runtime::clock::unix_seconds;
-use crate::runtime::directive::{Directive, Reload, WaitingLogin};
+use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::runtime::files::token_files;
 use crate::session::settings::Settings;
 use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
@@ -66,15 +66,7 @@ impl Broker<'_> {
             return self.release(changes.waiters);
         }
         match settings.with_accounts(&changes.accounts, &changes.logins) {
-            Ok(next) => {
-                self.running.settings = Arc::new(next);
-                let reload = Reload {
-                    settings: Arc::clone(&self.running.settings),
-                    listener_policies: self.running.listener_policies.clone(),
-                    connections_max: self.running.settings.options.max_connections,
-                };
-                self.distribute(reload, Vec::new(), Some(changes.waiters));
-            }
+            Ok(next) => self.distribute_settings(next, changes.waiters),
             // The waiters get no answer, and time out.
             Err(error) => self.log(Level::Error, error.to_string()),
         }

@@ -5,6 +5,7 @@
 
 use super::process_files::{PortsList, urls};
 use crate::base::go_text::go_error;
+use crate::config::listening_host;
 use crate::config::{Options, Tls, host_port};
 use crate::model::ConnectionType;
 use crate::runtime::acceptor::{ListenerKind, ListeningSocket, ListeningSockets};
@@ -12,7 +13,7 @@ use crate::runtime::files::tls_files;
 use crate::runtime::listener;
 use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
 use crate::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
-use crate::wire::tls::Acceptor;
+use crate::wire::tls::{Acceptor, Connector};
 use crate::wire::websocket;
 use std::fmt;
 use std::net::SocketAddr;
@@ -32,6 +33,7 @@ pub(super) struct TlsBlocks {
     pub(super) clients: Option<Arc<Acceptor>>,
     websocket: Option<Arc<Acceptor>>,
     gateway: Option<Arc<Acceptor>>,
+    pub(super) cluster: Option<Arc<Connector>>,
 }
 
 impl TlsBlocks {
@@ -46,7 +48,12 @@ impl TlsBlocks {
             Ok::<_, String>(loaded)
         };
         let of = |kind| options.tls_of(kind).map(load).transpose();
+        let cluster = options.cluster.as_ref().and_then(|cluster| {
+            let tls = cluster.tls.as_ref()?;
+            Some(load(tls).and_then(|own| tls_files::connector(tls, own, &cluster.routes)))
+        });
         Ok(TlsBlocks {
+            cluster: cluster.transpose()?.map(Arc::new),
             clients: of(ConnectionType::Standard)?,
             websocket: of(ConnectionType::Websocket)?,
             gateway: of(ConnectionType::Http)?,
@@ -108,7 +115,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
     });
     let websocket = options.websocket.as_ref().map(|websocket| Listener {
         address: ListenerAddress::Port {
-            host: websocket.listening_host(),
+            host: listening_host(&websocket.host),
             port: websocket.port.unwrap_or_default(),
         },
         policy: ListenerPolicy {
@@ -253,14 +260,22 @@ impl OpenListeners {
         listeners.into_iter().zip(&self.0)
     }
 
-    /// The lists of the ports file, in nats-server's order: the monitoring port is the second.
+    /// The lists of the ports file, in nats-server's order: the monitoring port is the second,
+    /// and the route port the third.
     pub(super) fn ports_lists(
         &self,
         options: &Options,
         monitor: Option<(&str, SocketAddr)>,
+        routes: Option<SocketAddr>,
     ) -> Vec<PortsList> {
         let monitoring = monitor.map(urls).unwrap_or_default();
         let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
+        let has_tls = options
+            .cluster
+            .as_ref()
+            .is_some_and(|one| one.tls.is_some());
+        let scheme = if has_tls { "tls" } else { "nats" };
+        lists.extend(routes.map(|address| ("cluster", urls((scheme, address)))));
         for (listener, opened) in self.described(options) {
             let (name, scheme) = listener.ports;
             let urls = match opened.address {
@@ -303,7 +318,7 @@ fn open_port(
     };
     let opened = OpenListener {
         name,
-        shown: host_port(&shown_host(host), address.port()),
+        shown: host_port(listening_host(host), address.port()),
         address: Some(address),
         file: None,
     };
@@ -338,13 +353,5 @@ pub(super) struct ShownSocket<'a>(pub(super) &'a Path);
 impl fmt::Display for ShownSocket<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "unix:{}", self.0.display())
-    }
-}
-
-pub(super) fn shown_host(host: &str) -> String {
-    if host.is_empty() {
-        "0.0.0.0".to_owned()
-    } else {
-        host.to_owned()
     }
 }

@@ -3,6 +3,7 @@
 //! here.
 
 mod accounts;
+mod cluster;
 pub mod config_file;
 pub mod explain_command;
 pub mod jwt_command;
@@ -24,6 +25,8 @@ use crate::base::ids::ShardId;
 use crate::base::log::{Level, Record};
 use crate::base::sequence::Sequence;
 use crate::claims::authorization::ServerKeys;
+use crate::cluster::MeshStatus;
+use crate::config::listening_host;
 use crate::config::tls::HandshakeFirst;
 use crate::config::{
     FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port,
@@ -33,6 +36,7 @@ use crate::logger::Logger;
 use crate::lookup::{self, Fetched, Lookups, TokenSource};
 use crate::model::Auth;
 use crate::monitor;
+use crate::peering::Survey;
 use crate::protocol::info::ServerInfo;
 use crate::runtime::account_changes::AccountChanges;
 use crate::runtime::clock::Clock;
@@ -46,8 +50,9 @@ use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use crate::wire::listener::ListenerId;
 use crate::wire::tls::Acceptor;
 use accounts::{OperatorMode, Waiter};
+use cluster::{InCluster, RoutePort};
 use lame_duck::LameDuck;
-use listening::{OpenListeners, ShownSocket, TlsBlocks, shown_host};
+use listening::{OpenListeners, ShownSocket, TlsBlocks};
 use pinning::{Move, Pinning};
 use process_files::PortsFile;
 use reload::{Reloading, Running};
@@ -126,6 +131,7 @@ struct Broker<'a> {
     lookups: Option<Lookups>,
     /// With the HTTP gateway, or WebSocket over HTTP/2.
     gateway: Option<Gateway>,
+    cluster: Option<InCluster>,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,
     services: Option<system::SystemServices>,
@@ -150,6 +156,8 @@ enum Message {
     /// A client of the system account changes the token of an account.
     ClaimsAsked(ClaimsRequest),
     Fetched(Fetched),
+    /// Servers have joined or left the cluster.
+    Cluster(Survey),
     /// Time to ask every shard for a sign of life.
     Tick,
 }
@@ -197,13 +205,15 @@ impl<'a> Broker<'a> {
         let tls = TlsBlocks::load(options, warn)?;
         process::raise_descriptor_limit(logger);
         let monitor = open_monitor(options, tls.clients.as_deref(), logger)?;
+        let route_port = RoutePort::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, || inbox.keep_all())?;
         let address = listeners.client_address();
         let mut info = server_info(options, &server_id, address);
         info.websocket = options.websocket.as_ref().and_then(|websocket| {
             let address = listeners.websocket_address()?;
-            Some((websocket.listening_host().to_owned(), address.port()))
+            Some((listening_host(&websocket.host).to_owned(), address.port()))
         });
+        info.topology = Arc::new(cluster::first_topology(options)?);
         let key = process::nonce_key()?;
         // A reload compares the port with the one that the kernel has chosen.
         let mut resolved = Options {
@@ -233,6 +243,7 @@ impl<'a> Broker<'a> {
             shards,
             ticker,
             callouts,
+            link_news,
             events,
             store,
             unpinned,
@@ -266,6 +277,7 @@ impl<'a> Broker<'a> {
             operator_mode,
             lookups: None,
             gateway: None,
+            cluster: None,
             ports_file: None,
             monitor: None,
             services: None,
@@ -303,9 +315,20 @@ impl<'a> Broker<'a> {
             clock,
             logger: logger.clone(),
             store,
-            tls: tls.clients,
+            tls: tls.clients.clone(),
+            route_address: route_port.as_ref().map(|port| port.address),
+            mesh: MeshStatus::default(),
         };
-        broker.start_services(monitor, server_state, sender, account_changes, events)?;
+        broker.start_services(
+            monitor,
+            server_state,
+            sender.clone(),
+            account_changes,
+            events,
+        )?;
+        if let Some(port) = route_port {
+            broker.join_cluster(port, &tls, link_news, sender)?;
+        }
         broker.write_files(options)?;
         broker.info("Server is ready");
         broker.service_manager.ready();
@@ -449,6 +472,7 @@ impl<'a> Broker<'a> {
                     | Message::ReloadAsked(_)
                     | Message::ClaimsAsked(_)
                     | Message::Fetched(_)
+                    | Message::Cluster(_)
                     | Message::Tick
                     | Message::Report(
                         Report::Alive(_)
@@ -472,6 +496,7 @@ impl<'a> Broker<'a> {
     fn next_message(&mut self) -> Result<Message, RecvError> {
         loop {
             self.advance_accounts();
+            self.advance_topology();
             if let Some(kept) = self.kept.pop_front() {
                 return Ok(kept);
             }
@@ -551,6 +576,7 @@ impl<'a> Broker<'a> {
                         mode.registry().want(&key, Waiter::Login(login));
                     }
                 }
+                Ok(Message::Cluster(survey)) => self.hear_of_cluster(survey),
                 Ok(Message::Tick) => self.ask_shards_for_signs_of_life(),
                 Ok(Message::Report(Report::Alive(shard))) => {
                     if self.watchdog.heard(shard) {
@@ -589,6 +615,9 @@ impl<'a> Broker<'a> {
         self.lame_duck.begin();
         self.info("Entering lame duck mode, stop accepting new clients");
         self.announce_departure(Departure::LameDuck);
+        if let Some(cluster) = &self.cluster {
+            cluster.peering.enter_lame_duck();
+        }
         self.gateway = None;
         self.listeners.remove_files();
         let duration = self.running.settings.options.lame_duck_duration;
@@ -608,6 +637,7 @@ impl<'a> Broker<'a> {
         self.announce_departure(Departure::Shutdown);
         self.services = None;
         self.monitor = None;
+        self.cluster = None;
         self.gateway = None;
         self.listeners.remove_files();
         self.service_manager.stopping();
@@ -629,6 +659,7 @@ impl<'a> Broker<'a> {
                     | Message::ReloadAsked(_)
                     | Message::ClaimsAsked(_)
                     | Message::Fetched(_)
+                    | Message::Cluster(_)
                     | Message::Tick,
                 ) => {}
                 Ok(Message::Report(
@@ -724,7 +755,7 @@ fn server_info(options: &Options, server_id: &str, address: Option<SocketAddr>) 
     let advertised = options.client_advertise.as_ref();
     let own = || match &options.unix_socket {
         Some(path) if address.is_none() => ShownSocket(path).to_string(),
-        _ => shown_host(&options.host),
+        _ => listening_host(&options.host).to_owned(),
     };
     let host = advertised.map_or_else(own, |at| at.host.clone());
     let port = advertised

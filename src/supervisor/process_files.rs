@@ -121,18 +121,19 @@ impl Serialize for Ports<'_> {
 
 /// The URLs of a port: one for each interface, if it listens on all.
 pub(super) fn urls((scheme, listening): (&str, SocketAddr)) -> Vec<String> {
-    let addresses = if listening.ip().is_unspecified() {
+    let url = |address| format!("{scheme}://{address}");
+    addresses(listening).map(url).collect()
+}
+
+/// The addresses of a listener. One that listens on all addresses has those of all interfaces.
+pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAddr> {
+    let ips = if listening.ip().is_unspecified() {
         interface_addresses()
     } else {
         vec![listening.ip()]
     };
-    let url = |ip: IpAddr| {
-        format!(
-            "{scheme}://{}",
-            SocketAddr::new(ip.to_canonical(), listening.port())
-        )
-    };
-    addresses.into_iter().map(url).collect()
+    let with_port = move |ip: IpAddr| SocketAddr::new(ip.to_canonical(), listening.port());
+    ips.into_iter().map(with_port)
 }
 
 /// Replaces the file at `path` by `bytes` in one step. A pipe, a link or a device is not replaced

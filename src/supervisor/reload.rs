@@ -67,14 +67,14 @@ pub(super) struct Reloading {
     /// Requests that wait for the outcome of this reload, and of the next one.
     askers: Vec<ReloadReply>,
     askers_of_next: Vec<ReloadReply>,
-    /// Only the tokens of accounts have changed, and these wait for that.
+    /// Only the tokens of accounts or the cluster have changed, and these wait for that.
     waiters: Option<Vec<(Waiter, Outcome)>>,
 }
 
 /// A configuration that is ready to take effect.
 struct Prepared {
     reload: Reload,
-    tls: Option<Arc<Acceptor>>,
+    tls: TlsBlocks,
     log: Option<LogChange>,
     resolver: Option<TokenSource>,
     /// The changes, as lines for the log.
@@ -128,11 +128,13 @@ impl Broker<'_> {
         self.reloading = None;
         if let Some(waiters) = waiters {
             if let Some(monitor) = &self.monitor {
-                monitor.tell_accounts(Arc::clone(&self.running.settings.accounts));
+                let settings = &self.running.settings;
+                monitor.tell_accounts(Arc::clone(&settings.accounts), settings.info.clone());
             }
             self.release(waiters);
         } else {
             self.tell_monitor();
+            self.reload_cluster();
             match &mut self.operator_mode {
                 // The accounts of the new configuration follow.
                 Some(mode) => mode.registry().after_changes(Waiter::Reload(askers)),
@@ -196,6 +198,7 @@ impl Broker<'_> {
         let lines = changes(old, &options)?;
         let mut info = server_info(&options, &settings.info.server_id, *address);
         info.websocket.clone_from(&settings.info.websocket);
+        info.topology = Arc::clone(&settings.info.topology);
         let settings = settings.renewed(&options, info, *key);
         let settings = settings.map_err(|error| error.to_string())?;
         let log = if logs_alike(old, &options) {
@@ -212,7 +215,7 @@ impl Broker<'_> {
         Ok(Prepared {
             resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
-            tls: tls.clients,
+            tls,
             log,
             lines,
             warnings: configured.warnings,
@@ -234,7 +237,10 @@ impl Broker<'_> {
         let settings = Arc::clone(&reload.settings);
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
-        self.running.tls = tls;
+        self.running.tls = tls.clients;
+        if let Some(cluster) = &mut self.cluster {
+            cluster.tls = tls.cluster;
+        }
         if let Some(gateway) = &self.gateway {
             gateway.reload(reload.listener_policies.clone());
         }
@@ -251,8 +257,19 @@ impl Broker<'_> {
         self.distribute(reload, askers, None);
     }
 
+    /// Hands out settings that have the same configuration as those before.
+    pub(super) fn distribute_settings(&mut self, next: Settings, waiters: Vec<(Waiter, Outcome)>) {
+        self.running.settings = Arc::new(next);
+        let reload = Reload {
+            settings: Arc::clone(&self.running.settings),
+            listener_policies: self.running.listener_policies.clone(),
+            connections_max: self.running.settings.options.max_connections,
+        };
+        self.distribute(reload, Vec::new(), Some(waiters));
+    }
+
     /// Hands new settings to shard 0. The others get them when it has finished.
-    pub(super) fn distribute(
+    fn distribute(
         &mut self,
         reload: Reload,
         askers: Vec<ReloadReply>,
@@ -309,7 +326,8 @@ impl Broker<'_> {
         let Some(folder) = &options.ports_file_dir else {
             return;
         };
-        let lists = self.listeners.ports_lists(options, *monitored);
+        let routes = self.cluster.as_ref().map(|cluster| cluster.address);
+        let lists = self.listeners.ports_lists(options, *monitored, routes);
         match PortsFile::write(folder, identity, &lists) {
             Ok(file) => self.ports_file = Some(file),
             Err(error) => self.log(Level::Error, error.to_string()),

@@ -4,9 +4,11 @@
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
 use super::{Message, process};
+use crate::base::ids::ClientNumber;
 use crate::base::limits::LANE_PARCELS;
 use crate::base::log::Record;
 use crate::base::sequence::Sequence;
+use crate::cluster::LinkNews;
 use crate::config::{Jetstream, Options, Placement};
 use crate::logger::Logger;
 use crate::lookup::CALLOUTS_QUEUED_MAX;
@@ -33,6 +35,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 /// The running shards, and the channels to and from them.
 pub(super) struct Spawned {
@@ -41,6 +44,7 @@ pub(super) struct Spawned {
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
     pub(super) callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+    pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkNews)>,
     /// Numbers the events of all shards.
     pub(super) events: Sequence,
     /// With JetStream.
@@ -85,12 +89,14 @@ pub(super) fn spawn(
         .unzip();
     let mut streams = streams.unwrap_or_default();
     let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
+    let (to_membership, link_news) = unbounded_channel();
     let figures = store.as_ref().map(StoreWorkers::figures).cloned();
     let account_changes = AccountChanges::default();
     let environment = Environment {
         bells: bells.clone(),
         passwords,
         callouts: to_call_out,
+        link_news: to_membership,
         store,
         reports,
         logger: logger.clone(),
@@ -155,6 +161,7 @@ pub(super) fn spawn(
         shards,
         ticker,
         callouts,
+        link_news,
         events,
         store: figures,
         unpinned,

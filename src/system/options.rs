@@ -203,7 +203,7 @@ impl Filter {
         }
     }
 
-    /// Whether it includes the server with this `INFO`, which is in no cluster.
+    /// Whether it includes the server with this `INFO`.
     pub(super) fn includes(&self, info: &ServerInfo) -> bool {
         let is_meant = |filter: &str, value: &str| match (filter, self.is_exact) {
             ("", _) => true,
@@ -212,7 +212,7 @@ impl Filter {
         };
         is_meant(&self.name, &info.server_name)
             && is_meant(&self.host, &info.host)
-            && is_meant(&self.cluster, "")
+            && is_meant(&self.cluster, &info.topology.cluster)
             && (self.domain.is_empty() || self.domain == info.domain)
             && self.tags.iter().all(|tag| info.labels.has_tag(tag))
     }

@@ -164,6 +164,7 @@ mod tests {
         ingress.write(&mut steps);
         egress.write(&mut steps);
         let server = EventServer {
+            cluster: "",
             name: "N",
             host: "0.0.0.0",
             id: "ID",

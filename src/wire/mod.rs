@@ -16,6 +16,7 @@
 pub mod handshake;
 pub mod listener;
 pub mod proxy;
+pub mod s2;
 pub mod stages;
 pub mod tls;
 pub mod websocket;

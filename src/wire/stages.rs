@@ -6,6 +6,7 @@
 //! received bytes ─► handshake                 until the session begins
 //! received bytes ─► tls: decrypts in place ─► websocket: unmasks in place ─► session
 //!  session batch ─► websocket: frames ─► tls: encrypts ─► socket
+//!                    (between servers, s2 has the place of websocket)
 //! ```
 //!
 //! A new stage gets a slot here:
@@ -22,6 +23,7 @@
 
 use super::handshake::{ClientFacts, Established, Handshake, Step};
 use super::listener::ListenerPolicy;
+use super::s2::S2;
 use super::tls::stream::{Ending, Opened, Stream, WornOut};
 use super::websocket::codec::Codec;
 use super::websocket::framing::Framing;
@@ -29,12 +31,13 @@ use crate::base::clock::Now;
 use std::sync::Arc;
 
 /// The stages of one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Stages {
     /// Until the session begins.
     handshake: Option<Box<Handshake>>,
     tls: Option<Box<Stream>>,
     websocket: Option<Box<Framing>>,
+    s2: Option<Box<S2>>,
     /// Bytes that the stages send by themselves: handshakes, alerts, key updates.
     outgoing: Vec<u8>,
 }
@@ -71,7 +74,7 @@ pub enum StreamEnd {
     /// The peer has closed it in order.
     Closed,
     Tls(String),
-    /// The peer breaks the rules of WebSocket.
+    /// The peer breaks the rules of WebSocket or S2.
     Malformed(String),
 }
 
@@ -80,20 +83,29 @@ impl Stages {
     pub fn new(listener_policy: Arc<ListenerPolicy>) -> Stages {
         Stages {
             handshake: Some(Box::new(Handshake::new(listener_policy))),
-            tls: None,
-            websocket: None,
-            outgoing: Vec::new(),
+            ..Stages::default()
         }
     }
 
     /// For a WebSocket whose handshake another thread has made.
     pub fn relayed(framing: Box<Framing>) -> Stages {
         Stages {
-            handshake: None,
-            tls: None,
             websocket: Some(framing),
-            outgoing: Vec::new(),
+            ..Stages::default()
         }
+    }
+
+    /// For a route whose TLS handshake another thread has made.
+    pub fn encrypted(tls: Stream) -> Stages {
+        Stages {
+            tls: Some(Box::new(tls)),
+            ..Stages::default()
+        }
+    }
+
+    /// From now on, both directions of a route pass this stage.
+    pub fn compress(&mut self, s2: S2) {
+        self.s2 = Some(Box::new(s2));
     }
 
     /// The handshake, until it is over.
@@ -124,7 +136,8 @@ impl Stages {
 
     /// Whether all slots are empty: the connection needs no stages any more.
     pub fn is_empty(&self) -> bool {
-        self.handshake.is_none() && self.tls.is_none() && self.websocket.is_none()
+        let has_framing = self.websocket.is_some() || self.s2.is_some();
+        self.handshake.is_none() && self.tls.is_none() && !has_framing
     }
 
     /// Passes received bytes through the stages to the session, as far as the budget allows.
@@ -138,11 +151,11 @@ impl Stages {
             return self.open_decrypted(bytes, codec, session);
         };
         let mut intake = Intake::default();
-        let websocket = &mut self.websocket;
+        let (websocket, s2) = (&mut self.websocket, &mut self.s2);
         let opened = tls.open(bytes, &mut self.outgoing, |record| {
             let price = record.price();
             if let Opened::Data(plain) = record {
-                let inner = open_decrypted(websocket.as_deref_mut(), plain, codec, session);
+                let inner = open_decrypted(websocket, s2, plain, codec, session);
                 intake.decrypted.extend_from_slice(&plain[inner.taken..]);
                 (intake.unread, intake.end) = (inner.unread, inner.end);
             }
@@ -169,7 +182,7 @@ impl Stages {
         codec: &mut Codec,
         session: &mut impl Reader,
     ) -> Intake {
-        open_decrypted(self.websocket.as_deref_mut(), bytes, codec, session)
+        open_decrypted(&mut self.websocket, &mut self.s2, bytes, codec, session)
     }
 
     /// Whether [`Stages::seal`] would deflate the next batch, which takes long.
@@ -204,6 +217,13 @@ impl Stages {
         // What the handshake sends belongs behind the `INFO` that begins it.
         if self.handshake.is_none() {
             into.append(&mut self.outgoing);
+        }
+        if let Some(s2) = &mut self.s2 {
+            let mut framed = codec.take_buffer();
+            s2.wrap(slices, &mut framed);
+            let sealed = self.encrypt(std::iter::once(&framed[..]), framed.len(), into);
+            codec.give_back(framed);
+            return sealed;
         }
         let Some(websocket) = &mut self.websocket else {
             return self.encrypt(slices, len, into);
@@ -294,14 +314,16 @@ impl Stages {
 }
 
 fn open_decrypted(
-    websocket: Option<&mut Framing>,
+    websocket: &mut Option<Box<Framing>>,
+    s2: &mut Option<Box<S2>>,
     bytes: &mut [u8],
     codec: &mut Codec,
     session: &mut impl Reader,
 ) -> Intake {
-    match websocket {
-        Some(websocket) => websocket.open(bytes, codec, session),
-        None => {
+    match (websocket, s2) {
+        (Some(websocket), _) => websocket.open(bytes, codec, session),
+        (None, Some(s2)) => s2.open(bytes, session),
+        (None, None) => {
             let taken = session.read(bytes);
             Intake {
                 taken: bytes.len(),

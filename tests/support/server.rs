@@ -257,6 +257,13 @@ impl Server {
             .expect("the ports file names the WebSocket port")
     }
 
+    /// The address for other servers. The server needs a `cluster` block.
+    pub(crate) fn route_port(&self) -> SocketAddr {
+        self.ports_file()
+            .and_then(|ports| address_of(&ports["cluster"][0]))
+            .expect("the ports file names the route port")
+    }
+
     pub(crate) fn gateway(&self) -> SocketAddr {
         let address = self
             .ports_file()

@@ -40,6 +40,10 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "they answer questions about subscribers and permissions; they send nothing",
     ),
     (
+        &["cluster"],
+        "it decides which servers get links, sans-IO; `peering` drives it",
+    ),
+    (
         &["mesh", "router"],
         "they bring messages from a publisher to outboxes and lanes; they do not know sessions",
     ),
@@ -72,7 +76,7 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it drives shards; orders for it come as directives",
     ),
     (
-        &["monitor", "system", "lookup", "gateway"],
+        &["monitor", "system", "lookup", "gateway", "peering"],
         "they read snapshots and emit directives",
     ),
     (

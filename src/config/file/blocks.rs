@@ -3,8 +3,8 @@
 //! *Control path.* Pure.
 
 use super::{
-    Field, Reader, accounts, callout, jetstream, labels, mappings, operators, permissions, proxies,
-    tls, users, websocket,
+    Field, Reader, accounts, callout, cluster, jetstream, labels, mappings, operators, permissions,
+    proxies, tls, users, websocket,
 };
 
 /// Reads a block.
@@ -14,6 +14,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "authorization.auth_callout" => callout::read,
         "authorization.default_permissions" => permissions::of_authorization,
         "authorization.users" => users::of_authorization,
+        "cluster" => cluster::read,
         "default_sentinel" => operators::sentinel,
         "http_gateway" => websocket::gateway,
         "jetstream" => jetstream::of_server,

@@ -26,8 +26,22 @@ struct Pair<'a> {
     key: Option<Placed<&'a str>>,
 }
 
-/// Reads TLS in a field that takes a map.
+/// Reads TLS for clients in a field that takes a map.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+    read_with(reader, field, refuse_known_urls)
+}
+
+/// The same for connections between servers.
+pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+    read_with(reader, field, |_, _| {})
+}
+
+/// `check_known_urls` judges `verify_cert_and_check_known_urls`.
+fn read_with<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
+) -> Tls {
     let mut tls = Tls::default();
     let mut pair = Pair::default();
     let mut suites = Vec::new();
@@ -45,7 +59,10 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
             "ca_file" => tls.ca_file = placed(&part).map(|file| file.value.into()),
             "verify" => tls.verify |= part.switch(),
             "verify_and_map" => tls.map = part.switch(),
-            "verify_cert_and_check_known_urls" => refuse_known_urls(reader, &part),
+            "verify_cert_and_check_known_urls" => {
+                check_known_urls(reader, &part);
+                tls.checks_known_urls = part.switch();
+            }
             "timeout" => tls.timeout = timeout(reader, &part),
             "handshake_first" => tls.handshake_first = handshake_first(reader, &part),
             "min_version" => tls.min_version = min_version(reader, &part),
@@ -57,8 +74,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
             }
             "pinned_certs" => tls.pinned_certs = Some(pinned(reader, &part)),
             "connection_rate_limit" => tls.connection_rate_limit = rate(reader, &part),
-            // It concerns certificates of other servers.
-            "insecure" => {}
+            "insecure" => tls.insecure = part.switch(),
             _ => part.misshapen(),
         }
     }

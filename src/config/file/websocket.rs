@@ -2,9 +2,9 @@
 //!
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
+use super::addresses::{advertise, listen, port, text};
 use super::values::shown;
 use super::{Field, Placed, Reader, tls};
-use crate::config::HostPort;
 use crate::config::language::{Map, Value};
 use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
@@ -73,56 +73,6 @@ pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         Some(port) => reader.draft.options.http_gateway = Some(HttpGateway { port, ..gateway }),
         None => reader.fault(field.position(), "http_gateway needs a port in listen"),
     }
-}
-
-fn text(field: &Field<'_>) -> Option<String> {
-    Some(field.text().to_owned()).filter(|text| !text.is_empty())
-}
-
-/// The address in one: a port alone, or `host:port`.
-fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
-    match super::values::address(field.key, field.value()) {
-        Ok((host, number)) => (host.to_owned(), checked_port(reader, field, number)),
-        Err(reason) => {
-            reader.fault(field.position(), reason);
-            (String::new(), None)
-        }
-    }
-}
-
-fn port<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u16> {
-    match field.value() {
-        Value::Integer(number) => checked_port(reader, field, *number),
-        _ => field.misshapen(),
-    }
-}
-
-/// `None` for 0, which means no listener. -1 lets the kernel choose.
-fn checked_port<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<u16> {
-    let port = match number {
-        0 => return None,
-        -1 => Some(0),
-        number => u16::try_from(number).ok(),
-    };
-    if port.is_none() {
-        let reason = format!("{}: the port must be -1 to 65535, not {number}", field.key);
-        reader.fault(field.position(), reason);
-    }
-    port
-}
-
-fn advertise<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HostPort> {
-    let written = text(field)?;
-    let parsed = HostPort::parse(&written);
-    if parsed.is_none() {
-        let reason = format!(
-            "invalid value {} for {}: expected host or host:port",
-            shown(&written),
-            field.key
-        );
-        reader.fault(field.position(), reason);
-    }
-    parsed
 }
 
 fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {

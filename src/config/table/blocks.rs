@@ -93,6 +93,10 @@ const PERCENT_OR_NONE: Shape = Shape {
     shown: "a number of 0 to 100, or a percentage in quotes",
 };
 
+const MODE_OR_MAP: Shape = Shape {
+    sorts: &[Sort::Boolean, Sort::Text, Sort::Map],
+    shown: "a mode, true, false or a map",
+};
 const SECONDS: Shape = Shape {
     sorts: &[Sort::Integer, Sort::Float, Sort::Text],
     shown: "a duration such as \"2s\", or seconds",
@@ -149,6 +153,7 @@ pub const HEADINGS: &[&str] = &[
     TLS,
     WEBSOCKET,
     GATEWAY,
+    CLUSTER,
     PROXIES,
 ];
 
@@ -164,6 +169,7 @@ const RESOLVER: &str = "A resolver, in `resolver`";
 const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
 const TLS: &str = "TLS, in `tls`";
 const WEBSOCKET: &str = "WebSocket, in `websocket`";
+const CLUSTER: &str = "Cluster, in `cluster`";
 const PROXIES: &str = "Proxies";
 
 /// Every part of a block.
@@ -269,7 +275,7 @@ pub static BLOCKS: &[Row] = &[
     part(RESOLVER, &["resolver.allow_delete"], SWITCH, "Whether `$SYS.REQ.CLAIMS.DELETE` deletes accounts").default("false"),
     part(RESOLVER, &["resolver.hard_delete"], SWITCH, "Whether the file of a deleted account is removed, and not renamed").default("false"),
     part(RESOLVER, &["resolver.limit"], INTEGER, "Most files in the directory (default: any number; 1000 for a cache)"),
-    part(RESOLVER, &["resolver.interval"], TEXT, "How often servers compare their directories; there are no other servers yet"),
+    part(RESOLVER, &["resolver.interval"], TEXT, "No effect: servers do not compare their directories"),
     part(RESOLVER, &["resolver.timeout"], TEXT, "Of a cache: how long the server waits for a token that it has asked for").default("1.9s"),
     part(RESOLVER, &["resolver.ttl"], TEXT, "Of a cache: how long a file counts after its last use (default: without end)"),
     part(RESOLVER, &["resolver_tls.ca_file"], TEXT, "In `resolver_tls`: file with trusted authorities (default: those of the system)").refused(),
@@ -345,9 +351,9 @@ pub static BLOCKS: &[Row] = &[
         "Public keys that client certificates may have: the SHA-256 of each (DER), in hexadecimal (default: any)"),
     part(TLS, &["tls.connection_rate_limit"], INTEGER, "Handshakes that may begin in a second; 0, any number").default("0")
         .refused(),
-    part(TLS, &["tls.verify_cert_and_check_known_urls"], SWITCH, "Only `false` is valid: it is for connections between servers")
+    part(TLS, &["tls.verify_cert_and_check_known_urls"], SWITCH, "In `cluster` only: whether the certificate of a server must name the host of a configured route")
         .default("false"),
-    part(TLS, &["tls.insecure"], SWITCH, "No effect: it is for connections that a server opens"),
+    part(TLS, &["tls.insecure"], SWITCH, "In `cluster`: whether any certificate of a dialled server is accepted; elsewhere it has no effect"),
     key(&["tls.cert_store"]),
     key(&["tls.cert_match_by"]),
     key(&["tls.cert_match"]),
@@ -390,6 +396,42 @@ pub static BLOCKS: &[Row] = &[
     part(GATEWAY, &["http_gateway.no_tls"], SWITCH, "Whether the port may work without `tls`").default("false").refused(),
     part(GATEWAY, &["http_gateway.allowed_origins"], TEXTS,
         "Origins whose pages may send requests, such as `https://example.com` (default: none)").refused(),
+
+    part(CLUSTER, &["cluster.name"], TEXT, "Name of the cluster, the same on all of its servers (default: the servers agree on one)").refused(),
+    part(CLUSTER, &["cluster.listen"], ADDRESS, "Address and port for routes in one").refused(),
+    part(CLUSTER, &["cluster.host", "cluster.net"], TEXT, "Address for routes").default("0.0.0.0").refused(),
+    part(CLUSTER, &["cluster.port"], INTEGER, "Port for routes, -1 for a free one (default: none)").refused(),
+    part(CLUSTER, &["cluster.routes"], LIST, "URLs of servers to dial, such as `nats-route://user:password@host:6222`; they tell of the others"),
+    part(CLUSTER, &["cluster.advertise", "cluster.cluster_advertise"], TEXT, "Address under which other servers reach this port"),
+    part(CLUSTER, &["cluster.no_advertise"], SWITCH, "Whether the addresses of servers are kept from clients").default("false"),
+    part(CLUSTER, &["cluster.connect_retries"], INTEGER, "How often a server that is not in `routes` is dialled again; 0, for ten minutes").default("0"),
+    part(CLUSTER, &["cluster.connect_backoff"], SWITCH, "Whether the pause between dials of a server in `routes` grows from 1 to 30 seconds").default("false"),
+    part(CLUSTER, &["cluster.authorization"], MAP, "How other servers log in: a map with the next keys"),
+    part(CLUSTER, &["cluster_authorization.user", "cluster_authorization.username"], TEXT, "In `authorization`: name"),
+    part(CLUSTER, &["cluster_authorization.password", "cluster_authorization.pass"], TEXT, "In `authorization`: password, or its bcrypt hash"),
+    part(CLUSTER, &["cluster_authorization.timeout"], SECONDS, "In `authorization`: time within which a server must log in").default("2s")
+        .seconds(Seconds::Plain { unwarned_max: Duration::from_secs(60) }),
+    part(CLUSTER, &["cluster_authorization.permissions", "cluster_authorization.default_permissions", "cluster_authorization.default_permission"], MAP,
+        "In `authorization`: the old place of `permissions`"),
+    part(CLUSTER, &["cluster_authorization.users"], LIST, "In `authorization`: an error, as in nats-server"),
+    part(CLUSTER, &["cluster_authorization.token"], TEXT, "In `authorization`: an error, as in nats-server"),
+    part(CLUSTER, &["cluster_authorization.auth_callout", "cluster_authorization.auth_hook"], MAP, "In `authorization`: an error, as in nats-server"),
+    part(CLUSTER, &["cluster.permissions"], MAP, "Subjects that this server asks other servers for (`import`), and sends to them (`export`)"),
+    part(CLUSTER, &["cluster.tls"], MAP, "TLS of routes, with certificates on both ends; its keys are above"),
+    part(CLUSTER, &["cluster.pool_size"], INTEGER, "Connections to each other server, which share the accounts; -1, one for all").default("3").refused(),
+    part(CLUSTER, &["cluster.accounts"], TEXTS, "Accounts with connections of their own, beside the system account").refused(),
+    part(CLUSTER, &["cluster.compression"], MODE_OR_MAP,
+        "`off`, `accept`, `s2_uncompressed`, `s2_fast`, `s2_better`, `s2_best` or `s2_auto`, for new connections; or a map with the next two keys")
+        .default("accept"),
+    part(CLUSTER, &["compression.mode"], TEXT, "In `compression`: the mode"),
+    part(CLUSTER, &["compression.rtt_thresholds", "compression.thresholds", "compression.rtts", "compression.rtt"], LIST,
+        "In `compression`: `s2_auto` compresses if a round trip takes longer than the first duration (default: 10ms)"),
+    part(CLUSTER, &["cluster.ping_interval"], DURATION, "Time between PINGs to a server; at most 30s (default: the server's, at most 5s)"),
+    part(CLUSTER, &["cluster.ping_max"], INTEGER, "Unanswered PINGs before a route is closed as stale (default: the server's)"),
+    part(CLUSTER, &["cluster.write_deadline"], DURATION, "Time that a route may take no byte before it is closed (default: the server's)"),
+    part(CLUSTER, &["cluster.write_timeout"], TEXT, "No effect: a route stays while it takes bytes"),
+    part(CLUSTER, &["cluster.max_pending"], SIZE, "Bytes waiting for one route at which its messages are dropped; only Trunkline has it").default("256MB"),
+    part(CLUSTER, &["cluster.max_interest"], SIZE, "Memory for the subscriptions that one route announces; only Trunkline has it").default("1GB"),
 
     part(PROXIES, &["proxies.trusted"], LIST, "Trusted proxies: maps with the `key` of each"),
     part(PROXIES, &["proxy.key", "proxy.public_key"], TEXT, "The proxy's public nkey"),

@@ -11,6 +11,7 @@ use super::value::Shown;
 use crate::base::go_text::go_quote;
 use crate::base::ids::AccountId;
 use crate::claims::{Operator, Signed};
+use crate::config::cluster::Cluster;
 use crate::config::duration::GoDuration;
 use crate::config::jetstream::{Jetstream, SyncInterval, friendly_bytes};
 use crate::config::tls::{HandshakeFirst, Tls};
@@ -338,4 +339,35 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
         })?,
     ];
     Ok(lines.concat())
+}
+
+/// The other servers know the name and the address of this one, and must agree on its connections.
+/// Everything else may change.
+pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
+    let refuse = |what: &str| Err(format!("config reload not supported for Cluster{what}"));
+    let (old, new) = match (&old.cluster, &new.cluster) {
+        (None, None) => return Ok(Vec::new()),
+        (Some(old), Some(new)) => (old, new),
+        _ => return refuse(": it cannot be turned on or off"),
+    };
+    let fixed = [
+        (" name", old.name != new.name),
+        (" host", old.host != new.host),
+        (" port", old.port != new.port),
+        (" pool_size", old.pool_size != new.pool_size),
+        (" accounts", old.accounts != new.accounts),
+        (" tls", old.tls.is_some() != new.tls.is_some()),
+    ];
+    if let Some((what, _)) = fixed.iter().find(|(_, has_changed)| *has_changed) {
+        return refuse(what);
+    }
+    let with_old_routes = Cluster {
+        routes: old.routes.clone(),
+        ..new.clone()
+    };
+    let lines = [
+        (with_old_routes != *old).then_some("Reloaded: cluster"),
+        (old.routes != new.routes).then_some("Reloaded: cluster routes"),
+    ];
+    Ok(lines.into_iter().flatten().map(str::to_owned).collect())
 }

@@ -4,6 +4,7 @@
 
 use super::{Options, TABLE};
 use crate::base::ids::AccountId;
+use crate::config::cluster::{Cluster, split_url};
 use crate::config::jetstream::Jetstream;
 use crate::model::{self, Secret, Trust, User};
 use std::path::PathBuf;
@@ -30,6 +31,10 @@ pub struct Draft {
     pub(in crate::config) jetstream: Jetstream,
     /// From outside of that block, or from a flag.
     pub(in crate::config) store_dir: Option<PathBuf>,
+    /// The settings of its block and its flags, also without a port.
+    pub(in crate::config) cluster: Cluster,
+    /// `None`: the server is in no cluster.
+    pub(in crate::config) cluster_port: Option<u16>,
 }
 
 /// What the command line says about TLS. Any of it replaces the certificates of the file, as in
@@ -41,6 +46,30 @@ pub(in crate::config) struct TlsFlags {
     pub(in crate::config) key: Option<PathBuf>,
     pub(in crate::config) ca_file: Option<PathBuf>,
     pub(in crate::config) verify: Option<bool>,
+}
+
+impl Draft {
+    /// Takes the URL of `--cluster`. As in nats-server, it replaces the login of the file, and an
+    /// empty text turns the route port off.
+    pub(super) fn listen_for_routes(&mut self, url: &str) -> Result<(), &'static str> {
+        if url.is_empty() {
+            self.cluster_port = None;
+            return Ok(());
+        }
+        let (login, address) = split_url(url)?;
+        if login.as_ref().is_some_and(|one| one.password.is_empty()) {
+            return Err("expected cluster password to be set");
+        }
+        let (host, port) = address.rsplit_once(':').ok_or("missing port in address")?;
+        self.cluster_port = match port {
+            "0" => None,
+            "-1" => Some(0),
+            port => Some(port.parse().map_err(|_| "the port must be -1 to 65535")?),
+        };
+        self.cluster.host = host.trim_matches(['[', ']']).to_owned();
+        self.cluster.login = login;
+        Ok(())
+    }
 }
 
 impl Default for Draft {
@@ -64,6 +93,8 @@ impl Default for Draft {
             jetstream_on: false,
             jetstream: Jetstream::default(),
             store_dir: None,
+            cluster: Cluster::default(),
+            cluster_port: None,
         };
         for row in TABLE {
             row.apply_default(&mut draft);

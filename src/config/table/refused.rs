@@ -6,16 +6,6 @@
 use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, of_kind};
 
 pub(super) static REFUSED: &[Row] = &[
-    flag(&["routes"], true),
-    Row {
-        keys: &["cluster"],
-        ..flag(&["cluster"], true)
-    },
-    flag(&["cluster_name"], true),
-    flag(&["no_advertise"], false),
-    flag(&["cluster_advertise"], true),
-    flag(&["connect_retries"], true),
-    flag(&["cluster_listen"], true),
     Row {
         flags: &["profile"],
         keys: &["prof_port"],
@@ -31,12 +21,12 @@ pub(super) static REFUSED: &[Row] = &[
     ignored(
         &["connect_error_reports"],
         Expected::Integer,
-        "Log lines about failed connections to other servers; there are no such connections yet",
+        "The log has the first failure to reach another server, and then one a minute",
     ),
     ignored(
         &["reconnect_error_reports"],
         Expected::Integer,
-        "Log lines about failed connections to other servers; there are no such connections yet",
+        "The log has the first failure to reach another server, and then one a minute",
     ),
     ignored(
         &["disable_sublist_cache", "no_sublist_cache"],
@@ -49,14 +39,6 @@ pub(super) static REFUSED: &[Row] = &[
         "Setting of the profiling port, which is not supported: `prof_port` itself is refused",
     ),
 ];
-
-/// A refused flag.
-const fn flag(flags: &'static [&'static str], takes_value: bool) -> Row {
-    Row {
-        flags,
-        ..of_kind(OptionKind::Unsupported { takes_value })
-    }
-}
 
 /// A refused key.
 pub(super) const fn key(keys: &'static [&'static str]) -> Row {

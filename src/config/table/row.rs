@@ -129,6 +129,7 @@ pub enum Group {
     Jetstream,
     Authorization,
     Tls,
+    Cluster,
     Limits,
     Monitor,
     Shards,

@@ -44,8 +44,10 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
             );
             for name in row.keys.iter().flat_map(|key| key.split('.')) {
                 let is_secret = SECRETS.iter().any(|word| name.contains(word));
-                let may =
-                    is_known && name != "key" && (!is_secret || name == "account_token_position");
+                // The URL of a route may have a password.
+                let may = is_known
+                    && !matches!(name, "key" | "routes")
+                    && (!is_secret || name == "account_token_position");
                 keys.entry(name)
                     .and_modify(|before| *before &= may)
                     .or_insert(may);

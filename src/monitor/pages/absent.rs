@@ -11,32 +11,6 @@ use serde_json::{Map, Value};
 /// An empty list.
 const NONE: [u8; 0] = [];
 
-pub(super) fn routez(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    query.subscriptions()?;
-    Ok(Reply::page(JSON, pretty(&Routez::new(context))))
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Routez<'a> {
-    server_id: &'a str,
-    server_name: &'a str,
-    now: Time,
-    num_routes: usize,
-    routes: [u8; 0],
-}
-
-impl<'a> Routez<'a> {
-    pub(super) fn new(context: &'a MonitorContext) -> Routez<'a> {
-        Routez {
-            server_id: &context.server_state.info.server_id,
-            server_name: &context.server_state.info.server_name,
-            now: Time(context.now()),
-            num_routes: 0,
-            routes: NONE,
-        }
-    }
-}
-
 pub(super) fn gatewayz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     #[derive(Debug, Serialize)]
     struct Gatewayz<'a> {

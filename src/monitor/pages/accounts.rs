@@ -113,9 +113,9 @@ pub struct AccountStat<'a> {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct DataStats {
+struct DataStats {
     #[serde(flatten)]
-    pub(super) all: MsgBytes,
+    all: MsgBytes,
     gateways: MsgBytes,
     routes: MsgBytes,
     leafs: MsgBytes,
@@ -182,13 +182,19 @@ impl AccountStat<'_> {
     }
 }
 
+impl From<Traffic> for MsgBytes {
+    fn from(traffic: Traffic) -> MsgBytes {
+        MsgBytes {
+            msgs: traffic.messages,
+            bytes: traffic.bytes,
+        }
+    }
+}
+
 impl From<Traffic> for DataStats {
     fn from(traffic: Traffic) -> DataStats {
         DataStats {
-            all: MsgBytes {
-                msgs: traffic.messages,
-                bytes: traffic.bytes,
-            },
+            all: traffic.into(),
             gateways: MsgBytes::default(),
             routes: MsgBytes::default(),
             leafs: MsgBytes::default(),

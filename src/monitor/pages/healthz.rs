@@ -1,4 +1,5 @@
-//! `/healthz`: whether clients can connect, and whether there is a certain stream or consumer.
+//! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
+//! complete, and whether there is a certain stream or consumer.
 
 use crate::base::go_text::go_quote;
 use crate::base::log::{Level, Record};
@@ -29,6 +30,7 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
     let server_only = query.boolean("js-server-only")?;
     query.boolean("js-meta-only")?;
     let with_details = query.boolean("details")?;
+    let with_mesh = query.boolean("mesh")?;
     let missing = |what: &str, of: &str| {
         let text = format!("\"{what}\" must not be empty when checking {of} health");
         Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
@@ -39,7 +41,8 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
     } else if is_set("consumer") && !is_set("stream") {
         missing("stream", "consumer")
     } else {
-        match readiness(context).await {
+        let failure = readiness(context).await;
+        match failure.or_else(|| mesh(context).filter(|_| with_mesh)) {
             None if !enabled_only && !server_only => streams(context, query).await?,
             failure => failure,
         }
@@ -105,6 +108,22 @@ async fn readiness(context: &MonitorContext) -> Option<Failure> {
         Err(Refusal::Unavailable(text)) => failed(&text),
         Err(_) => failed("server"),
     }
+}
+
+/// What the mesh of the cluster lacks, if anything. It is checked only on request: a server that
+/// has lost another one still serves its clients, and must not be restarted for it.
+fn mesh(context: &MonitorContext) -> Option<Failure> {
+    let status = &context.server_state.mesh;
+    let text = match (status.unreachable.as_slice(), status.links_missing) {
+        ([], 0) => return None,
+        ([], links) => format!("links to other servers are missing: {links}"),
+        (routes, _) => format!("no server answers at {}", routes.join(", ")),
+    };
+    Some(Failure::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "CONNECTION",
+        text,
+    ))
 }
 
 /// Whether there are all streams, or the account, stream or consumer that the client names. Without

@@ -5,19 +5,20 @@
 //! without it. `trunkline_*` are our own, by shard.
 //!
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
-//! a lane, an account, a reason. The exceptions have limits of their own: the last
+//! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
 //! [`SLOW_CONSUMERS_MAX`] slow consumers, and the first streams and their consumers
 //! ([`jetstream`]). Single connections are on `/connz`.
 
+mod cluster;
 mod exporter;
 mod family;
 mod jetstream;
 mod own;
 
-use super::absent::Routez;
 use super::accounts::Accstatz;
 use super::dashboard::newest_slow_consumers;
 use super::jsz::{InVarz, Jsz, Wanted};
+use super::routez::Routez;
 use super::subsz::Subsz;
 use super::totals::Totals;
 use super::varz::Varz;
@@ -43,7 +44,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let in_varz = InVarz::new(context).await?;
     exporter.add_page("varz", &Varz::new(context, &shards, in_varz));
     exporter.add_page("subsz", &Subsz::new(context, totals.index.into()));
-    exporter.add_page("routez", &Routez::new(context));
+    let links = context.links().await?;
+    exporter.add_page("routez", &Routez::new(context, &links));
     exporter.add_connections(&sums);
     exporter.add_accounts(
         &Accstatz::new(context, &accounts, true),
@@ -60,6 +62,9 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         &sums,
     );
     own::add_threads(&mut families, &context.server_state.threads);
+    if context.server_state.route_address.is_some() {
+        cluster::add(&mut families, &context.server_state, &links);
+    }
     own::add_log(
         &mut families,
         &context.server_state.info.server_id,

@@ -12,6 +12,7 @@ pub(super) mod jsz;
 mod lanes;
 mod metrics;
 mod process;
+mod routez;
 mod statistics;
 mod subsz;
 mod totals;
@@ -84,7 +85,7 @@ const PAGES: &[(&str, Page)] = &[
         done(Err(Refusal::NotFound("No Raft nodes registered")))
     }),
     ("/routez", |context, query| {
-        done(absent::routez(context, query))
+        Box::pin(routez::page(context, query))
     }),
     ("/stacksz", |_, _| done(Ok(process::threads()))),
     ("/subscriptionsz", |context, query| {

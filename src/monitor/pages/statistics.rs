@@ -1,7 +1,7 @@
 //! The statistics that the server publishes in the system account, at intervals and on `STATSZ`.
 //! They have no HTTP page. Names, order and omissions are nats-server's (`events.go`).
 
-use super::accounts::{DataStats, MsgBytes};
+use super::accounts::MsgBytes;
 use super::jsz::InVarz;
 use super::totals::Totals;
 use super::varz::{ByKind, of_clients};
@@ -12,6 +12,7 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time};
 use crate::monitor::reply::Refusal;
 use crate::runtime::machine::usage;
+use crate::session::route::RouteRecord;
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -37,10 +38,34 @@ pub(in crate::monitor) struct Statistics {
     stale_connection_stats: Option<ByKind>,
     #[serde(skip_serializing_if = "is_zero")]
     stalled_clients: u64,
-    active_servers: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    routes: Vec<RouteStatistics>,
+    active_servers: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<InVarz>,
     gomaxprocs: usize,
+}
+
+/// One link to another server.
+#[derive(Debug, Serialize)]
+struct RouteStatistics {
+    rid: u64,
+    name: String,
+    sent: MsgBytes,
+    received: MsgBytes,
+    pending: usize,
+}
+
+impl From<RouteRecord> for RouteStatistics {
+    fn from(record: RouteRecord) -> RouteStatistics {
+        RouteStatistics {
+            rid: record.facts.link.number.0,
+            name: record.facts.server_name,
+            sent: record.sent.into(),
+            received: record.received.into(),
+            pending: record.pending,
+        }
+    }
 }
 
 pub(in crate::monitor) async fn statistics(
@@ -49,11 +74,7 @@ pub(in crate::monitor) async fn statistics(
     let counts = context.surveyor.counts().await?;
     let totals = Totals::of(&counts);
     let some = |clients: u64| (clients > 0).then(|| of_clients(clients));
-    let (sent, received) = (
-        DataStats::from(totals.sent),
-        DataStats::from(totals.received),
-    );
-    let (sent, received) = (sent.all, received.all);
+    let links = context.links().await?;
     Ok(Statistics {
         start: Time(context.time_of_day(Now::ZERO)),
         mem: usage::resident_bytes(),
@@ -63,16 +84,17 @@ pub(in crate::monitor) async fn statistics(
         total_connections: totals.connected,
         active_accounts: active_accounts(context, totals.connections),
         subscriptions: totals.subscriptions,
-        sent,
-        sent_to_clients: sent,
-        received,
-        received_from_clients: received,
+        sent: totals.all_sent.into(),
+        sent_to_clients: totals.sent.into(),
+        received: totals.all_received.into(),
+        received_from_clients: totals.received.into(),
         slow_consumers: totals.slow_consumers,
         slow_consumer_stats: some(totals.slow_consumers),
         stale_connections: totals.stale,
         stale_connection_stats: some(totals.stale),
         stalled_clients: totals.pauses,
-        active_servers: 1,
+        routes: links.into_iter().map(RouteStatistics::from).collect(),
+        active_servers: 1 + context.server_state.mesh.remotes,
         jetstream: InVarz::new(context).await?.without_directory(),
         gomaxprocs: counts.len(),
     })

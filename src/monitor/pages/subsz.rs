@@ -2,11 +2,13 @@
 //! subscriptions on request.
 
 use super::totals::{SublistStats, Totals};
+use crate::base::ids::ClientNumber;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, pretty, text};
 use crate::monitor::query::{LIMIT_DEFAULT, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::session::record::SubscriptionRecord;
+use crate::session::route::RemoteSubscription;
 use crate::shard::survey::WantedSubscriptions;
 use crate::subject;
 use serde::Serialize;
@@ -126,6 +128,28 @@ impl<'a> SubscriptionDetail<'a> {
             msgs: record.delivered,
             max: record.limit,
             cid: record.client.0,
+        }
+    }
+
+    /// For a subscription of another server. As in nats-server, its `sid` is its key.
+    pub(super) fn of_link(
+        context: &'a MonitorContext,
+        link: ClientNumber,
+        one: &RemoteSubscription,
+    ) -> SubscriptionDetail<'a> {
+        let (account, subject) = (context.account_name(one.account), text(&one.pattern));
+        let qgroup = text(&one.queue);
+        SubscriptionDetail {
+            account: "",
+            account_tag: "",
+            sid: format!("R {account} {subject} {qgroup}")
+                .trim_end()
+                .to_owned(),
+            subject,
+            qgroup,
+            msgs: 0,
+            max: None,
+            cid: link.0,
         }
     }
 

@@ -12,8 +12,12 @@ pub(super) struct Totals {
     pub(super) connections: u64,
     pub(super) connected: u64,
     pub(super) subscriptions: u64,
+    /// Of clients.
     pub(super) received: Traffic,
     pub(super) sent: Traffic,
+    /// Of clients and other servers.
+    pub(super) all_received: Traffic,
+    pub(super) all_sent: Traffic,
     pub(super) slow_consumers: u64,
     pub(super) stale: u64,
     pub(super) pauses: u64,
@@ -51,6 +55,10 @@ impl Totals {
         self.subscriptions += snapshot.subscriptions as u64;
         self.received.add(snapshot.routed.published);
         self.sent.add(snapshot.routed.delivered);
+        self.all_received.add(snapshot.routed.published);
+        self.all_received.add(snapshot.routed.from_links);
+        self.all_sent.add(snapshot.routed.delivered);
+        self.all_sent.add(snapshot.routed.to_links);
         self.slow_consumers += tally.slow_consumers_pending + tally.slow_consumers_deadline;
         self.stale += tally.stale;
         self.pauses += tally.pauses;

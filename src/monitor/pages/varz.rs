@@ -6,9 +6,12 @@ use super::totals::Totals;
 use crate::base::clock::Now;
 use crate::claims::unverified_claims;
 use crate::config::Options;
+use crate::config::listening_host;
+use crate::config::tls::Tls;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time, nanos, pretty, uptime};
 use crate::monitor::reply::{JSON, Refusal, Reply};
+use crate::monitor::server_state::ServerState;
 use crate::monitor::surveyor::ShardCounts;
 use crate::protocol::info::ServerInfo;
 use crate::runtime::machine::usage;
@@ -28,6 +31,55 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
 /// The empty object of a feature that is not used.
 #[derive(Debug, Serialize)]
 struct Absent {}
+
+/// The route port. All fields are missing if there is none.
+#[derive(Debug, Default, Serialize)]
+struct Cluster<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    addr: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    auth_timeout: Option<Float>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    urls: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_timeout: Option<Float>,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_required: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_verify: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pool_size: Option<i32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_deadline: Option<u64>,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(state: &'a ServerState) -> Cluster<'a> {
+        let Some(cluster) = &state.options.cluster else {
+            return Cluster::default();
+        };
+        let tls = cluster.tls.as_ref();
+        Cluster {
+            name: &state.info.topology.cluster,
+            addr: listening_host(&cluster.host),
+            cluster_port: state.route_address.map(|address| address.port()),
+            auth_timeout: Some(Float(cluster.auth_timeout().as_secs_f64())),
+            urls: cluster.routes.iter().map(ToString::to_string).collect(),
+            tls_timeout: Some(tls_timeout(tls)),
+            tls_required: tls.is_some(),
+            tls_verify: tls.is_some(),
+            pool_size: Some(match cluster.pool_size {
+                0 => -1,
+                size => i32::from(size),
+            }),
+            write_deadline: cluster.write_deadline.map(nanos),
+        }
+    }
+}
 
 /// The listener for WebSocket. All fields are missing if there is none.
 #[derive(Debug, Default, Serialize)]
@@ -69,7 +121,7 @@ impl<'a> Websocket<'a> {
             .and_then(|tls| tls.pinned_certs.as_ref());
         let timeout = websocket.handshake_timeout;
         Websocket {
-            host: websocket.listening_host(),
+            host: listening_host(&websocket.host),
             port: info.websocket.as_ref().map(|(_, port)| *port),
             advertise: websocket
                 .advertise
@@ -134,6 +186,8 @@ pub(super) struct Varz<'a> {
     tls_verify: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     connect_urls: &'a [String],
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    ws_connect_urls: &'a [String],
     max_connections: i64,
     #[serde(skip_serializing_if = "is_zero")]
     max_subscriptions: i64,
@@ -147,7 +201,7 @@ pub(super) struct Varz<'a> {
     max_control_line: u32,
     max_payload: u32,
     max_pending: usize,
-    cluster: Absent,
+    cluster: Cluster<'a>,
     gateway: Absent,
     leaf: Absent,
     mqtt: Absent,
@@ -164,8 +218,8 @@ pub(super) struct Varz<'a> {
     cpu: Float,
     connections: u64,
     total_connections: u64,
-    routes: u64,
-    remotes: u64,
+    routes: usize,
+    remotes: usize,
     leafnodes: u64,
     in_msgs: u64,
     in_bytes: u64,
@@ -222,7 +276,8 @@ impl<'a> Varz<'a> {
             auth_required: info.auth_required,
             tls_required: options.requires_tls(),
             tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
-            connect_urls: &info.connect_urls,
+            connect_urls: &info.topology.connect_urls.all,
+            ws_connect_urls: &info.topology.websocket_urls.all,
             max_connections: options.shown_max_connections(),
             max_subscriptions: options.max_subscriptions,
             ping_interval: nanos(options.ping_interval),
@@ -235,18 +290,13 @@ impl<'a> Varz<'a> {
             max_control_line: options.max_control_line,
             max_payload: options.max_payload,
             max_pending: options.max_pending,
-            cluster: Absent {},
+            cluster: Cluster::new(server_state),
             gateway: Absent {},
             leaf: Absent {},
             mqtt: Absent {},
             websocket: Websocket::new(options, info),
             jetstream,
-            tls_timeout: Float(
-                options
-                    .tls
-                    .as_ref()
-                    .map_or(TLS_TIMEOUT_S, |tls| tls.timeout.as_secs_f64()),
-            ),
+            tls_timeout: tls_timeout(options.tls.as_ref()),
             write_deadline: nanos(options.write_deadline),
             start: Time(start),
             now: Time(context.now()),
@@ -257,15 +307,15 @@ impl<'a> Varz<'a> {
             cpu: Float(context.load_percent()),
             connections: totals.connections,
             total_connections: totals.connected,
-            routes: 0,
-            remotes: 0,
+            routes: server_state.mesh.links,
+            remotes: server_state.mesh.remotes,
             leafnodes: 0,
-            in_msgs: totals.received.messages,
-            in_bytes: totals.received.bytes,
+            in_msgs: totals.all_received.messages,
+            in_bytes: totals.all_received.bytes,
             in_client_msgs: totals.received.messages,
             in_client_bytes: totals.received.bytes,
-            out_msgs: totals.sent.messages,
-            out_bytes: totals.sent.bytes,
+            out_msgs: totals.all_sent.messages,
+            out_bytes: totals.all_sent.bytes,
             out_client_msgs: totals.sent.messages,
             out_client_bytes: totals.sent.bytes,
             slow_consumers: totals.slow_consumers,
@@ -312,8 +362,10 @@ fn shown_port(port: Option<u16>) -> i32 {
     }
 }
 
-/// nats-server shows this value without TLS.
-const TLS_TIMEOUT_S: f64 = 2.0;
+/// In seconds. nats-server shows its default even without TLS.
+fn tls_timeout(tls: Option<&Tls>) -> Float {
+    Float(tls.map_or(2.0, |tls| tls.timeout.as_secs_f64()))
+}
 
 #[allow(
     clippy::trivially_copy_pass_by_ref,

@@ -5,7 +5,9 @@
 use super::regular_file;
 use crate::base::go_text::go_error;
 use crate::config::Tls;
+use crate::config::cluster::RouteUrl;
 use crate::wire::tls::Acceptor;
+use crate::wire::tls::Connector;
 use crate::wire::tls::acceptor::World;
 use rustls::pki_types::CertificateDer;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
@@ -33,6 +35,19 @@ pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
         format!("The private key in {key} can be read by every user of this machine")
     }));
     Ok((Arc::new(acceptor), warnings))
+}
+
+/// Makes the `tls` block of a cluster ready for dials, too.
+///
+/// # Errors
+/// The first fault, with the name of its file.
+pub fn connector(
+    tls: &Tls,
+    acceptor: Arc<Acceptor>,
+    routes: &[RouteUrl],
+) -> Result<Connector, String> {
+    let hosts = routes.iter().map(|url| url.host.as_str());
+    Connector::new(tls, acceptor, hosts, &ThisMachine).map_err(|error| format!("tls: {error}"))
 }
 
 fn is_open_to_all(path: &Path) -> bool {

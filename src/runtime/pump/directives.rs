@@ -6,8 +6,8 @@ use crate::base::ids::ShardId;
 use crate::base::limits::BUDGET_UNLIMITED;
 use crate::runtime::acceptor::Acceptor;
 use crate::runtime::directive::{Directive, Reload, Report};
-use crate::shard::Streams;
 use crate::shard::moving::Moves;
+use crate::shard::{Routes, Streams};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
@@ -93,6 +93,8 @@ impl Pump {
                 }
             }
             Directive::Host(socket, account) => self.io.host(socket, account),
+            Directive::Link(link) => self.io.link(*link),
+            Directive::Order(number, order) => Routes::of(shard).follow(number, &order),
             Directive::Run(request) => (request.reply)(shard.run(&request.command)),
             Directive::Move(request) => self.moving.begin(&mut self.io, request),
             Directive::TakeOver(connection) => self.moving.take_over(&mut self.io, *connection),

@@ -64,7 +64,7 @@ pub trait World {
 /// Begins handshakes.
 #[derive(Debug)]
 pub struct Acceptor {
-    parts: Parts,
+    pub(super) parts: Parts,
     /// For all connections, if clients need no certificate.
     shared: Option<Arc<ServerConfig>>,
     timeout: Duration,
@@ -78,12 +78,12 @@ pub struct Acceptor {
 
 /// The parts of a rustls configuration.
 #[derive(Debug)]
-struct Parts {
-    provider: Arc<CryptoProvider>,
-    versions: &'static [&'static SupportedProtocolVersion],
-    own: Arc<Own>,
+pub(super) struct Parts {
+    pub(super) provider: Arc<CryptoProvider>,
+    pub(super) versions: &'static [&'static SupportedProtocolVersion],
+    pub(super) own: Arc<Own>,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
-    clock: Arc<dyn TimeProvider>,
+    pub(super) clock: Arc<dyn TimeProvider>,
     memory: Memory,
 }
 
@@ -283,6 +283,18 @@ fn client_verifier(
     provider: &Arc<CryptoProvider>,
     warnings: &mut Vec<String>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let (roots, from) = authorities(tls, world, warnings)?;
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
+        .build()
+        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))
+}
+
+/// The authorities that a block trusts, and where they come from.
+pub(super) fn authorities(
+    tls: &Tls,
+    world: &dyn World,
+    warnings: &mut Vec<String>,
+) -> Result<(RootCertStore, String), String> {
     let mut roots = RootCertStore::empty();
     let from = if let Some(path) = &tls.ca_file {
         let text = world.read(path)?;
@@ -306,9 +318,7 @@ fn client_verifier(
         roots.add_parsable_certificates(world.system_authorities()?);
         "the system".to_owned()
     };
-    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-        .build()
-        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))
+    Ok((roots, from))
 }
 
 /// Verifies as its inner verifier does, and refuses certificates that cannot be read. It remembers

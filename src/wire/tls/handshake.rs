@@ -8,10 +8,12 @@ use super::acceptor::Witness;
 use super::fault::Failure;
 use super::peer::{PeerCertificate, hex};
 use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
+use super::side::{Outcome, Side};
 use super::stream::Stream;
-use super::{Acceptor, Secured, algorithms};
+use super::{Acceptor, Connector, Secured, algorithms};
+use rustls::client::UnbufferedClientConnection;
+use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
 use rustls::{AlertDescription, CommonState, ProtocolVersion};
 use std::sync::Arc;
 
@@ -29,7 +31,7 @@ const SSL2: u8 = 0x80;
 /// A handshake under way.
 pub struct TlsHandshake {
     acceptor: Arc<Acceptor>,
-    connection: Box<UnbufferedServerConnection>,
+    connection: Side,
     witness: Option<Arc<Witness>>,
     has_begun: bool,
     /// Something was sent, perhaps encrypted already.
@@ -55,14 +57,43 @@ impl TlsHandshake {
         let broken = |error: rustls::Error| Failure::of(&error, &[]);
         let (config, witness) = acceptor.begin().map_err(broken)?;
         let connection = UnbufferedServerConnection::new(config).map_err(broken)?;
-        Ok(TlsHandshake {
+        let connection = Side::Server(Box::new(connection));
+        Ok(TlsHandshake::begun(acceptor, connection, witness))
+    }
+
+    /// A handshake with the server that was dialled as `host`. Appends its first message to
+    /// `outgoing`.
+    ///
+    /// # Errors
+    /// When `host` is neither a name nor an address.
+    pub fn dial(
+        connector: &Connector,
+        host: &str,
+        outgoing: &mut Vec<u8>,
+    ) -> Result<TlsHandshake, Failure> {
+        let name = ServerName::try_from(host.to_owned());
+        let name = name.map_err(|error| Failure::new(format!("tls: {error}")))?;
+        let connection = UnbufferedClientConnection::new(Arc::clone(&connector.config), name)
+            .map_err(|error| Failure::of(&error, &[]))?;
+        let connection = Side::Client(Box::new(connection));
+        let mut handshake = TlsHandshake::begun(&connector.acceptor, connection, None);
+        handshake.step(&mut Vec::new(), outgoing)?;
+        Ok(handshake)
+    }
+
+    fn begun(
+        acceptor: &Arc<Acceptor>,
+        connection: Side,
+        witness: Option<Arc<Witness>>,
+    ) -> TlsHandshake {
+        TlsHandshake {
             acceptor: Arc::clone(acceptor),
-            connection: Box::new(connection),
+            connection,
             witness,
             has_begun: false,
             has_answered: false,
             shown: 0,
-        })
+        }
     }
 
     /// Takes whole records from the front of `incoming`, and appends what has to be sent to
@@ -130,30 +161,19 @@ impl TlsHandshake {
     /// Lets rustls work on the records that it has seen. Gives whether the handshake is finished.
     fn step(&mut self, incoming: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
         loop {
-            let seen = &mut incoming[..self.shown];
-            let UnbufferedStatus { discard, state } = self.connection.process_tls_records(seen);
-            let mut is_blocked = false;
-            match state {
-                Ok(ConnectionState::EncodeTlsData(mut message)) => {
-                    encode(outgoing, |into| message.encode(into));
-                    self.has_answered = true;
-                }
-                Ok(ConnectionState::TransmitTlsData(sent)) => sent.done(),
-                Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => {
-                    is_blocked = true;
-                }
-                Ok(_) => return Err(Failure::new("EOF")),
-                Err(error) => {
-                    self.take_alert(outgoing);
-                    let witness = self.witness.as_ref();
-                    let refusal = witness.and_then(|witness| witness.refusal());
-                    return Err(refusal.unwrap_or_else(|| Failure::of(&error, &[])));
-                }
-            }
-            incoming.drain(..discard);
-            self.shown -= discard;
-            if is_blocked {
-                return Ok(!self.connection.is_handshaking());
+            let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
+            let (outcome, used) = stepped.map_err(|error| {
+                self.take_alert(outgoing);
+                let refusal = self.witness.as_ref().and_then(|witness| witness.refusal());
+                refusal.unwrap_or_else(|| Failure::of(&error, &[]))
+            })?;
+            incoming.drain(..used);
+            self.shown -= used;
+            match outcome {
+                Outcome::Wrote => self.has_answered = true,
+                Outcome::GoesOn => {}
+                Outcome::Blocked => return Ok(!self.connection.state().is_handshaking()),
+                Outcome::Closed => return Err(Failure::new("EOF")),
             }
         }
     }
@@ -161,12 +181,10 @@ impl TlsHandshake {
     /// Appends the alert for an error. rustls gives all that it has to send before it looks at
     /// received bytes again.
     fn take_alert(&mut self, outgoing: &mut Vec<u8>) {
-        while self.connection.wants_write() {
-            let UnbufferedStatus { state, .. } = self.connection.process_tls_records(&mut []);
-            let Ok(ConnectionState::EncodeTlsData(mut message)) = state else {
+        while self.connection.state().wants_write() {
+            let Ok((Outcome::Wrote, _)) = self.connection.step(&mut [], outgoing) else {
                 return;
             };
-            encode(outgoing, |into| message.encode(into));
             self.has_answered = true;
         }
         if !self.has_answered {
@@ -180,10 +198,10 @@ impl TlsHandshake {
     /// # Errors
     /// When the server does not accept the client's certificate.
     pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, Secured), Failure> {
-        let secured = secured(&self.connection)?;
+        let secured = secured(self.connection.state())?;
         let (secrets, keys) = self
             .connection
-            .dangerous_into_kernel_connection()
+            .into_keys()
             .map_err(|error| Failure::of(&error, &[]))?;
         let mut stream = Stream::new(secrets, keys)
             .ok_or_else(|| Failure::new("tls: keys of an unknown cipher suite"))?;
@@ -250,15 +268,6 @@ fn examine(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure>
 /// A fatal alert before there are keys.
 fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
     [ALERT, 3, 1, 0, 2, 2, u8::from(description)]
-}
-
-fn encode(outgoing: &mut Vec<u8>, mut encode: impl FnMut(&mut [u8]) -> Result<usize, EncodeError>) {
-    let start = outgoing.len();
-    if let Err(EncodeError::InsufficientSize(size)) = encode(&mut []) {
-        outgoing.resize(start + size.required_size, 0);
-        let written = encode(&mut outgoing[start..]).unwrap_or_default();
-        outgoing.truncate(start + written);
-    }
 }
 
 impl std::fmt::Debug for TlsHandshake {

@@ -3,10 +3,12 @@
 //! | file | what |
 //! |---|---|
 //! | [`acceptor`] | a `tls` block of the configuration file, ready for handshakes |
+//! | [`connector`] | the same block, for the routes that the server dials |
 //! | `own` | the server's certificates, and which of them a client gets |
 //! | `algorithms` | cipher suites and curves by nats-server's names |
 //! | `curve_p521` | a curve that rustls does not have |
 //! | [`handshake`] | from a ClientHello to keys |
+//! | `side` | the server's and the client's end, as one type |
 //! | [`stream`] | an established connection: alerts, key updates, records that come in pieces |
 //! | `record` | encrypts and decrypts one record; the only hot file |
 //! | [`peer`] | what a client's certificate says |
@@ -15,6 +17,7 @@
 
 pub mod acceptor;
 mod algorithms;
+pub mod connector;
 mod curve_p521;
 mod fault;
 pub mod handshake;
@@ -23,6 +26,7 @@ pub mod peer;
 mod rate;
 mod record;
 mod resumption;
+mod side;
 pub mod stream;
 
 #[cfg(test)]
@@ -31,6 +35,7 @@ pub(super) mod pair;
 mod tests;
 
 pub use acceptor::Acceptor;
+pub use connector::Connector;
 pub use fault::Failure;
 use peer::PeerCertificate;
 

@@ -34,6 +34,10 @@ impl Own {
         }
     }
 
+    pub(super) fn first(&self) -> Option<Arc<CertifiedKey>> {
+        self.certificates.first().cloned()
+    }
+
     /// When the first of them expires, in seconds since 1970.
     pub(super) fn not_after(&self) -> Option<i64> {
         let ends = self.certificates.iter().filter_map(|own| {

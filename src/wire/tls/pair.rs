@@ -152,6 +152,8 @@ pub(crate) fn params(common_name: &str, names: &[&str]) -> CertificateParams {
 /// A `tls` block with the server certificate.
 pub(crate) fn block() -> Tls {
     Tls {
+        checks_known_urls: false,
+        insecure: false,
         certificates: vec![CertificateFiles {
             certificate: "server.pem".into(),
             key: "server.key".into(),

@@ -11,13 +11,13 @@
 
 use super::fault::alert_text;
 use super::record::{Content, HEADER_BYTES, Opener, RecordError, Sealer, whole_len};
+use super::side::Keys;
 use crate::base::budget::price;
-use rustls::kernel::KernelConnection;
-use rustls::server::ServerConnectionData;
 use rustls::{AlertDescription, ExtractedSecrets, ProtocolVersion};
 
 /// Records without data that may come in a row. A peer that sends more only costs time.
 const USELESS_MAX: u8 = 32;
+const NEW_SESSION_TICKET: u8 = 4;
 const KEY_UPDATE: u8 = 24;
 const UPDATE_REQUESTED: u8 = 1;
 const WARNING: u8 = 1;
@@ -27,7 +27,7 @@ const FATAL: u8 = 2;
 pub struct Stream {
     opener: Opener,
     sealer: Sealer,
-    keys: KernelConnection<ServerConnectionData>,
+    keys: Keys,
     is_1_3: bool,
     /// The beginning of a record that has not come as a whole.
     carry: Vec<u8>,
@@ -70,10 +70,7 @@ pub enum Ending {
 pub struct WornOut;
 
 impl Stream {
-    pub(super) fn new(
-        secrets: ExtractedSecrets,
-        keys: KernelConnection<ServerConnectionData>,
-    ) -> Option<Stream> {
+    pub(super) fn new(secrets: ExtractedSecrets, keys: Keys) -> Option<Stream> {
         let version = keys.protocol_version();
         let (opened, opener_secrets) = secrets.rx;
         let (sealed, sealer_secrets) = secrets.tx;
@@ -263,6 +260,12 @@ impl Stream {
             {
                 self.update_opener(request == UPDATE_REQUESTED, outgoing)?;
                 Ok(Opened::Keys)
+            }
+            // A server offers to resume the session. Routes resume none.
+            (Content::Handshake, &[NEW_SESSION_TICKET, ..])
+                if self.is_1_3 && matches!(self.keys, Keys::Client(_)) =>
+            {
+                Ok(Opened::Nothing)
             }
             // Renegotiation, or a late certificate. The server has offered neither.
             _ => Err(self.refuse(RecordError::Unexpected, outgoing)),

@@ -43,6 +43,8 @@ fn every_part_of_tls_is_read() {
     assert_eq!(
         tls,
         Tls {
+            checks_known_urls: false,
+            insecure: false,
             certificates: vec![pair("c.pem", "k.pem")],
             ca_file: Some("ca.pem".into()),
             verify: true,

@@ -116,10 +116,10 @@ impl<'a> Event<'a> {
             connections_max: context.server_state.options.max_connections,
             connected: totals.connected,
             subscriptions: totals.subscriptions,
-            in_msgs: totals.received.messages,
-            in_bytes: totals.received.bytes,
-            out_msgs: totals.sent.messages,
-            out_bytes: totals.sent.bytes,
+            in_msgs: totals.all_received.messages,
+            in_bytes: totals.all_received.bytes,
+            out_msgs: totals.all_sent.messages,
+            out_bytes: totals.all_sent.bytes,
             slow_consumers: totals.slow_consumers,
             pending_max: context.server_state.options.max_pending,
             dropped: counts.iter().map(dropped).sum(),
@@ -154,5 +154,8 @@ impl Shard {
 
 fn dropped(shard: &ShardCounts) -> u64 {
     let routed = &shard.counts.snapshot.routed;
-    routed.dropped_no_interest + routed.dropped_interest_gone + routed.dropped_group_gone
+    routed.dropped_no_interest
+        + routed.dropped_interest_gone
+        + routed.dropped_group_gone
+        + routed.dropped_link_full
 }

@@ -253,6 +253,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("no_interest", routed.dropped_no_interest),
         ("interest_gone", routed.dropped_interest_gone),
         ("group_gone", routed.dropped_group_gone),
+        ("link_full", routed.dropped_link_full),
         ("lanes_full", snapshot.services.responses_congested),
     ] {
         let help = "Messages that went to nobody";

@@ -1,0 +1,26 @@
+//! Which servers are in the cluster, and which connections lead to them. *Control path.* Pure:
+//! `peering` drives it with handshakes, news of links, and the time.
+//!
+//! A **route** is the way to another server, a **remote**. It consists of several connections, its
+//! **links**: a pool whose links share the accounts, and one link for each pinned account.
+//!
+//! | file | what |
+//! |---|---|
+//! | `link` | what a shard knows of a link, and what it reports |
+//! | `membership` | remotes and their links: names, duplicates, gossip |
+//! | `dials` | which address to dial next, and when |
+//!
+//! Invariant: everything that a server announces for one account goes to a remote on one link. The
+//! remote sends that account's messages on the link on which it has heard the interest. So a
+//! message is sent once, and a request never overtakes the subscription for its reply.
+
+mod dials;
+mod link;
+mod membership;
+
+#[cfg(test)]
+mod tests;
+
+pub use dials::{Dial, DialFailure, DialId};
+pub use link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share};
+pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};

@@ -1,0 +1,252 @@
+//! How the server takes part in a cluster.
+//!
+//! *Control path.* Pure. `config::file` reads the block; `cluster` and `peering` work by it. Names
+//! and defaults are nats-server's (`opts.go`), apart from the two limits in bytes.
+
+use super::host_port::{HostPort, host_port};
+use super::tls::Tls;
+use crate::model::{Permissions, Secret};
+use percent_encoding::percent_decode_str;
+use std::fmt;
+use std::time::Duration;
+
+/// The port of a route whose URL has none.
+const ROUTE_PORT: u16 = 6222;
+/// Connections to each other server, beside those of pinned accounts.
+const POOL_SIZE: u16 = 3;
+/// The largest pool, of this server and of any other.
+pub const POOL_SIZE_MAX: u16 = 256;
+/// nats-server pings routes at least this often.
+pub const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// The route port, and the servers to dial.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cluster {
+    /// `None`: the servers agree on a generated name.
+    pub name: Option<String>,
+    /// An address or a name. Empty for all addresses.
+    pub host: String,
+    /// 0 lets the kernel choose.
+    pub port: u16,
+    /// The address under which other servers reach the route port.
+    pub advertise: Option<HostPort>,
+    /// Clients learn nothing about other servers, and other servers nothing about this one.
+    pub no_advertise: bool,
+    pub routes: Vec<RouteUrl>,
+    /// How often a server that is not in `routes` is dialled again. 0: for ten minutes.
+    pub connect_retries: u32,
+    /// The servers in `routes` are dialled less and less often while they do not answer.
+    pub connect_backoff: bool,
+    /// What other servers must log in with. `None` lets every server in.
+    pub login: Option<Login>,
+    /// Instead of the default of [`Cluster::auth_timeout`].
+    pub auth_timeout: Option<Duration>,
+    /// `publish` is what the server imports, `subscribe` what it exports.
+    pub permissions: Option<Permissions>,
+    /// Both ends show a certificate.
+    pub tls: Option<Tls>,
+    /// 0: one connection carries all accounts, and none is pinned.
+    pub pool_size: u16,
+    /// Accounts with connections of their own, beside the system account.
+    pub accounts: Vec<String>,
+    pub compression: Compression,
+    /// Instead of the server's.
+    pub ping_interval: Option<Duration>,
+    /// Instead of the server's.
+    pub ping_max: Option<u32>,
+    /// Instead of the server's.
+    pub write_deadline: Option<Duration>,
+    /// Bytes of messages that may wait for one connection. Further messages are dropped.
+    pub max_pending: usize,
+    /// Bytes that the subscriptions of one connection may take. Further ones are ignored.
+    pub max_interest: usize,
+}
+
+/// The name and the password of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Login {
+    pub user: String,
+    pub password: Secret,
+}
+
+/// The address of another server's route port: `nats-route://user:password@host:port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RouteUrl {
+    /// An IPv6 address has no brackets here.
+    pub host: String,
+    pub port: u16,
+    pub login: Option<Login>,
+}
+
+/// Whether a connection between servers is compressed with S2.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Compression {
+    Off,
+    /// Only if the other server wants it.
+    #[default]
+    Accept,
+    /// Framed, but not compressed.
+    Uncompressed,
+    Fast,
+    Better,
+    Best,
+    /// Compressed if a round trip takes longer than this.
+    Auto(Duration),
+}
+
+impl Default for Cluster {
+    fn default() -> Cluster {
+        Cluster {
+            name: None,
+            host: String::new(),
+            port: 0,
+            advertise: None,
+            no_advertise: false,
+            routes: Vec::new(),
+            connect_retries: 0,
+            connect_backoff: false,
+            login: None,
+            auth_timeout: None,
+            permissions: None,
+            tls: None,
+            pool_size: POOL_SIZE,
+            accounts: Vec::new(),
+            compression: Compression::Accept,
+            ping_interval: None,
+            ping_max: None,
+            write_deadline: None,
+            max_pending: 256 << 20,
+            max_interest: 1 << 30,
+        }
+    }
+}
+
+impl Cluster {
+    /// The time within which another server must log in, after TLS.
+    pub fn auth_timeout(&self) -> Duration {
+        self.auth_timeout.unwrap_or(Duration::from_secs(2))
+    }
+}
+
+impl RouteUrl {
+    /// Reads a URL with any scheme, as nats-server does.
+    ///
+    /// # Errors
+    /// What is wrong. The text does not repeat the URL, which may have a password.
+    pub fn parse(text: &str) -> Result<RouteUrl, &'static str> {
+        let (login, address) = split_url(text)?;
+        let address = HostPort::parse(address).ok_or(URL_EXPECTED)?;
+        Ok(RouteUrl {
+            host: address.host,
+            port: address.port.unwrap_or(ROUTE_PORT),
+            login,
+        })
+    }
+}
+
+const URL_EXPECTED: &str = "expected a URL such as nats-route://host:6222";
+
+/// The login and the address in a URL.
+///
+/// # Errors
+/// If the text has no scheme.
+pub(super) fn split_url(text: &str) -> Result<(Option<Login>, &str), &'static str> {
+    let (_, rest) = text.trim().split_once("://").ok_or(URL_EXPECTED)?;
+    let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let (login, rest) = match rest.rsplit_once('@') {
+        None => (None, rest),
+        Some((login, rest)) => {
+            let (user, password) = login.split_once(':').unwrap_or((login, ""));
+            let (user, password) = (decoded(user), Secret::new(decoded(password)));
+            (Some(Login { user, password }), rest)
+        }
+    };
+    Ok((login, rest.split('/').next().unwrap_or_default()))
+}
+
+/// `host:port`, without the login.
+impl fmt::Display for RouteUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&host_port(&self.host, self.port))
+    }
+}
+
+impl Compression {
+    /// The first threshold of nats-server's `s2_auto`.
+    pub const AUTO: Compression = Compression::Auto(Duration::from_millis(10));
+
+    /// Reads a mode of the configuration file or of `INFO`.
+    pub fn named(name: &str) -> Option<Compression> {
+        Some(match name.to_ascii_lowercase().as_str() {
+            "off" | "disabled" | "false" | "not supported" | "" => Compression::Off,
+            "accept" => Compression::Accept,
+            "s2_uncompressed" | "uncompressed" => Compression::Uncompressed,
+            "s2_fast" | "fast" | "on" | "enabled" | "true" => Compression::Fast,
+            "s2_better" | "better" => Compression::Better,
+            "s2_best" | "best" => Compression::Best,
+            "s2_auto" | "auto" => Compression::AUTO,
+            _ => return None,
+        })
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Compression::Off => "off",
+            Compression::Accept => "accept",
+            Compression::Uncompressed => "s2_uncompressed",
+            Compression::Fast => "s2_fast",
+            Compression::Better => "s2_better",
+            Compression::Best => "s2_best",
+            Compression::Auto(_) => "s2_auto",
+        }
+    }
+
+    /// How this server writes to a server with the mode `theirs`, which is `round_trip` away.
+    /// Never [`Compression::Accept`] or [`Compression::Auto`].
+    pub fn agreed(self, theirs: Compression, round_trip: Duration) -> Compression {
+        match (self, theirs) {
+            (Compression::Off, _) | (_, Compression::Off) => Compression::Off,
+            (Compression::Accept, Compression::Accept) => Compression::Off,
+            (Compression::Accept, Compression::Auto(_)) => Compression::Fast,
+            (Compression::Accept, theirs) => theirs,
+            (Compression::Auto(near), _) if round_trip <= near => Compression::Uncompressed,
+            (Compression::Auto(_), _) => Compression::Fast,
+            (own, _) => own,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_have_a_login_and_a_default_port() {
+        let url = RouteUrl::parse(" nats://ann:p%40ss:x@[::1]:7000/ ").unwrap();
+        let login = url.login.clone().unwrap();
+        assert_eq!((&*login.user, login.password.expose()), ("ann", "p@ss:x"));
+        assert_eq!(url.to_string(), "[::1]:7000");
+        let url = RouteUrl::parse("nats-route://seed").unwrap();
+        assert_eq!((url.to_string().as_str(), url.login), ("seed:6222", None));
+        for wrong in ["seed:6222", "nats://", "nats://seed:port", "nats://a:b@"] {
+            assert_eq!(RouteUrl::parse(wrong), Err(URL_EXPECTED), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn both_ends_agree_whether_a_connection_is_framed() {
+        let names = ["off", "accept", "s2_uncompressed", "s2_best", "s2_auto"];
+        let modes = names.map(|name| Compression::named(name).unwrap());
+        for (one, other) in modes
+            .iter()
+            .flat_map(|one| modes.map(|other| (*one, other)))
+        {
+            let is_off =
+                |own: Compression, theirs| own.agreed(theirs, Duration::ZERO) == Compression::Off;
+            assert_eq!(is_off(one, other), is_off(other, one), "{one:?} {other:?}");
+        }
+        let far = Duration::from_millis(11);
+        let agreed = Compression::AUTO.agreed(Compression::Accept, far);
+        assert_eq!(agreed, Compression::Fast);
+    }
+}

@@ -1,0 +1,59 @@
+//! Reads the addresses in the blocks of listeners.
+//!
+//! *Control path.* Pure.
+
+use super::values::shown;
+use super::{Field, Reader};
+use crate::config::HostPort;
+use crate::config::language::Value;
+
+/// `None` for an empty text.
+pub(super) fn text(field: &Field<'_>) -> Option<String> {
+    Some(field.text().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// The address in one: a port alone, or `host:port`.
+pub(super) fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
+    match super::values::address(field.key, field.value()) {
+        Ok((host, number)) => (host.to_owned(), checked_port(reader, field, number)),
+        Err(reason) => {
+            reader.fault(field.position(), reason);
+            (String::new(), None)
+        }
+    }
+}
+
+pub(super) fn port<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u16> {
+    match field.value() {
+        Value::Integer(number) => checked_port(reader, field, *number),
+        _ => field.misshapen(),
+    }
+}
+
+/// `None` for 0, which means no listener. -1 lets the kernel choose.
+fn checked_port<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<u16> {
+    let port = match number {
+        0 => return None,
+        -1 => Some(0),
+        number => u16::try_from(number).ok(),
+    };
+    if port.is_none() {
+        let reason = format!("{}: the port must be -1 to 65535, not {number}", field.key);
+        reader.fault(field.position(), reason);
+    }
+    port
+}
+
+pub(super) fn advertise<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HostPort> {
+    let written = text(field)?;
+    let parsed = HostPort::parse(&written);
+    if parsed.is_none() {
+        let reason = format!(
+            "invalid value {} for {}: expected host or host:port",
+            shown(&written),
+            field.key
+        );
+        reader.fault(field.position(), reason);
+    }
+    parsed
+}

@@ -1,0 +1,223 @@
+//! Reads the block `cluster`.
+//!
+//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+
+use super::addresses::{advertise, listen, port, text};
+use super::values::shown;
+use super::{Field, Placed, Reader, permissions, tls};
+use crate::config::cluster::{
+    Cluster, Compression, Login, PING_INTERVAL_MAX, POOL_SIZE_MAX, RouteUrl,
+};
+use crate::config::duration::parse_duration;
+use crate::config::language::Value;
+use crate::config::tls::Tls;
+use crate::model::{Permissions, Secret};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// A smaller limit would not hold one message of the usual `max_payload`.
+const LIMIT_BYTES: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
+const COUNT: RangeInclusive<i64> = 0..=i32::MAX as i64;
+
+/// `cluster`.
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let (mut cluster, mut own_port) = (Cluster::default(), None);
+    for part in reader.parts("cluster", field.map()) {
+        match part.name() {
+            "name" => cluster.name = text(&part),
+            "listen" => (cluster.host, own_port) = listen(reader, &part),
+            "host" => part.text().clone_into(&mut cluster.host),
+            "port" => own_port = port(reader, &part),
+            "advertise" => cluster.advertise = advertise(reader, &part),
+            "no_advertise" => cluster.no_advertise = part.switch(),
+            "routes" => cluster.routes = routes(reader, &part),
+            "connect_retries" => cluster.connect_retries = number(reader, &part, COUNT),
+            "connect_backoff" => cluster.connect_backoff = part.switch(),
+            "authorization" => authorization(reader, &part, &mut cluster),
+            "permissions" => cluster.permissions = Some(import_and_export(reader, &part)),
+            "tls" => cluster.tls = Some(mutual(tls::between_servers(reader, &part))),
+            "pool_size" => cluster.pool_size = pool_size(reader, &part, cluster.pool_size),
+            "accounts" => cluster.accounts = accounts(reader, &part),
+            "compression" => cluster.compression = compression(reader, &part),
+            "ping_interval" => cluster.ping_interval = ping_interval(reader, &part),
+            "ping_max" => {
+                cluster.ping_max = Some(number(reader, &part, COUNT)).filter(|max| *max > 0);
+            }
+            "write_deadline" => cluster.write_deadline = span(reader, &part),
+            "write_timeout" => write_timeout(reader, &part),
+            "max_pending" => cluster.max_pending = number(reader, &part, LIMIT_BYTES),
+            "max_interest" => cluster.max_interest = number(reader, &part, LIMIT_BYTES),
+            _ => part.misshapen(),
+        }
+    }
+    (reader.draft.cluster, reader.draft.cluster_port) = (cluster, own_port);
+}
+
+/// An integer in `range`, which `T` can hold.
+fn number<'a, T: TryFrom<i64> + Default>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    range: RangeInclusive<i64>,
+) -> T {
+    let Value::Integer(number) = field.value() else {
+        field.misshapen()
+    };
+    if !range.contains(number) {
+        let (min, max) = range.into_inner();
+        let reason = format!("{} must be {min} to {max}, not {number}", field.key);
+        reader.fault(field.position(), reason);
+    }
+    T::try_from(*number).unwrap_or_default()
+}
+
+/// `None` for zero, which means the default.
+fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+    Some(reader.part_span(field)).filter(|span| !span.is_zero())
+}
+
+fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+    let interval = span(reader, field)?;
+    if interval > PING_INTERVAL_MAX {
+        let text = "Cluster 'ping_interval' will reset to 30s which is the max for routes";
+        reader.warn(field.position(), text);
+    }
+    Some(interval.min(PING_INTERVAL_MAX))
+}
+
+/// All three values do the same here: a route that takes bytes stays, one that takes none is
+/// closed.
+fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    if !matches!(field.text(), "default" | "close" | "retry") {
+        let reason = "write_timeout must be 'default', 'close' or 'retry'";
+        reader.fault(field.position(), reason);
+    }
+}
+
+/// 0 means the default, and a negative number no pool.
+fn pool_size<'a>(reader: &mut Reader<'a>, field: &Field<'a>, default: u16) -> u16 {
+    match number::<i64>(reader, field, -1..=i64::from(POOL_SIZE_MAX)) {
+        0 => default,
+        size => u16::try_from(size).unwrap_or(0),
+    }
+}
+
+fn accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<String> {
+    let mut accounts: Vec<String> = Vec::new();
+    for Placed { position, value } in reader.texts(field) {
+        if accounts.iter().any(|account| account == value) {
+            let name = shown(value);
+            let reason = format!("found duplicate account name {name} in pinned accounts list");
+            reader.fault(position, reason);
+        }
+        accounts.push(value.to_owned());
+    }
+    accounts
+}
+
+fn routes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RouteUrl> {
+    let mut routes = Vec::new();
+    for Placed { position, value } in reader.texts(field) {
+        match RouteUrl::parse(value) {
+            Ok(url) if routes.contains(&url) => {
+                reader.warn(position, "Duplicate route entry detected");
+            }
+            Ok(url) => routes.push(url),
+            Err(why) => reader.fault(position, format!("error parsing route url: {why}")),
+        }
+    }
+    routes
+}
+
+fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut Cluster) {
+    let mut login = Login::default();
+    for part in reader.parts("cluster_authorization", field.map()) {
+        let mut refuse = |what: &str| {
+            let reason = format!("Cluster authorization does not {what}");
+            reader.fault(field.position(), reason);
+        };
+        match part.name() {
+            "users" => refuse("allow multiple users"),
+            "token" => refuse("support tokens"),
+            "auth_callout" => refuse("support callouts"),
+            "user" => part.text().clone_into(&mut login.user),
+            "password" => login.password = Secret::new(part.text()),
+            "timeout" => cluster.auth_timeout = span(reader, &part),
+            "permissions" => {
+                let text = "invalid use of field \"authorization\": setting \"permissions\" within \
+                            cluster authorization block is deprecated";
+                reader.warn(field.position(), text);
+                let permissions = import_and_export(reader, &part);
+                cluster.permissions.get_or_insert(permissions);
+            }
+            _ => part.misshapen(),
+        }
+    }
+    if login.user.is_empty() && !login.password.is_empty() {
+        reader.fault(field.position(), "a password needs a user");
+    }
+    cluster.login = Some(login).filter(|login| !login.user.is_empty());
+}
+
+fn import_and_export<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
+    let permissions = permissions::read(reader, field);
+    if permissions.responses.is_some() {
+        let reason = "Cluster permissions do not support dynamic responses";
+        reader.fault(field.position(), reason);
+    }
+    permissions
+}
+
+fn mutual(tls: Tls) -> Tls {
+    Tls {
+        verify: true,
+        ..tls
+    }
+}
+
+/// A switch, a mode, or a map with a mode and its thresholds.
+fn compression<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Compression {
+    let name = match field.value() {
+        Value::Boolean(true) => "on",
+        Value::Boolean(false) => "off",
+        Value::Text(name) => name,
+        _ => return compression_block(reader, field),
+    };
+    // Only `s2_auto` leads to frames without compression.
+    let mode = Compression::named(name).filter(|mode| *mode != Compression::Uncompressed);
+    mode.unwrap_or_else(|| {
+        let reason = format!("unsupported compression mode {}", shown(name));
+        reader.fault(field.position(), reason);
+        Compression::Off
+    })
+}
+
+fn compression_block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Compression {
+    let (mut mode, mut near) = (Compression::default(), None);
+    for part in reader.parts("compression", field.map()) {
+        match part.name() {
+            "mode" => mode = compression(reader, &part),
+            "rtt_thresholds" => near = thresholds(reader, &part).first().copied(),
+            _ => part.misshapen(),
+        }
+    }
+    match (mode, near) {
+        (Compression::Auto(_), Some(near)) => Compression::Auto(near),
+        _ => mode,
+    }
+}
+
+fn thresholds<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Duration> {
+    let mut spans = Vec::new();
+    for (position, element) in &field.list().elements {
+        let span = match element {
+            Value::Integer(0) => Some(Duration::ZERO),
+            Value::Text(text) => parse_duration(text),
+            _ => None,
+        };
+        match span {
+            Some(span) => spans.push(span),
+            None => reader.fault(*position, "expected a duration such as \"10ms\""),
+        }
+    }
+    spans
+}

@@ -1,0 +1,42 @@
+//! The links to other servers, from all shards.
+
+use super::{Scan, Surveyor};
+use crate::cluster::Link;
+use crate::monitor::reply::Refusal;
+use crate::session::route::{RemoteSubscription, RouteRecord};
+use crate::shard::command::{Command, Outcome};
+
+impl Surveyor {
+    /// All links, the oldest first.
+    pub(in crate::monitor) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.shards() {
+            if let Outcome::Routes(records) = self.run(shard, Command::Routes).await? {
+                all.extend(records);
+            }
+        }
+        all.sort_unstable_by_key(|record| record.facts.link.number);
+        Ok(all)
+    }
+}
+
+impl Scan<'_> {
+    /// The subscriptions behind a link, in any order. None if it has ended.
+    pub(in crate::monitor) async fn remote_subscriptions(
+        &self,
+        link: Link,
+    ) -> Result<Vec<RemoteSubscription>, Refusal> {
+        let mut all = Vec::new();
+        let mut from = Some(0);
+        while let Some(next) = from.take() {
+            let command = Command::RouteSubscriptions(link.number, next);
+            if let Outcome::RouteSubscriptions(page, next) =
+                self.surveyor.run(link.home, command).await?
+            {
+                all.extend(page);
+                from = next;
+            }
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,70 @@
+//! Writes interest and messages for another server. *Hot path.*
+//!
+//! A message for no queue group is a head and the tail of its publisher, as for a client.
+
+use super::WEIGHT_MAX;
+use crate::protocol::message::Message;
+use std::io::Write as _;
+
+/// Writes the verb, the account and the subject of a message. `account` is empty on the connection
+/// of a pinned account.
+#[inline]
+pub fn write_head(account: &[u8], message: &Message<'_>, keeps_headers: bool, into: &mut Vec<u8>) {
+    let has_headers = keeps_headers && message.header_len.is_some();
+    into.extend_from_slice(if has_headers { b"HMSG " } else { b"RMSG " });
+    write_word(account, into);
+    write_word(message.subject, into);
+}
+
+/// Writes the rest of the control line, for a message that cannot keep its tail.
+pub fn write_line_end<'g>(
+    message: &Message<'_>,
+    keeps_headers: bool,
+    groups: impl Iterator<Item = &'g [u8]>,
+    into: &mut Vec<u8>,
+) {
+    let reply = message.reply();
+    let mut groups = groups.peekable();
+    if groups.peek().is_some() {
+        write_word(if reply.is_empty() { b"|" } else { b"+" }, into);
+    }
+    write_word(reply, into);
+    groups.for_each(|name| write_word(name, into));
+    if keeps_headers {
+        let lengths_at = reply.len() + usize::from(!reply.is_empty());
+        into.extend_from_slice(&message.line()[lengths_at..]);
+    } else {
+        // A vector takes all bytes.
+        let _ = write!(into, "{}\r\n", message.payload().len());
+    }
+}
+
+/// Writes `RS+`, or `RS-` for a weight of 0. `queue` is empty for plain subscriptions.
+pub fn write_interest(
+    account: &[u8],
+    pattern: &[u8],
+    queue: &[u8],
+    weight: u32,
+    into: &mut Vec<u8>,
+) {
+    into.extend_from_slice(if weight > 0 { b"RS+ " } else { b"RS- " });
+    write_word(account, into);
+    into.extend_from_slice(pattern);
+    if !queue.is_empty() {
+        into.push(b' ');
+        into.extend_from_slice(queue);
+        if weight > 0 {
+            let _ = write!(into, " {}", weight.min(WEIGHT_MAX));
+        }
+    }
+    into.extend_from_slice(b"\r\n");
+}
+
+/// Writes a word and a blank, unless the word is empty.
+#[inline]
+fn write_word(word: &[u8], into: &mut Vec<u8>) {
+    if !word.is_empty() {
+        into.extend_from_slice(word);
+        into.push(b' ');
+    }
+}

@@ -1,0 +1,316 @@
+//! The links of this shard to other servers, and the interest that goes over them in both
+//! directions. *When a subscription begins or ends.* `forwarding` has their messages.
+//!
+//! Invariants
+//! - New interest of any shard is written to the links before any message that is published later.
+//!   So a request never overtakes the subscription for its reply.
+//! - Interest that ends on another shard is taken back only after the drain. A connection that
+//!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
+
+use super::{Outboxes, Router};
+use crate::account::Accounts;
+use crate::auth::Permissions;
+use crate::base::budget::price;
+use crate::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
+use crate::cluster::Share;
+use crate::interest::{Cursor, Entry, Ledger, LinkInterest, RemoteWish, TooMuch, Wants};
+use crate::protocol::route::{LINE_BYTES_MAX, writer};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Ends of interest that may wait for the end of a drain. Further ones push the oldest out.
+const FADING_MAX: usize = 4096;
+/// The verb, the blanks, the weight and the end of a line of interest.
+const INTEREST_FRAME_BYTES: usize = 20;
+/// Each server answers these requests to the system account itself, as in nats-server.
+const LOCAL_ONLY: [&[u8]; 2] = [b"$SYS.REQ.USER.*.INFO", b"$SYS.DEBUG.SUBSCRIBERS"];
+
+/// The links of a shard.
+#[derive(Debug, Default)]
+pub struct Links {
+    /// In the order of their slots.
+    all: Vec<OpenLink>,
+    /// Changes of this shard's subscriptions that the links have not been told.
+    noted: Vec<Change>,
+    fading: VecDeque<Change>,
+}
+
+/// A link, as the router sees it.
+#[derive(Debug)]
+pub struct OpenLink {
+    pub id: ConnectionId,
+    pub number: ClientNumber,
+    pub share: Share,
+    pub has_headers: bool,
+    pub terms: LinkTerms,
+    /// Messages for which the link had no room.
+    pub dropped: u64,
+}
+
+/// What the configuration says about links.
+#[derive(Clone, Debug)]
+pub struct LinkTerms {
+    /// What may be published is imported, and what may be subscribed to is exported.
+    pub permissions: Option<Arc<Permissions>>,
+    /// Bytes of messages that may wait. Other lines may take as many again.
+    pub pending_max: usize,
+}
+
+/// Subscriptions of one shard that have begun or ended.
+#[derive(Debug)]
+struct Change {
+    account: AccountId,
+    pattern: Box<[u8]>,
+    queue: Box<[u8]>,
+    has_ended: bool,
+}
+
+impl Links {
+    pub fn get(&self, slot: Slot) -> Option<&OpenLink> {
+        self.all.get(self.place_of(slot).ok()?)
+    }
+
+    pub fn get_mut(&mut self, slot: Slot) -> Option<&mut OpenLink> {
+        let place = self.place_of(slot).ok()?;
+        self.all.get_mut(place)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &OpenLink> {
+        self.all.iter()
+    }
+
+    pub fn add(&mut self, link: OpenLink) {
+        if let Err(place) = self.place_of(link.id.slot) {
+            self.all.insert(place, link);
+        }
+    }
+
+    /// The link gets nothing more. What it has announced still has to end.
+    pub fn remove(&mut self, slot: Slot) {
+        self.all.retain(|link| link.id.slot != slot);
+    }
+
+    /// Whether [`Linking::take_back_one`] has something to do.
+    pub fn has_fading(&self) -> bool {
+        !self.fading.is_empty()
+    }
+
+    /// Notes what this shard announces to the other shards.
+    #[inline]
+    pub(super) fn note(&mut self, wants: &Wants<'_>) {
+        if self.are_concerned_by(wants) {
+            self.noted.push(Change::of(wants));
+        }
+    }
+
+    #[inline]
+    fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
+        !self.all.is_empty() && !wants.layer.is_links()
+    }
+
+    fn place_of(&self, slot: Slot) -> Result<usize, usize> {
+        self.all.binary_search_by_key(&slot, |link| link.id.slot)
+    }
+}
+
+/// The router, for what concerns links.
+#[derive(Debug)]
+pub struct Linking<'a>(pub &'a mut Router);
+
+impl Linking<'_> {
+    /// Appends something other than a message.
+    pub fn write(&mut self, slot: Slot, line: &[u8]) {
+        if let Some(link) = self.0.links.get(slot) {
+            link.write(&mut self.0.outboxes, |into| into.extend_from_slice(line));
+        }
+    }
+
+    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
+    /// wanted it before.
+    ///
+    /// # Errors
+    /// If the pattern or the group is one too many.
+    pub fn want(
+        &mut self,
+        wanted: &mut LinkInterest,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+    ) -> Result<bool, TooMuch> {
+        let Router { interest, mesh, .. } = self.0;
+        wanted.set(interest, wish, weight, &mut |wants| mesh.announce(wants))
+    }
+
+    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+    pub fn end_some(&mut self, wanted: &mut LinkInterest) -> bool {
+        let Router { interest, mesh, .. } = self.0;
+        while wanted.end_one(interest, &mut |wants| mesh.announce(wants))
+            && !interest.budget.is_spent()
+        {}
+        wanted.is_empty()
+    }
+
+    /// Tells a link of the next pattern of this server. Takes it back if only the permissions
+    /// `before` have imported it. Returns `false` at the end.
+    pub fn tell_next(
+        &mut self,
+        slot: Slot,
+        cursor: &mut Cursor,
+        before: Option<&LinkTerms>,
+    ) -> bool {
+        let Router {
+            interest,
+            links,
+            outboxes,
+            ..
+        } = self.0;
+        let Some(link) = links.get(slot) else {
+            return false;
+        };
+        let mut steps = price::OPERATION;
+        let has_more = Ledger(interest).step(cursor, |entry, weight| {
+            steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+            if link.terms.imports(entry.pattern) {
+                link.tell(entry, weight, interest.accounts(), outboxes);
+            } else if before.is_some_and(|before| before.imports(entry.pattern)) {
+                link.tell(entry, 0, interest.accounts(), outboxes);
+            }
+        });
+        interest.budget.charge(steps);
+        has_more
+    }
+
+    /// Takes back the oldest interest that has ended on another shard, unless it has begun again.
+    pub fn take_back_one(&mut self) {
+        if let Some(change) = self.0.links.fading.pop_front() {
+            self.tell_change(&change);
+        }
+    }
+
+    /// Tells the links of the changes that [`Links::note`] has noted.
+    #[inline]
+    pub(super) fn tell_noted(&mut self) {
+        while let Some(change) = self.0.links.noted.pop() {
+            self.tell_change(&change);
+        }
+    }
+
+    /// Tells the links what another shard has announced.
+    #[inline]
+    pub(super) fn tell_of_peer(&mut self, wants: &Wants<'_>) {
+        if !self.0.links.are_concerned_by(wants) {
+            return;
+        }
+        let change = Change::of(wants);
+        if !change.has_ended {
+            return self.tell_change(&change);
+        }
+        if self.0.links.fading.len() >= FADING_MAX {
+            self.take_back_one();
+        }
+        self.0.links.fading.push_back(change);
+    }
+
+    #[inline(never)]
+    fn tell_change(&mut self, change: &Change) {
+        let entry = Entry {
+            account: change.account,
+            pattern: &change.pattern,
+            queue: &change.queue,
+        };
+        let weight = Ledger(&self.0.interest).weight(entry);
+        self.0.charge(price::SUBSCRIPTION);
+        // Of plain subscriptions, only the first and the last one are news.
+        let is_news = weight == u32::from(!change.has_ended);
+        if is_news || !entry.queue.is_empty() {
+            self.tell_all(entry, weight);
+        }
+    }
+
+    /// Writes one line of interest to each link that has the account.
+    pub(super) fn tell_all(&mut self, entry: Entry<'_>, weight: u32) {
+        let Router {
+            interest,
+            links,
+            outboxes,
+            ..
+        } = self.0;
+        for link in links
+            .iter()
+            .filter(|link| link.terms.imports(entry.pattern))
+        {
+            link.tell(entry, weight, interest.accounts(), outboxes);
+        }
+        let each = price::OPERATION + entry.pattern.len() / price::COPIED;
+        interest.budget.charge(each * links.all.len());
+    }
+}
+
+impl OpenLink {
+    /// The account as the lines of this link name it.
+    #[inline]
+    pub(super) fn name_of<'a>(&self, account: AccountId, accounts: &'a Accounts) -> &'a [u8] {
+        match self.share.pinned_account() {
+            Some(_) => b"",
+            None => accounts.name(account).as_bytes(),
+        }
+    }
+
+    /// Lets `act` use the outbox of the link, with the limit of links.
+    #[inline]
+    pub(super) fn fill<T>(
+        &self,
+        outboxes: &mut Outboxes,
+        act: impl FnOnce(&mut Outboxes) -> T,
+    ) -> T {
+        outboxes.with_limit(self.terms.pending_max * 2, act)
+    }
+
+    fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {
+        self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
+    }
+
+    /// Writes a line of interest, if it belongs on this link.
+    fn tell(&self, entry: Entry<'_>, weight: u32, accounts: &Accounts, outboxes: &mut Outboxes) {
+        let Entry {
+            account,
+            pattern,
+            queue,
+        } = entry;
+        let name = self.name_of(account, accounts);
+        // The other server would close the link for a longer line.
+        let fits =
+            name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES <= LINE_BYTES_MAX;
+        let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
+        if fits && !is_local && self.share.has(accounts.name(account)) {
+            self.write(outboxes, |into| {
+                writer::write_interest(name, pattern, queue, weight, into);
+            });
+        }
+    }
+}
+
+impl LinkTerms {
+    /// Whether other servers are asked for the messages of a pattern.
+    fn imports(&self, pattern: &[u8]) -> bool {
+        let permissions = self.permissions.as_ref();
+        permissions.is_none_or(|permissions| permissions.may_publish(pattern))
+    }
+
+    /// Whether other servers may get the messages of a pattern or a subject.
+    #[inline]
+    pub fn exports(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let permissions = self.permissions.as_ref();
+        permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
+    }
+}
+
+impl Change {
+    fn of(wants: &Wants<'_>) -> Change {
+        Change {
+            account: wants.layer.account(),
+            pattern: wants.pattern.into(),
+            queue: wants.queue.into(),
+            has_ended: wants.weight == 0,
+        }
+    }
+}

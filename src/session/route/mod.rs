@@ -1,0 +1,479 @@
+//! A link to another server of the cluster, after its handshake. *Hot path:
+//! [`Route::handle_all`].*
+//!
+//! The link tells the other server all subscriptions of this one, in slices. The router tells it of
+//! later changes, and writes its messages (`router::links`, `router::forwarding`).
+//!
+//! A link is never paused: one slow subscriber would hold up the messages of all others.
+//!
+//! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
+
+mod role;
+mod wishes;
+
+use super::carry::{Carry, Ingest};
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::liveness::round_trip;
+use super::role::{Context, Handled};
+use crate::base::budget::price;
+use crate::base::clock::Now;
+use crate::base::ids::{AccountId, ConnectionId};
+use crate::base::limits::BATCH_BYTES;
+use crate::base::log::Level;
+use crate::base::peer_address::PeerAddress;
+use crate::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
+use crate::interest::{Audience, Cursor, Memo, Scope};
+use crate::protocol::message::Run;
+use crate::protocol::reply::{self, quoted};
+use crate::protocol::route::greeting::RouteInfo;
+use crate::protocol::route::parser::{self, RouteLimits, RouteStep};
+use crate::protocol::route::{Announced, Groups, RouteOp};
+use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic};
+use bytes::Bytes;
+use std::time::Duration;
+use wishes::{Ignored, Wishes};
+
+/// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
+const INFO_BYTES_MAX: usize = 4 << 20;
+/// While more waits in the outbox, the list of subscriptions is not written further.
+const LISTING_BYTES_MAX: usize = 1 << 20;
+const LISTING_PAUSE: Duration = Duration::from_millis(2);
+
+#[derive(Debug)]
+pub struct Route {
+    endpoint: Endpoint,
+    facts: LinkFacts,
+    carry: Carry,
+    wishes: Wishes,
+    listing: Option<Listing>,
+    /// When long work goes on.
+    works_at: Now,
+    pings: Pings,
+    /// The account of the last line, by its name there.
+    account: Option<(Vec<u8>, AccountId)>,
+    memo: Memo,
+    /// For the tails of loose messages.
+    tail: Vec<u8>,
+    received: Traffic,
+    active_at: Now,
+    /// Since the last ping.
+    info_bytes: usize,
+    /// How many dropped messages the log has told of.
+    drops_logged: u64,
+}
+
+/// The list of this server's subscriptions, while it is being sent.
+#[derive(Debug, Default)]
+struct Listing {
+    cursor: Cursor,
+    /// After a reload: the terms under which the last list was sent.
+    before: Option<LinkTerms>,
+    has_ping: bool,
+}
+
+#[derive(Debug)]
+struct Pings {
+    next_at: Now,
+    /// The oldest one without an answer.
+    sent_at: Option<Now>,
+    /// How many were sent since the last byte came.
+    unheard: u32,
+}
+
+/// A link, as the monitor shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RouteRecord {
+    /// With the last round trip.
+    pub facts: LinkFacts,
+    pub started_at: Now,
+    pub active_at: Now,
+    pub pending: usize,
+    pub received: Traffic,
+    pub sent: Traffic,
+    pub dropped: u64,
+    pub subscriptions: usize,
+}
+
+/// A subscription of another server, as the monitor shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteSubscription {
+    pub account: AccountId,
+    pub pattern: Box<[u8]>,
+    pub queue: Box<[u8]>,
+}
+
+impl Route {
+    /// A link whose outbox is open. It begins with its first [`Role::tick`].
+    ///
+    /// [`Role::tick`]: super::role::Role::tick
+    pub(super) fn new(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Route {
+        let (now, settings) = (context.now, &context.settings.routes);
+        context.router.links.add(OpenLink {
+            id,
+            number: facts.link.number,
+            share: facts.share.clone(),
+            has_headers: facts.has_headers,
+            terms: settings.terms.clone(),
+            dropped: 0,
+        });
+        let address = PeerAddress::Network(facts.address);
+        let endpoint = Endpoint {
+            is_route: true,
+            ..Endpoint::new(id, facts.link.number, address, now)
+        };
+        let route = Route {
+            endpoint,
+            facts,
+            carry: Carry::default(),
+            wishes: Wishes::new(id.slot, settings.interest_max),
+            listing: Some(Listing::default()),
+            works_at: now,
+            pings: Pings {
+                next_at: now,
+                sent_at: None,
+                unheard: 0,
+            },
+            account: None,
+            memo: Memo::default(),
+            tail: Vec::new(),
+            received: Traffic::default(),
+            active_at: now,
+            info_bytes: 0,
+            drops_logged: 0,
+        };
+        route.log(Level::Info, "Route connection created", context);
+        route
+    }
+
+    /// Follows an order of the membership.
+    pub fn follow(&mut self, order: &LinkOrder, context: &mut Context<'_>) -> Handled {
+        match order {
+            LinkOrder::Send(line) => self.send(line, context),
+            LinkOrder::Close(Dismissal::Replaced) => return Err(CloseReason::DuplicateRoute),
+            LinkOrder::Close(Dismissal::Removed) => return Err(CloseReason::RouteRemoved),
+            LinkOrder::Close(Dismissal::Renamed) => return Err(CloseReason::ClusterNameConflict),
+        }
+        Ok(())
+    }
+
+    /// The server has these new or changed accounts.
+    pub fn note_accounts(
+        &mut self,
+        accounts: impl Iterator<Item = AccountId>,
+        context: &mut Context<'_>,
+    ) {
+        for account in accounts {
+            let name = context.settings.accounts.name(account);
+            self.wishes.account_has_come(name);
+        }
+        self.work(context);
+    }
+
+    pub fn record(&self, router: &Router) -> RouteRecord {
+        let (slot, outboxes) = (self.endpoint.id.slot, &router.outboxes);
+        let sent_at = outboxes.delivered_at(slot).unwrap_or(Now::ZERO);
+        RouteRecord {
+            facts: self.facts.clone(),
+            started_at: self.endpoint.started_at,
+            active_at: self.active_at.max(sent_at),
+            pending: outboxes.pending(slot),
+            received: self.received,
+            sent: outboxes.traffic(slot),
+            dropped: router.links.get(slot).map_or(0, |link| link.dropped),
+            subscriptions: self.wishes.applied().len(),
+        }
+    }
+
+    /// The subscriptions of the other server among `count` patterns from the number `from` on, and
+    /// the number to go on with.
+    pub fn subscriptions(
+        &self,
+        from: u32,
+        count: u32,
+        router: &Router,
+    ) -> (Vec<RemoteSubscription>, Option<u32>) {
+        let mut found = Vec::new();
+        let applied = self.wishes.applied();
+        let next = applied.describe(router.interest(), from, count, |account, pattern, queue| {
+            let (pattern, queue) = (pattern.into(), queue.into());
+            found.push(RemoteSubscription {
+                account,
+                pattern,
+                queue,
+            });
+        });
+        (found, next)
+    }
+
+    /// Publishes messages of the other server. Returns how many the budget sufficed for.
+    #[inline]
+    fn publish(
+        &mut self,
+        account: &[u8],
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        let mut count = run.count;
+        if let Some(account) = self.account_named(account, context) {
+            let sender = Sender::new(context.router.mesh.shard(), self.endpoint.id);
+            let publisher = Publisher {
+                sender,
+                scope: Scope::new(account, Audience::ROUTED),
+                echo: true,
+                memo: &mut self.memo,
+            };
+            let routed = context
+                .router
+                .publish_routed(publisher, run, shared, groups);
+            count = routed.count;
+            for one in run.singly().take(count).take_while(|_| routed.is_response) {
+                let (router, services) = (&mut *context.router, &mut *context.services);
+                services.respond_from_link(router, account, sender, &one.first, shared);
+            }
+        } else {
+            context.router.counters.dropped_no_interest += count as u64;
+            let text = format!("Unknown account {} for a routed message", quoted(account));
+            self.endpoint.log_seldom(&text, context);
+            context.router.charge(price::ERROR);
+        }
+        context.router.charge(count * price::OPERATION);
+        context
+            .router
+            .counters
+            .from_links
+            .count_run(count, run.first.size());
+        self.received.count_run(count, run.first.size());
+        count
+    }
+
+    /// The account that a line names. The lines of a pinned account have an empty name.
+    #[inline]
+    fn account_named(&mut self, name: &[u8], context: &mut Context<'_>) -> Option<AccountId> {
+        match &self.account {
+            Some((last, account)) if last == name => Some(*account),
+            _ => {
+                context.router.charge(price::LOOK_UP);
+                let pinned = self.facts.share.pinned_account().map(str::as_bytes);
+                let account = context.settings.accounts.named(pinned.unwrap_or(name))?;
+                self.account = Some((name.to_vec(), account));
+                Some(account)
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn handle(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
+        context.router.charge(price::OPERATION);
+        match op {
+            RouteOp::Messages { account, run } => {
+                self.publish(account, &run, None, Groups::default(), context);
+            }
+            RouteOp::LooseMessage {
+                account,
+                groups,
+                message,
+            } => {
+                let mut tail = std::mem::take(&mut self.tail);
+                let run = Run::of_one(message.tighten(&mut tail));
+                context.router.charge(run.first.tail.len() / price::COPIED);
+                self.publish(account, &run, None, groups, context);
+                if tail.capacity() <= BATCH_BYTES {
+                    self.tail = tail;
+                }
+            }
+            RouteOp::Interest(announced) => self.note_interest(announced, context),
+            RouteOp::Ping => match &mut self.listing {
+                Some(listing) => listing.has_ping = true,
+                None => self.send(reply::PONG, context),
+            },
+            RouteOp::Pong => {
+                if let Some(sent_at) = self.pings.sent_at.take() {
+                    self.facts.round_trip = round_trip(sent_at, context.now);
+                }
+            }
+            RouteOp::Info(json) => return self.hear_info(json, context),
+            RouteOp::Ignored => {}
+            RouteOp::Err(text) => {
+                let text = format!("Route Error {}", String::from_utf8_lossy(text));
+                self.log(Level::Error, &text, context);
+                return Err(CloseReason::ParseError);
+            }
+            RouteOp::Connect(_) => return Err(self.refuse("CONNECT on an open route", context)),
+        }
+        Ok(())
+    }
+
+    fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) {
+        let account = self.account_named(announced.account, context);
+        let terms = &context.settings.routes.terms;
+        if announced.weight > 0 && !terms.exports(announced.pattern, announced.queue) {
+            context.router.charge(price::PERMISSION);
+            return context.log.debug(|| {
+                let pattern = quoted(announced.pattern);
+                let text =
+                    format!("Can not export {pattern}, ignoring remote subscription request");
+                self.endpoint.line(&text)
+            });
+        }
+        let pinned = self.facts.share.pinned_account();
+        let announced = Announced {
+            account: pinned.map_or(announced.account, str::as_bytes),
+            ..announced
+        };
+        let noted = self.wishes.note(&announced, account, context.router);
+        self.log_ignored(noted, context);
+    }
+
+    fn log_ignored(&self, noted: Result<(), Ignored>, context: &mut Context<'_>) {
+        if let Err(why) = noted {
+            context.router.charge(price::ERROR);
+            let text = format!("A subscription of the remote server is ignored: {why}");
+            self.endpoint.log_seldom(&text, context);
+        }
+    }
+
+    fn hear_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+        context.router.charge(price::CONNECT + json.len());
+        self.info_bytes += size_of::<RouteInfo>() + json.len();
+        if self.info_bytes > INFO_BYTES_MAX {
+            return Err(self.refuse("Too many INFO protocols", context));
+        }
+        let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
+            return Err(self.refuse("Invalid INFO", context));
+        };
+        if info.server_id == self.facts.server_id && info.route_acc_add_reqid.is_empty() {
+            self.facts.import.clone_from(&info.import);
+            if self.facts.export != info.export {
+                // The other server has ignored what it did not export before.
+                self.facts.export.clone_from(&info.export);
+                self.list_again(None, context);
+            }
+        }
+        self.report(LinkNews::Info(info), context);
+        Ok(())
+    }
+
+    fn list_again(&mut self, before: Option<LinkTerms>, context: &mut Context<'_>) {
+        let listing = self.listing.get_or_insert_default();
+        listing.cursor = Cursor::default();
+        listing.before = listing.before.take().or(before);
+        self.works_at = context.now;
+        context.requests.changed.push(self.endpoint.id);
+    }
+
+    /// Goes on with long work, as far as the budget, the lanes and the outbox allow.
+    fn work(&mut self, context: &mut Context<'_>) {
+        let slot = self.endpoint.id.slot;
+        self.works_at = loop {
+            let router = &mut *context.router;
+            if self.wishes.has_to_apply() {
+                if router.mesh.is_congested() {
+                    break context.now.after(LISTING_PAUSE);
+                }
+                let applied = self.wishes.apply_next(router);
+                self.log_ignored(applied, context);
+            } else if let Some(listing) = &mut self.listing {
+                if router.outboxes.pending(slot) > LISTING_BYTES_MAX {
+                    break context.now.after(LISTING_PAUSE);
+                }
+                if !Linking(router).tell_next(slot, &mut listing.cursor, listing.before.as_ref())
+                    && self.listing.take().is_some_and(|listing| listing.has_ping)
+                {
+                    self.send(reply::PONG, context);
+                }
+            } else {
+                break Now::NEVER;
+            }
+            if context.router.is_spent() {
+                break context.now;
+            }
+        };
+    }
+
+    /// Logs why the link is closed, and tells the other server.
+    #[cold]
+    fn refuse(&self, why: &str, context: &mut Context<'_>) -> CloseReason {
+        self.log(Level::Error, why, context);
+        self.send(format!("-ERR '{why}'\r\n").as_bytes(), context);
+        CloseReason::ProtocolViolation
+    }
+
+    fn send(&self, line: &[u8], context: &mut Context<'_>) {
+        Linking(context.router).write(self.endpoint.id.slot, line);
+    }
+
+    fn report(&self, news: LinkNews, context: &mut Context<'_>) {
+        context.requests.links.push((self.endpoint.number, news));
+    }
+
+    fn log(&self, level: Level, text: &str, context: &mut Context<'_>) {
+        context.log.add(level, self.endpoint.line(text));
+    }
+
+    #[cold]
+    fn trace(&self, op: &[u8], context: &mut Context<'_>) {
+        let line = op.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let text = format!("<<- [{}]", String::from_utf8_lossy(line.trim_ascii_end()));
+        context.log.trace(|| self.endpoint.line(&text));
+    }
+}
+
+impl Ingest for Route {
+    fn carry(&mut self) -> &mut Carry {
+        &mut self.carry
+    }
+
+    fn is_open(&self) -> bool {
+        true
+    }
+
+    fn handle_all(
+        &mut self,
+        bytes: &[u8],
+        whole: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        let limits = RouteLimits {
+            names_accounts: self.facts.share.pinned_account().is_none(),
+            payload: context.settings.routes.terms.pending_max,
+            takes_runs: whole.is_none() && !context.log.trace,
+        };
+        let (mut taken, received_before) = (0, self.received.messages);
+        while taken < bytes.len() {
+            let (op, len) = match parser::parse(&bytes[taken..], &limits) {
+                Ok(RouteStep::Op(op, len)) => (op, len),
+                Ok(RouteStep::More(wanted)) => {
+                    self.carry.want(wanted);
+                    break;
+                }
+                Err(error) => return Err(self.refuse(&error.to_string(), context)),
+            };
+            if context.log.trace && !matches!(op, RouteOp::Connect(_)) {
+                self.trace(&bytes[taken..], context);
+            }
+            if let RouteOp::Messages { account, run } = op {
+                let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
+                let count =
+                    self.publish(account, &run, shared.as_ref(), Groups::default(), context);
+                taken += if count == run.count {
+                    len
+                } else {
+                    len / run.count * count
+                };
+            } else {
+                self.handle(op, context)?;
+                taken += len;
+            }
+            if context.router.is_spent() {
+                break;
+            }
+        }
+        if self.received.messages != received_before {
+            self.active_at = context.now;
+        }
+        Ok(taken)
+    }
+}

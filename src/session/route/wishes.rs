@@ -1,0 +1,221 @@
+//! What the server behind a link has announced. *When a subscription begins or ends there.*
+//!
+//! Most of it goes straight into the shard's interest. Two kinds are kept here by name, too:
+//! - Interest in an account that this server does not have yet. The account may come with a reload,
+//!   or with its first client in operator mode, and the other server will not say it again.
+//! - Interest of leaf nodes behind the other server. It begins and ends for each origin, and the
+//!   shard's interest has the sum.
+//!
+//! Invariant: both together take at most `max_interest` bytes. Further interest is ignored.
+
+use crate::base::budget::price;
+use crate::base::ids::{AccountId, Slot};
+use crate::interest::{Interest, LinkInterest, RemoteWish};
+use crate::protocol::route::{Announced, WEIGHT_MAX};
+use crate::router::{Linking, Router};
+use crate::subject::Pattern;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
+const ENTRY_BYTES: usize = 128;
+const TOKEN_BYTES: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Wishes {
+    applied: LinkInterest,
+    kept: BTreeMap<Name, Origins>,
+    /// For accounts that have come: the last kept name that has been applied.
+    to_apply: Vec<Name>,
+    bytes: usize,
+    pub(super) bytes_max: usize,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    account: Box<[u8]>,
+    pattern: Box<[u8]>,
+    queue: Box<[u8]>,
+}
+
+/// Weights by origin. The server's own clients have the empty one.
+#[derive(Debug, Default)]
+struct Origins {
+    weights: BTreeMap<Box<[u8]>, u32>,
+    sum: u64,
+}
+
+/// Why interest is ignored, for the log.
+pub(super) type Ignored = &'static str;
+
+const TOO_MANY_BYTES: Ignored = "the route has more than max_interest allows";
+
+impl Wishes {
+    pub(super) fn new(link: Slot, bytes_max: usize) -> Wishes {
+        Wishes {
+            applied: LinkInterest::new(link),
+            kept: BTreeMap::new(),
+            to_apply: Vec::new(),
+            bytes: 0,
+            bytes_max,
+        }
+    }
+
+    pub(super) fn applied(&self) -> &LinkInterest {
+        &self.applied
+    }
+
+    /// Takes in one line. `account` is `None` if this server has no account of that name.
+    pub(super) fn note(
+        &mut self,
+        announced: &Announced<'_>,
+        account: Option<AccountId>,
+        router: &mut Router,
+    ) -> Result<(), Ignored> {
+        let pattern = Pattern::new(announced.pattern).ok_or("its subject is invalid")?;
+        let queue = announced.queue;
+        let wish = account.map(|account| RemoteWish {
+            account,
+            pattern,
+            queue,
+        });
+        let name = || Name {
+            account: announced.account.into(),
+            pattern: announced.pattern.into(),
+            queue: queue.into(),
+        };
+        let is_kept = !self.kept.is_empty() && self.kept.contains_key(&name());
+        let weight = match wish {
+            Some(_) if announced.origin.is_empty() && !is_kept => announced.weight,
+            _ => {
+                router.charge(price::SUBSCRIPTION);
+                self.keep(name(), announced, wish.as_ref(), router.interest())?
+            }
+        };
+        wish.map_or(Ok(()), |wish| self.apply(&wish, weight, router))
+    }
+
+    /// Notes the weight of one origin. Returns the sum over all origins.
+    fn keep(
+        &mut self,
+        name: Name,
+        announced: &Announced<'_>,
+        wish: Option<&RemoteWish<'_>>,
+        interest: &Interest,
+    ) -> Result<u32, Ignored> {
+        let names = ENTRY_BYTES + name.account.len() + name.pattern.len() + name.queue.len();
+        let mut origins = self.kept.remove(&name).unwrap_or_else(|| {
+            let mut origins = Origins::default();
+            let own = wish.map_or(0, |wish| self.applied.weight(interest, wish));
+            self.bytes += names * usize::from(origins.set(b"", own));
+            origins
+        });
+        let bytes = names + announced.origin.len();
+        let was_there = origins.weights.contains_key(announced.origin);
+        let has_room = was_there || announced.weight == 0 || self.bytes + bytes <= self.bytes_max;
+        if has_room {
+            self.bytes += bytes * usize::from(origins.set(announced.origin, announced.weight));
+            self.bytes -= bytes * usize::from(was_there);
+        }
+        let sum = origins.weight();
+        if origins.sum > 0 {
+            self.kept.insert(name, origins);
+        }
+        has_room.then_some(sum).ok_or(TOO_MANY_BYTES)
+    }
+
+    fn apply(
+        &mut self,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+        router: &mut Router,
+    ) -> Result<(), Ignored> {
+        let tokens = match wish.pattern.is_literal() {
+            true => 0,
+            false => wish.pattern.token_count(),
+        };
+        let names = wish.pattern.as_bytes().len() + wish.queue.len();
+        let bytes = ENTRY_BYTES + names + tokens * TOKEN_BYTES;
+        let is_full = weight > 0 && self.bytes + bytes > self.bytes_max;
+        if is_full && self.applied.weight(router.interest(), wish) == 0 {
+            return Err(TOO_MANY_BYTES);
+        }
+        let was_there = Linking(router).want(&mut self.applied, wish, weight);
+        let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
+        self.bytes += bytes * usize::from(weight > 0);
+        self.bytes -= bytes * usize::from(was_there);
+        Ok(())
+    }
+
+    /// This server has an account with this name now.
+    pub(super) fn account_has_come(&mut self, account: &str) {
+        let before_all = Name {
+            account: account.as_bytes().into(),
+            ..Name::default()
+        };
+        if self.next_kept(&before_all).is_some() {
+            self.to_apply.push(before_all);
+        }
+    }
+
+    /// Whether [`Wishes::apply_next`] has something to do.
+    pub(super) fn has_to_apply(&self) -> bool {
+        !self.to_apply.is_empty()
+    }
+
+    /// Applies one kept name of an account that has come.
+    pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
+        router.charge(price::SUBSCRIPTION);
+        let last = self.to_apply.pop();
+        let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {
+            return Ok(());
+        };
+        let (name, weight) = (name.clone(), origins.weight());
+        let account = router.interest().accounts().named(&name.account);
+        let mut applied = Ok(());
+        if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
+            let wish = RemoteWish {
+                account,
+                pattern,
+                queue: &name.queue,
+            };
+            applied = self.apply(&wish, weight, router);
+        }
+        self.to_apply.push(name);
+        applied
+    }
+
+    /// The kept name that follows `last` in the same account.
+    fn next_kept(&self, last: &Name) -> Option<(&Name, &Origins)> {
+        let mut later = self.kept.range((Bound::Excluded(last), Bound::Unbounded));
+        later
+            .next()
+            .filter(|(name, _)| name.account == last.account)
+    }
+
+    /// Ends interest, as much as the budget allows. Returns whether all has ended.
+    pub(super) fn end_some(&mut self, router: &mut Router) -> bool {
+        while !router.is_spent()
+            && let Some((_, origins)) = self.kept.pop_first()
+        {
+            router.charge(price::OPERATION * origins.weights.len());
+        }
+        Linking(router).end_some(&mut self.applied) && self.kept.is_empty()
+    }
+}
+
+impl Origins {
+    /// Returns whether the origin has a weight now.
+    fn set(&mut self, origin: &[u8], weight: u32) -> bool {
+        self.sum -= u64::from(self.weights.remove(origin).unwrap_or(0));
+        if weight > 0 {
+            self.weights.insert(origin.into(), weight);
+            self.sum += u64::from(weight);
+        }
+        weight > 0
+    }
+
+    fn weight(&self) -> u32 {
+        u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX)
+    }
+}

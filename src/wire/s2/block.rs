@@ -1,0 +1,128 @@
+//! Decodes one block of S2. *Hot path* of compressed routes.
+//!
+//! A block is the length of its content, then elements: literal bytes, or a copy of earlier
+//! content. S2 adds one element to those of Snappy: a short copy with the offset 0 repeats the last
+//! offset, and may be long (the format's description in `klauspost/compress`).
+
+pub(super) const CORRUPT: &str = "corrupt input";
+
+/// Writes the content of a block into the empty buffer `plain`.
+///
+/// # Errors
+/// If the block is damaged, or its content is longer than `len_max`.
+pub(super) fn decode(
+    block: &[u8],
+    len_max: usize,
+    plain: &mut Vec<u8>,
+) -> Result<(), &'static str> {
+    let mut input = Input(block);
+    let len = input.varint().ok_or(CORRUPT)?;
+    if len > len_max {
+        return Err("a block is too large");
+    }
+    plain.reserve(len);
+    let is_whole = elements(input, len, plain).is_some() && plain.len() == len;
+    is_whole.then_some(()).ok_or(CORRUPT)
+}
+
+fn elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()> {
+    let mut offset = 0;
+    while let Some(tag) = input.number(1) {
+        let (room, upper) = (len - plain.len(), tag >> 2);
+        let count = match tag & 3 {
+            0 => {
+                let count = match upper {
+                    ..60 => upper,
+                    _ => input.number(upper - 59)?,
+                } + 1;
+                plain.extend_from_slice(input.take(count).filter(|_| count <= room)?);
+                continue;
+            }
+            1 => match (upper >> 3) << 8 | input.number(1)? {
+                0 => input.repeated_len(upper & 7)?,
+                near => {
+                    offset = near;
+                    (upper & 7) + 4
+                }
+            },
+            far => {
+                offset = input.number(if far == 2 { 2 } else { 4 })?;
+                upper + 1
+            }
+        };
+        if offset == 0 || count > room {
+            return None;
+        }
+        // The copy may overlap its own output. Each step doubles what can be copied at once.
+        let (from, end) = (plain.len().checked_sub(offset)?, plain.len() + count);
+        while plain.len() < end {
+            let step = (plain.len() - from).min(end - plain.len());
+            plain.extend_from_within(from..from + step);
+        }
+    }
+    Some(())
+}
+
+struct Input<'a>(&'a [u8]);
+
+impl<'a> Input<'a> {
+    fn take(&mut self, count: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..count)
+    }
+
+    /// A number of at most four bytes, the lowest first.
+    fn number(&mut self, bytes: usize) -> Option<usize> {
+        let digits = self.take(bytes)?.iter().rev();
+        Some(digits.fold(0, |number, byte| number << 8 | usize::from(*byte)))
+    }
+
+    fn varint(&mut self) -> Option<usize> {
+        let mut number = 0;
+        for shift in (0..35).step_by(7) {
+            let byte = self.number(1)?;
+            number |= (byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    /// The length of a copy that repeats the last offset.
+    fn repeated_len(&mut self, code: usize) -> Option<usize> {
+        Some(match code {
+            ..=4 => code + 4,
+            5 => self.number(1)? + 8,
+            6 => self.number(2)? + 260,
+            _ => self.number(3)? + 65_540,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn decoded(block: &[u8]) -> Result<Vec<u8>, &'static str> {
+        let mut plain = Vec::new();
+        decode(block, 1 << 20, &mut plain).map(|()| plain)
+    }
+
+    #[test]
+    fn a_repeat_copies_from_the_last_offset() {
+        // `ab`, four bytes from offset 2, then 10 more from the same offset.
+        let block = b"\x10\x04ab\x01\x02\x15\x00\x02";
+        assert_eq!(decoded(block), Ok(b"ab".repeat(8)));
+        assert_eq!(decoded(b"\x06\x04ab\x01\x00"), Err(CORRUPT));
+    }
+
+    proptest! {
+        #[test]
+        fn no_block_is_longer_than_it_says(len in 0..128u8, elements: Vec<u8>) {
+            if let Ok(plain) = decoded(&[&[len][..], &elements].concat()) {
+                prop_assert_eq!(plain.len(), usize::from(len));
+            }
+        }
+    }
+}

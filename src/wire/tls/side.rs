@@ -1,0 +1,115 @@
+//! The two sides of a TLS connection, which have different types in rustls. The server is a client
+//! on the routes that it dials.
+
+use rustls::client::{ClientConnectionData, UnbufferedClientConnection};
+use rustls::kernel::KernelConnection;
+use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
+use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
+use rustls::{CommonState, ConnectionTrafficSecrets, Error, ExtractedSecrets, ProtocolVersion};
+
+/// A connection during its handshake.
+pub(super) enum Side {
+    Server(Box<UnbufferedServerConnection>),
+    Client(Box<UnbufferedClientConnection>),
+}
+
+/// What rustls has done in one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// It has written a message.
+    Wrote,
+    GoesOn,
+    /// It needs more bytes, or the handshake is finished.
+    Blocked,
+    Closed,
+}
+
+/// Makes the next keys of an established connection.
+pub(super) enum Keys {
+    Server(KernelConnection<ServerConnectionData>),
+    Client(KernelConnection<ClientConnectionData>),
+}
+
+/// The number of the next record, and its key.
+type Renewed = Result<(u64, ConnectionTrafficSecrets), Error>;
+
+impl Side {
+    pub(super) fn state(&self) -> &CommonState {
+        match self {
+            Side::Server(connection) => connection,
+            Side::Client(connection) => connection,
+        }
+    }
+
+    /// Lets rustls make one step. Also returns how many of the `seen` bytes it has used up.
+    pub(super) fn step(
+        &mut self,
+        seen: &mut [u8],
+        outgoing: &mut Vec<u8>,
+    ) -> Result<(Outcome, usize), Error> {
+        match self {
+            Side::Server(connection) => follow(connection.process_tls_records(seen), outgoing),
+            Side::Client(connection) => follow(connection.process_tls_records(seen), outgoing),
+        }
+    }
+
+    pub(super) fn into_keys(self) -> Result<(ExtractedSecrets, Keys), Error> {
+        Ok(match self {
+            Side::Server(connection) => {
+                let (secrets, keys) = connection.dangerous_into_kernel_connection()?;
+                (secrets, Keys::Server(keys))
+            }
+            Side::Client(connection) => {
+                let (secrets, keys) = connection.dangerous_into_kernel_connection()?;
+                (secrets, Keys::Client(keys))
+            }
+        })
+    }
+}
+
+impl Keys {
+    pub(super) fn protocol_version(&self) -> ProtocolVersion {
+        match self {
+            Keys::Server(keys) => keys.protocol_version(),
+            Keys::Client(keys) => keys.protocol_version(),
+        }
+    }
+
+    pub(super) fn update_rx_secret(&mut self) -> Renewed {
+        match self {
+            Keys::Server(keys) => keys.update_rx_secret(),
+            Keys::Client(keys) => keys.update_rx_secret(),
+        }
+    }
+
+    pub(super) fn update_tx_secret(&mut self) -> Renewed {
+        match self {
+            Keys::Server(keys) => keys.update_tx_secret(),
+            Keys::Client(keys) => keys.update_tx_secret(),
+        }
+    }
+}
+
+fn follow<Data>(
+    UnbufferedStatus { discard, state }: UnbufferedStatus<'_, '_, Data>,
+    outgoing: &mut Vec<u8>,
+) -> Result<(Outcome, usize), Error> {
+    let outcome = match state? {
+        ConnectionState::EncodeTlsData(mut message) => {
+            let start = outgoing.len();
+            if let Err(EncodeError::InsufficientSize(size)) = message.encode(&mut []) {
+                outgoing.resize(start + size.required_size, 0);
+                let written = message.encode(&mut outgoing[start..]).unwrap_or_default();
+                outgoing.truncate(start + written);
+            }
+            Outcome::Wrote
+        }
+        ConnectionState::TransmitTlsData(sent) => {
+            sent.done();
+            Outcome::GoesOn
+        }
+        ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_) => Outcome::Blocked,
+        _ => Outcome::Closed,
+    };
+    Ok((outcome, discard))
+}

@@ -1,0 +1,172 @@
+//! What the monitor and the system account show of a cluster.
+
+use crate::mesh::Kind::{NatsServer, Trunkline};
+use crate::mesh::{Config, Mesh, QUIET, TRIOS, links, page, poll, received, say, user};
+use crate::support::http;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+const SYSTEM: &str = "accounts { SYS { users: [{user: sys, password: sys}] }, A { users: [{user: a, password: a}] } }\n\
+                      system_account: SYS";
+
+fn keys(object: &Value) -> BTreeSet<String> {
+    object
+        .as_object()
+        .expect("an object")
+        .keys()
+        .cloned()
+        .collect()
+}
+
+#[test]
+fn routez_and_varz_have_the_fields_and_figures_of_nats_server() {
+    let mesh = Mesh::new(&[Trunkline(3), NatsServer], Config::default());
+    let subscribers = [0, 1].map(|index| mesh.subscriber(index, QUIET, &["a.*", "b q"]));
+    let carrier = |server| {
+        let routez = page(server, "/routez?subs=detail");
+        let mut links = routez["routes"].as_array().expect("a list").iter();
+        links
+            .find(|link| link.to_string().contains("\"qgroup\":\"q\""))
+            .cloned()
+    };
+    assert!(poll(|| mesh
+        .servers
+        .iter()
+        .all(|server| carrier(server).is_some())));
+    for server in &mesh.servers {
+        say(&mut server.join(QUIET), &"PUB a.1 3\r\nabc\r\n".repeat(5));
+    }
+    assert!(poll(|| mesh.servers.iter().all(
+        |server| carrier(server).is_some_and(|link| link["in_msgs"] == 5)
+    )));
+    let [ours, theirs] = [0, 1].map(|index| carrier(&mesh.servers[index]).expect("the link"));
+    let own = ["dropped_msgs", "remote_version", "shard"].map(str::to_owned);
+    assert_eq!(keys(&ours), &keys(&theirs) | &own.into());
+    for key in [
+        "in_msgs",
+        "out_msgs",
+        "in_bytes",
+        "out_bytes",
+        "pending_size",
+        "compression",
+    ] {
+        assert_eq!(ours[key], theirs[key], "{key}");
+    }
+    assert_eq!(
+        [&ours["remote_name"], &ours["did_solicit"]],
+        [&json!("s1"), &json!(false)]
+    );
+    let queued = |link: &Value| {
+        let mut details = link["subscriptions_list_detail"]
+            .as_array()
+            .expect("a list")
+            .iter();
+        let mut detail = details
+            .find(|one| one["qgroup"] == "q")
+            .expect("the queue")
+            .clone();
+        assert_eq!(detail["cid"].take(), link["rid"]);
+        detail
+    };
+    assert_eq!(queued(&ours), queued(&theirs));
+    let [ours, theirs] = [0, 1].map(|index| page(&mesh.servers[index], "/varz"));
+    assert_eq!(
+        &keys(&ours["cluster"]) | &["urls".to_owned()].into(),
+        keys(&theirs["cluster"])
+    );
+    for key in ["routes", "remotes", "in_client_msgs", "out_client_msgs"] {
+        assert_eq!(ours[key], theirs[key], "{key}");
+    }
+    assert!(ours["in_msgs"].as_u64() >= Some(10) && ours["out_msgs"].as_u64() >= Some(15));
+    drop(subscribers);
+}
+
+#[test]
+fn all_servers_answer_a_ping_of_the_system_account() {
+    for kinds in TRIOS {
+        let mesh = Mesh::new(&kinds, Config::more(SYSTEM));
+        for index in 0..3 {
+            let mut admin = mesh.subscriber(index, &user("sys"), &["inbox"]);
+            mesh.settle(&user("sys"));
+            for (request, filter) in [("", ""), (".ROUTEZ", r#"{"cluster":"C"}"#)] {
+                admin.publish(
+                    &format!("$SYS.REQ.SERVER.PING{request} inbox"),
+                    filter.as_bytes(),
+                );
+                let mut names = BTreeSet::new();
+                for _ in 0..3 {
+                    let answer: Value =
+                        serde_json::from_slice(&admin.message().expect("an answer").body)
+                            .expect("JSON");
+                    let routes = [&answer["statsz"]["routes"], &answer["data"]["routes"]];
+                    assert_eq!(
+                        routes.iter().find_map(|list| list.as_array()).map(Vec::len),
+                        Some(8)
+                    );
+                    assert_eq!(answer["server"]["cluster"], "C");
+                    names.insert(answer["server"]["name"].to_string());
+                }
+                assert_eq!(names.len(), 3);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_request_about_its_own_user_has_one_answer() {
+    for kinds in TRIOS {
+        let mesh = Mesh::new(&kinds, Config::more(SYSTEM));
+        for index in 0..3 {
+            let mut client = mesh.subscriber(index, &user("a"), &["inbox"]);
+            client.publish("$SYS.REQ.USER.INFO inbox", b"");
+            let answer: Value =
+                serde_json::from_slice(&client.message().expect("an answer").body).expect("JSON");
+            assert_eq!(answer["data"]["user"], "a");
+            mesh.settle(&user("sys"));
+            assert_eq!(received(&mut client), []);
+        }
+    }
+}
+
+#[test]
+fn events_of_one_server_reach_an_administrator_on_another() {
+    for kinds in TRIOS {
+        let mesh = Mesh::new(&kinds, Config::more(SYSTEM));
+        let mut admin = mesh.subscriber(1, &user("sys"), &["$SYS.ACCOUNT.A.CONNECT"]);
+        mesh.settle(&user("sys"));
+        for (index, server) in mesh.servers.iter().enumerate() {
+            let _client = server.join(&user("a"));
+            let event: Value =
+                serde_json::from_slice(&admin.message().expect("an event").body).expect("JSON");
+            assert_eq!(event["server"]["name"], format!("s{index}"));
+        }
+    }
+}
+
+#[test]
+fn health_includes_the_mesh_on_request() {
+    let mut mesh = Mesh::new(&[Trunkline(1), Trunkline(2)], Config::default());
+    let monitor = mesh.servers[1].monitor();
+    let get = |path| http::get(monitor, path).expect("the monitor answers");
+    assert!(poll(|| get("/healthz?mesh=true").status == 200));
+    assert!(
+        links(&mesh.servers[1])
+            .iter()
+            .all(|link| link["is_configured"] == true)
+    );
+    let port = mesh.remove(0).route_port().port();
+    assert!(poll(|| get("/healthz?mesh=true").json()["error"]
+        == format!("no server answers at localhost:{port}")));
+    assert_eq!(
+        [get("/healthz?mesh=true").status, get("/healthz").status],
+        [503, 200]
+    );
+    let metrics = get("/metrics").text();
+    let gauge = metrics
+        .lines()
+        .find(|line| line.starts_with("trunkline_cluster_routes_unreachable"));
+    assert!(
+        gauge.is_some_and(|line| line.ends_with(" 1.0")),
+        "{gauge:?}"
+    );
+}
