@@ -350,7 +350,8 @@ impl Membership {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
                 if remote.links.is_empty() {
-                    // After an orderly end, the server that had dialled decides whether to dial again.
+                    // After an orderly end, the server that had dialled decides whether to dial
+                    // again.
                     let (is_leaving, is_orderly) = (remote.info.ldm, !remote.was_silent);
                     self.remotes.remove(&server);
                     let is_over = |origin| is_leaving || is_orderly && origin == Origin::Accepted;

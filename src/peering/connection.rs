@@ -146,7 +146,7 @@ impl Connection {
     pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, Broken> {
         loop {
             let read = |op: RouteOp<'_>| match op {
-                RouteOp::Info(json) => Err(serde_json::from_slice(json).ok()),
+                RouteOp::Info(json) => Err(serde_json::from_slice::<Box<_>>(json).ok()),
                 RouteOp::Ping => Ok(reply::PONG),
                 RouteOp::Pong | RouteOp::Ignored => Ok(&b""[..]),
                 _ => Err(None),
@@ -155,12 +155,13 @@ impl Connection {
             self.opened.0.drain(..len);
             match answer_or_info {
                 Ok(answer) => self.send(answer).await?,
-                Err(info) => return info.ok_or(Broken::Unexpected),
+                Err(info) => return info.map(|info| *info).ok_or(Broken::Unexpected),
             }
         }
     }
 
-    /// Waits until the other server begins with anything but an error. The bytes stay for the shard.
+    /// Waits until the other server begins with anything but an error. The bytes stay for the
+    /// shard.
     pub(super) async fn expect_consent(&mut self) -> Result<(), Broken> {
         while self.opened.0.is_empty() {
             self.receive().await?;

@@ -161,7 +161,8 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
     shared.change(|membership, now| membership.dial_failed(dial.id, &failure, now));
 }
 
-/// The addresses to try. A name is looked up anew each time, and the first of its addresses changes.
+/// The addresses to try. A name is looked up anew each time, and the first of its addresses
+/// changes.
 async fn addresses(shared: &Shared, dial: &Dial) -> Vec<SocketAddr> {
     if let Some(address) = dial.address {
         return vec![address];

@@ -128,8 +128,8 @@ impl Router {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers messages of another shard whose answer names links of this one. Returns how many had
-    /// a recipient, and how many the budget sufficed for.
+    /// Delivers messages of another shard whose answer names links of this one. Returns how many
+    /// had a recipient, and how many the budget sufficed for.
     #[inline(never)]
     pub(super) fn receive_for_links(
         &mut self,
@@ -196,7 +196,8 @@ impl<W: Watch> Delivering<'_, W> {
         stand_in.is_some_and(|number| self.deliver_to_member(copy, fanout, group, number))
     }
 
-    /// The link behind which the member with this number is, or the next one that takes the message.
+    /// The link behind which the member with this number is, or the next one that takes the
+    /// message.
     fn pick_link(
         &self,
         copy: &Copy<'_>,

@@ -320,8 +320,8 @@ impl Router {
         known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
     }
 
-    /// Announces to the other shards and servers that messages of an account whose subjects begin with `prefix`
-    /// are responses for this shard.
+    /// Announces to the other shards and servers that messages of an account whose subjects begin
+    /// with `prefix` are responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.interest.expect_responses(account, prefix);
         let (pattern, queue) = (&[prefix, b">"].concat(), b"");

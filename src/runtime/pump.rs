@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `shard_io` | the shard, its ring and its sockets: what the steps of a turn work on |
 //! | `handshakes` | connections whose sessions have not begun |
+//! | `uncounted` | the server's own connection, and links to other servers |
 //! | `receiving`, `unarmed` | from the kernel's receive buffers to the sessions |
 //! | `sending` | from the outboxes to the sockets |
 //! | `closing` | connections whose sessions are over |
@@ -24,6 +25,7 @@ mod receiving;
 mod sending;
 mod shard_io;
 mod unarmed;
+mod uncounted;
 
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;

@@ -23,6 +23,7 @@ use super::lame_duck::LameDuck;
 use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
+use crate::base::budget::price;
 use crate::router::Linking;
 
 /// Long work for all sessions, as far as any is unfinished.
@@ -62,7 +63,7 @@ impl Chores {
         }
         sessions.end_subscriptions();
         Linking(&mut sessions.router).take_back_one();
-        self.informing = self.informing.and_then(|from| sessions.inform_some(from));
+        self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading
             .take_if(|reloading| !reloading.go_on(sessions));
@@ -71,4 +72,17 @@ impl Chores {
         }
         sessions.settle();
     }
+}
+
+/// Sends `INFO` to the clients in the next slots from `from` on. Gives the slot to go on with.
+pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
+    sessions.for_some(from, |sessions, id| {
+        sessions.step(id, |session, context| {
+            if session.send_info(&context.settings.info, context) {
+                context.router.charge(price::ERROR);
+            }
+            Ok(())
+        });
+        true
+    })
 }

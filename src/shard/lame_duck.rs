@@ -4,6 +4,7 @@
 //! Invariant: no step lists all clients. They are told slot by slot, as a chore, and closed in the
 //! same order.
 
+use super::chores::inform_some;
 use super::sessions::Sessions;
 use crate::base::clock::Now;
 use crate::base::ids::{ConnectionId, Slot};
@@ -34,7 +35,7 @@ impl LameDuck {
         let Some(from) = self.warn_from else {
             return;
         };
-        self.warn_from = sessions.inform_some(from);
+        self.warn_from = inform_some(sessions, from);
     }
 
     /// Whether clients are still to be told.

@@ -414,19 +414,6 @@ impl Sessions {
         (end < bound).then_some(end)
     }
 
-    /// Sends `INFO` to the clients in the next slots from `from` on. Gives the slot to go on with.
-    pub(super) fn inform_some(&mut self, from: u32) -> Option<u32> {
-        self.for_some(from, |sessions, id| {
-            sessions.step(id, |session, context| {
-                if session.send_info(&context.settings.info, context) {
-                    context.router.charge(price::ERROR);
-                }
-                Ok(())
-            });
-            true
-        })
-    }
-
     /// Calls `act` for the next sessions of some accounts, from `from` on. Returns the session to
     /// go on with, if there are more. That is a session for which `act` returns `false`: it is not
     /// done yet.

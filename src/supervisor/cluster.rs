@@ -179,7 +179,9 @@ impl Broker<'_> {
             || listening_host(&cluster.host).to_owned(),
             |at| at.host.clone(),
         );
-        let port = advertised.and_then(|at| at.port).unwrap_or(address.port());
+        let port = advertised
+            .and_then(|at| at.port)
+            .unwrap_or_else(|| address.port());
         let url = advertised.map(|_| format!("nats-route://{}/", host_port(&host, port)));
         let websocket = options.websocket.as_ref();
         let websocket = websocket.and_then(|websocket| websocket.advertise.as_ref());

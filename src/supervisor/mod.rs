@@ -67,7 +67,7 @@ use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use threads::{OpenStore, Spawned};
-use watchdog::{Ticker, Watchdog};
+use watchdog::Watchdog;
 
 /// How long the shards may take to close their connections at the end.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -141,8 +141,6 @@ struct Broker<'a> {
     clock: Clock,
     /// `None` if the shards are not pinned, or must stay on their cores.
     pinning: Option<Pinning>,
-    /// `None` if the service manager does not watch the broker.
-    ticker: Option<Ticker>,
     lame_duck: LameDuck,
 }
 
@@ -283,10 +281,9 @@ impl<'a> Broker<'a> {
             services: None,
             listeners,
             service_manager: ServiceManager::new(logger),
-            watchdog: Watchdog::default(),
+            watchdog: Watchdog::new(ticker),
             clock,
             pinning: None,
-            ticker,
             lame_duck: LameDuck::default(),
         };
         broker.start_lookups(keys, callouts, sender.clone())?;
@@ -642,7 +639,7 @@ impl<'a> Broker<'a> {
         self.listeners.remove_files();
         self.service_manager.stopping();
         // From here on only the wait below limits the time.
-        self.ticker = None;
+        self.watchdog = Watchdog::default();
         self.send_to_all(|| Directive::StopAccepting);
         self.send_to_all(|| Directive::ShutDown);
         let mut running = self.shards.len();

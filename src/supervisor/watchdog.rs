@@ -17,9 +17,18 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     silent: ShardSet,
+    /// Says when to ask. `None` if the service manager does not watch the broker.
+    _ticker: Option<Ticker>,
 }
 
 impl Watchdog {
+    pub(super) fn new(ticker: Option<Ticker>) -> Watchdog {
+        Watchdog {
+            silent: ShardSet::default(),
+            _ticker: ticker,
+        }
+    }
+
     /// Whether all shards have answered the last question.
     pub(super) fn may_ask(&self) -> bool {
         self.silent.is_empty()

@@ -451,6 +451,7 @@ impl World {
                 Effect::SendRest(to, rest) => self.post(to, Mail::Rest(rest)),
                 Effect::Drain(_)
                 | Effect::Check(..)
+                | Effect::Link(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)
                 | Effect::File(_) => {}

@@ -107,6 +107,11 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
         "shards pack the items, and check lengths and counts when they do",
     ),
     (
+        "src/protocol/route/greeting.rs",
+        1,
+        "texts, numbers and lists can always be written as JSON",
+    ),
+    (
         "src/session/client_event.rs",
         1,
         "the types have text keys only, which JSON can always hold",

@@ -34,12 +34,27 @@ pub(crate) const LARGE_TYPES: &[(&str, &str, &str)] = &[
     ),
     (
         "monitor",
+        "RouteEntry",
+        "one field for each field of nats-server's page",
+    ),
+    (
+        "monitor",
+        "Statistics",
+        "one field for each field of nats-server's JSON",
+    ),
+    (
+        "monitor",
         "Varz",
         "one field for each field of nats-server's page",
     ),
     (
         "protocol",
         "Fields",
+        "one field for each field of nats-server's `INFO`",
+    ),
+    (
+        "protocol",
+        "RouteInfo",
         "one field for each field of nats-server's `INFO`",
     ),
 ];

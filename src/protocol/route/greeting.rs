@@ -5,7 +5,8 @@
 use crate::model::SubjectRules;
 use serde::{Deserialize, Serialize};
 
-/// The level of the protocol between servers that Trunkline speaks: accounts, and no message traces.
+/// The level of the protocol between servers that Trunkline speaks: accounts, and no message
+/// traces.
 pub const ROUTE_PROTOCOL: i64 = 2;
 
 /// What a server says of itself, or of a server that it has met.

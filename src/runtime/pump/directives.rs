@@ -2,6 +2,7 @@
 //! path.*
 
 use super::Pump;
+use super::uncounted;
 use crate::base::ids::ShardId;
 use crate::base::limits::BUDGET_UNLIMITED;
 use crate::runtime::acceptor::Acceptor;
@@ -92,8 +93,8 @@ impl Pump {
                     self.mailbox.owes_closed_doors = true;
                 }
             }
-            Directive::Host(socket, account) => self.io.host(socket, account),
-            Directive::Link(link) => self.io.link(*link),
+            Directive::Host(socket, account) => uncounted::host(&mut self.io, socket, account),
+            Directive::Link(link) => uncounted::link(&mut self.io, *link),
             Directive::Order(number, order) => Routes::of(shard).follow(number, &order),
             Directive::Run(request) => (request.reply)(shard.run(&request.command)),
             Directive::Move(request) => self.moving.begin(&mut self.io, request),

@@ -8,25 +8,24 @@ use super::handshakes::Handshakes;
 use super::sending::Staging;
 use super::unarmed::Unarmed;
 use crate::base::clock::Now;
-use crate::base::ids::{AccountId, ConnectionId, ShardId};
+use crate::base::ids::{ConnectionId, ShardId};
 use crate::base::limits::CHORE_STEPS;
 use crate::base::log::Record;
 use crate::runtime::balance::{Balance, Loads};
 use crate::runtime::clock::Clock;
-use crate::runtime::directive::{Accepted, Arrival, NewLink};
+use crate::runtime::directive::{Accepted, Arrival};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::idle::Activity;
-use crate::runtime::inbox::{Inbox, Kept, Part};
+use crate::runtime::inbox::Inbox;
 use crate::runtime::pulse::Pulse;
 use crate::runtime::ring::buffers::BUFFERS;
 use crate::runtime::ring::{Event, Ring};
 use crate::runtime::socket::{Socket, Sockets, Transport};
-use crate::shard::{Routes, Shard};
+use crate::shard::Shard;
 use crate::wire::handshake::{Greeting, Relayed};
 use crate::wire::listener::ListenerPolicies;
 use crate::wire::stages::Stages;
 use crate::wire::websocket::codec::Codec;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 /// The input and output of one shard.
@@ -214,36 +213,6 @@ impl ShardIo {
                 self.handshakes.queue(socket);
             }
         }
-    }
-
-    /// Takes in the server's own connection. The acceptor does not count it.
-    pub(super) fn host(&mut self, socket: OwnedFd, account: AccountId) {
-        if self.is_stopping {
-            return;
-        }
-        let id = self.shard.host(account);
-        self.begin_uncounted(id, Transport::new(socket));
-    }
-
-    /// Takes in a link to another server. The acceptor does not count it.
-    pub(super) fn link(&mut self, link: NewLink) {
-        if self.is_stopping {
-            return;
-        }
-        let id = Routes::of(&mut self.shard).adopt(link.facts);
-        let mut transport = Transport::new(link.socket);
-        transport.stages = link.stages;
-        self.begin_uncounted(id, transport);
-        if !link.opened.is_empty() {
-            self.read_next(id, Part::Opened(Kept::new(link.opened)));
-        }
-    }
-
-    fn begin_uncounted(&mut self, id: ConnectionId, mut transport: Transport) {
-        transport.is_counted = false;
-        let socket = self.sockets.insert(id, transport);
-        socket.is_receiving = true;
-        self.ring.receive(socket.descriptor(), id);
     }
 
     /// The socket of a connection that is known to have one.

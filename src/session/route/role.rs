@@ -14,8 +14,8 @@ use crate::session::settings::Settings;
 use std::time::Duration;
 
 impl Route {
-    /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind many
-    /// messages.
+    /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
+    /// many messages.
     fn ping(&mut self, context: &mut Context<'_>) -> Handled {
         let settings = &context.settings.routes;
         if self.pings.unheard > settings.ping_max {

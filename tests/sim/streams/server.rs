@@ -368,6 +368,7 @@ impl Server {
                 Effect::File(work) => self.disks.submit(index, work),
                 Effect::Drain(_)
                 | Effect::Check(..)
+                | Effect::Link(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}
             }
