@@ -290,15 +290,12 @@ fn bad_flags_have_gos_errors() {
 
 #[test]
 fn missing_features_are_refused() {
-    for words in [&["--routes", "a"][..], &["--no_advertise"]] {
-        let output = run(BROKER, words);
-        assert_eq!(output.status.code(), Some(1), "{words:?}");
-        assert!(
-            stderr(&output).ends_with(" is not supported yet\n"),
-            "{}",
-            stderr(&output)
-        );
-    }
+    let output = run(BROKER, &["--profile", "6060"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(
+        stderr(&output),
+        "trunkline: --profile is not supported yet\n"
+    );
 }
 
 #[test]

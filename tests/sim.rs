@@ -18,12 +18,16 @@ mod chance;
 mod client;
 #[path = "sim/clock.rs"]
 mod clock;
+#[path = "sim/cluster.rs"]
+mod cluster;
 #[path = "sim/driver.rs"]
 mod driver;
 #[path = "sim/found.rs"]
 mod found;
 #[path = "sim/geography.rs"]
 mod geography;
+#[path = "sim/host.rs"]
+mod host;
 #[path = "sim/knobs.rs"]
 mod knobs;
 #[path = "sim/moves.rs"]
@@ -60,6 +64,7 @@ mod world;
 
 use mutants::Mutant;
 use std::env;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant, SystemTime};
 use trunkline::base::rng::Rng;
@@ -119,4 +124,15 @@ fn run_or_panic(seed: u64) -> Work {
             resume_unwind(panicked);
         }
     }
+}
+
+/// The seeds that `SIM_SEED` or `SIM_SEEDS` ask for, or those below `usual`.
+fn seeds(usual: u64) -> Range<u64> {
+    let text = |name: &str| env::var(name).unwrap_or_default();
+    if let Ok(seed) = text("SIM_SEED").parse() {
+        return seed..seed + 1;
+    }
+    let wanted = text("SIM_SEEDS");
+    let (first, end) = wanted.split_once("..").unwrap_or(("0", &wanted));
+    first.parse().unwrap_or(0)..end.parse().unwrap_or(usual)
 }

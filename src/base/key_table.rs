@@ -65,7 +65,7 @@ impl KeyTable {
         }
     }
 
-    /// Adds a key. It must not be in the table.
+    /// Adds a key. If it is in the table already, it is there twice.
     pub fn insert(&mut self, hash: u64, key: u32) {
         if self.before.is_some() {
             self.move_some();
@@ -84,8 +84,9 @@ impl KeyTable {
         if self.before.is_some() {
             self.move_some();
         }
-        let place = spread(tag_of(hash));
-        let is_it = |slot: &TaggedKey| slot.key == key;
+        let tag = tag_of(hash);
+        let place = spread(tag);
+        let is_it = |slot: &TaggedKey| slot.key == key && slot.tag == tag;
         if let Ok(entry) = self.slots.find_entry(place, is_it) {
             entry.remove();
         } else if let Some(before) = &mut self.before

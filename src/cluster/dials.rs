@@ -88,6 +88,8 @@ pub(super) struct Target {
     pub(super) address: Option<SocketAddr>,
     pub(super) state: State,
     failures: Option<Failures>,
+    /// The last dial has reached this server itself.
+    leads_here: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,6 +164,7 @@ impl Dials {
             address: None,
             state,
             failures: None,
+            leads_here: false,
         });
     }
 
@@ -266,6 +269,7 @@ impl Dials {
         let index = self.targets.iter().position(|target| target.id == id)?;
         let target = &mut self.targets[index];
         let is_configured = target.origin == Origin::Configured;
+        target.leads_here = *failure == DialFailure::Itself;
         let why = match failure {
             DialFailure::Refused(why) | DialFailure::Broken(why) => why,
             DialFailure::Itself | DialFailure::Stranger if !is_configured => {
@@ -327,6 +331,11 @@ impl Dials {
 impl Target {
     pub(super) fn is_for(&self, server: &str) -> bool {
         self.server.as_deref() == Some(server)
+    }
+
+    /// Whether it has yet to lead to a server with all its links.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.state != State::Idle && !self.leads_here
     }
 
     /// Whether its last dial has failed.

@@ -62,6 +62,8 @@ pub struct LinkFacts {
 pub enum LinkNews {
     /// The remote has sent `INFO`, about itself or about another server.
     Info(Box<RouteInfo>),
+    /// The remote has answered the first ping, which follows the list of its subscriptions.
+    Synced,
     /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
     /// may not know.
     Ended { was_silent: bool },

@@ -8,7 +8,7 @@
 //! - A remote is known as long as it has a link.
 //! - Nothing here is called for a server that has not logged in.
 
-use super::dials::{Dial, DialFailure, DialId, Dials, Origin, Presence, State};
+use super::dials::{Dial, DialFailure, DialId, Dials, Origin, Presence, State, Target};
 use super::link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share, fnv1a};
 use crate::base::clock::Now;
 use crate::base::go_text::go_quote;
@@ -84,6 +84,8 @@ pub struct MeshStatus {
     pub links_missing: usize,
     /// Configured routes that lead to no server, as `host:port`.
     pub unreachable: Vec<String>,
+    /// All configured routes lead to servers, and all links have brought their subscriptions.
+    pub is_synced: bool,
 }
 
 /// The cluster, as one server knows it.
@@ -114,6 +116,7 @@ struct Established {
     since: Now,
     /// `None` if the remote has dialled.
     dial: Option<DialId>,
+    is_synced: bool,
 }
 
 impl Membership {
@@ -177,9 +180,13 @@ impl Membership {
             let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
             target.origin == Origin::Configured && target.is_failing() && !is_linked
         });
+        let links = || self.remotes.values().flat_map(|one| one.links.values());
+        let is_awaited = |one: &Target| one.origin == Origin::Configured && one.is_awaited();
         MeshStatus {
+            is_synced: !self.dials.targets.iter().any(is_awaited)
+                && links().all(|one| one.is_synced),
             remotes: self.remotes.len(),
-            links: self.remotes.values().map(|remote| remote.links.len()).sum(),
+            links: links().count(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
         }
@@ -358,6 +365,12 @@ impl Membership {
                     self.dials.forget(&server, is_over);
                 }
             }
+            LinkNews::Synced => {
+                remote
+                    .links
+                    .entry(slot)
+                    .and_modify(|one| one.is_synced = true);
+            }
             LinkNews::Info(info) if !info.gateway.is_empty() => {}
             LinkNews::Info(info) if !info.route_acc_add_reqid.is_empty() => {
                 let text = format!(
@@ -521,10 +534,15 @@ impl Membership {
         });
         let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
         let is_news = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
-        let since = now;
-        let old = remote
-            .links
-            .insert(slot.clone(), Established { link, since, dial });
+        let old = remote.links.insert(
+            slot.clone(),
+            Established {
+                link,
+                since: now,
+                dial,
+                is_synced: false,
+            },
+        );
         if let Some(old) = old {
             self.order(old.link, LinkOrder::Close(Dismissal::Replaced));
         }

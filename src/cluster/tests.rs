@@ -229,3 +229,28 @@ fn clients_get_a_limited_list_of_addresses_with_the_own_ones_first() {
     assert_eq!(urls.all.last().unwrap(), "b:60");
     assert_eq!(urls.all.len(), 63);
 }
+
+#[test]
+fn a_server_is_synced_when_its_routes_have_answered_or_lead_to_itself() {
+    let mut server = server("a", &["b", "a"]);
+    let dial = ask(&mut server, &info("b"));
+    let link = server
+        .dialled(dial, met(info("b")), Now::ZERO)
+        .unwrap()
+        .link;
+    let own = server.next_dial(Now::ZERO).unwrap().id;
+    assert_eq!(
+        server.greeted(own, &info("a"), Now::ZERO),
+        Err(DialFailure::Itself)
+    );
+    server.dial_failed(own, &DialFailure::Itself, Now::ZERO);
+    assert!(!server.status().is_synced);
+    server.hear(link.number, LinkNews::Synced, Now::ZERO);
+    assert!(server.status().is_synced);
+    server.hear(
+        link.number,
+        LinkNews::Ended { was_silent: false },
+        Now::ZERO,
+    );
+    assert!(!server.status().is_synced);
+}

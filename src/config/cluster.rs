@@ -1,7 +1,7 @@
 //! How the server takes part in a cluster.
 //!
 //! *Control path.* Pure. `config::file` reads the block; `cluster` and `peering` work by it. Names
-//! and defaults are nats-server's (`opts.go`), apart from the two limits in bytes.
+//! and defaults are nats-server's (`opts.go`), apart from the last three of [`Cluster`].
 
 use super::host_port::{HostPort, host_port};
 use super::tls::Tls;
@@ -60,6 +60,8 @@ pub struct Cluster {
     pub max_pending: usize,
     /// Bytes that the subscriptions of one connection may take. Further ones are ignored.
     pub max_interest: usize,
+    /// At the start, clients wait until the server knows the subscriptions of those in `routes`.
+    pub awaits_sync: bool,
 }
 
 /// The name and the password of a server.
@@ -117,6 +119,7 @@ impl Default for Cluster {
             write_deadline: None,
             max_pending: 256 << 20,
             max_interest: 1 << 30,
+            awaits_sync: false,
         }
     }
 }

@@ -128,8 +128,8 @@ fn an_error_names_the_malformed_flag() {
 #[test]
 fn unsupported_flags_are_refused_by_name() {
     assert_eq!(
-        error(&["-D", "--routes", "a"]),
-        "--routes is not supported yet"
+        error(&["-D", "--profile", "1"]),
+        "--profile is not supported yet"
     );
     let refused = rows().filter(|row| row.group == Group::Unsupported);
     for name in refused.flat_map(|row| row.flags) {

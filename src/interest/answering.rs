@@ -141,11 +141,13 @@ impl Interest {
         if scope.audience().has_importers() && own.shadows.has_importers(account) {
             scratch.match_layer(patterns, Layer::importers(account), subject, hash);
         }
+        let mut shards = ShardSet::EMPTY;
         if remote.patterns > 0 && scope.audience().has_links() {
+            shards = remote.digest.shards_for(Layer::links(account), bytes);
+            self.budget.charge(bytes.len() / price::REMEMBERED_BYTES);
             scratch.match_layer(patterns, Layer::links(account), subject, hash);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
-        let mut shards = ShardSet::EMPTY;
         let mut has_groups = false;
         for id in &scratch.patterns {
             let wanted = &patterns[*id];

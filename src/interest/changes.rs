@@ -8,9 +8,11 @@
 //!   subscriptions of the same connection with the same sid, which end with it.
 
 use super::cache::Cache;
+use super::digest::Prefixed;
 use super::epochs::Epochs;
 use super::patterns::{Key, Text};
 use super::popularity::announced;
+use super::remote::Remote;
 use super::space::Layer;
 use super::subscribers::{Place, Subscription};
 use super::{Interest, NONE, PatternId, SubscriptionId};
@@ -115,6 +117,12 @@ impl Interest {
         weight: u32,
     ) {
         let key = self.patterns.key(layer, pattern);
+        if layer.is_links()
+            && queue.is_empty()
+            && let Some(prefixed) = Prefixed::new(pattern)
+        {
+            return self.digest(peer, key, prefixed, weight > 0);
+        }
         let id = match self.patterns.find(key) {
             Some(id) => id,
             None if weight == 0 => return,
@@ -132,6 +140,24 @@ impl Interest {
             self.own.groups.set_elsewhere(id, queue, peer, weight);
         }
         self.changed(id, b"", None, &mut |_| {});
+    }
+
+    /// Notes that the links of another shard begin or cease to want a pattern.
+    #[inline(never)]
+    fn digest(&mut self, peer: ShardId, key: Key<'_>, pattern: Prefixed<'_>, is_wanted: bool) {
+        let Remote {
+            digest, patterns, ..
+        } = &mut self.remote;
+        if is_wanted {
+            digest.add(key.layer, pattern, peer);
+            *patterns += 1;
+        } else {
+            *patterns -= usize::from(digest.remove(key.layer, pattern, peer));
+        }
+        self.budget
+            .charge(price::LOOK_UP + key.bytes().len() / price::REMEMBERED_BYTES);
+        self.watches.note(key.layer.account());
+        outdate(&mut self.cache, &mut self.epochs, key);
     }
 
     /// Adds a subscription to a layer.

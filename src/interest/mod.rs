@@ -11,7 +11,7 @@
 //! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
 //! | `patterns`, `trie` | all patterns, and those that match a subject |
 //! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
-//! | `remote`, `ledger` | what other servers want, and what they are told of this one |
+//! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `sketch`, `lookahead`, `once` | answers that are used again |
@@ -23,6 +23,7 @@
 mod answering;
 mod cache;
 mod changes;
+mod digest;
 mod epochs;
 mod fanout;
 mod groups;
@@ -111,7 +112,7 @@ impl Interest {
         Interest {
             patterns: Patterns::new(hasher.clone(), seed),
             own: Subscribers::new(accounts, seed),
-            remote: Remote::default(),
+            remote: Remote::new(hasher.clone()),
             popularity: Popularity::default(),
             tallies: Tallies::default(),
             epochs: Epochs::new(seed),
@@ -237,7 +238,7 @@ impl Interest {
 
     /// How many patterns have subscriptions, here or on other shards.
     pub fn pattern_count(&self) -> usize {
-        self.patterns.len()
+        self.patterns.len() + self.remote.digest.len()
     }
 
     /// How many answers are remembered.

@@ -64,10 +64,12 @@ impl Interest {
     /// Whether a literal pattern is equal to a subject.
     fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
+        let links = Layer::links(account);
         let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
         is_in(Layer::own(account))
             || self.own.shadows.has_importers(account) && is_in(Layer::importers(account))
-            || self.remote.patterns > 0 && is_in(Layer::links(account))
+            || self.remote.patterns > 0
+                && (is_in(links) || self.remote.digest.has_literal(links, subject))
     }
 
     /// Where the answer is for the subject whose last token is a `*`. `None` when it is not

@@ -1,28 +1,33 @@
 //! What other servers want, on the shard that has the link to them. *Off the hot path.*
 //!
 //! Their patterns are in the layer of links. To the other shards, a pattern of this layer is one
-//! more that this shard wants: they send it one copy, and this shard knows the links.
+//! more that this shard wants: they send it one copy, and this shard knows the links. Most of these
+//! patterns they know by a hash only (`digest`).
 //!
 //! Invariants
 //! - A link is listed once for a pattern or a queue group, with the weight that it has announced
 //!   last. A weight is a number, and is never expanded into members.
 //! - The limits on queue groups and wildcards hold as they do for clients.
 
+use super::digest::Digest;
 use super::groups::{Group, GroupId};
 use super::patterns::Key;
 use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
 use crate::base::ids::{AccountId, Slot};
 use crate::base::key_table::KeyTable;
+use crate::base::keyed::Keyed;
 use crate::base::slab::Slab;
 use crate::subject::Pattern;
 use std::hash::BuildHasher;
 
-/// The links of a shard that want each pattern, apart from queue groups.
-#[derive(Debug, Default)]
+/// The links that want each pattern, apart from queue groups.
+#[derive(Debug)]
 pub(super) struct Remote {
     /// Lists, each of which begins at its pattern. A list is as long as the shard has links.
     entries: Slab<(Slot, u32)>,
-    /// How many patterns the layer of links has, on any shard.
+    /// For the links of other shards.
+    pub(super) digest: Digest,
+    /// How many patterns the layer of links has, with those of the digest.
     pub(super) patterns: usize,
 }
 
@@ -44,6 +49,14 @@ pub struct RemoteWish<'a> {
 }
 
 impl Remote {
+    pub(super) fn new(hasher: Keyed) -> Remote {
+        Remote {
+            entries: Slab::new(),
+            digest: Digest::new(hasher),
+            patterns: 0,
+        }
+    }
+
     /// Appends the links of the list that begins at `at`.
     pub(super) fn add_links(&self, mut at: u32, links: &mut Vec<Slot>) {
         while let Some((link, next)) = self.entries.get(at) {

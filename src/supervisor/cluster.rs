@@ -22,7 +22,11 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
+
+/// How long clients wait with `accept_clients_after: synced`.
+const SYNC_WITHIN: Duration = Duration::from_secs(5);
 
 /// The open route port.
 #[derive(Debug)]
@@ -74,7 +78,7 @@ pub(super) fn first_topology(options: &Options) -> Result<Topology, String> {
 }
 
 impl Broker<'_> {
-    /// Starts the thread that makes links.
+    /// Starts the thread that makes links. Returns when clients may come.
     pub(super) fn join_cluster(
         &mut self,
         port: RoutePort,
@@ -86,7 +90,7 @@ impl Broker<'_> {
         let Some(setup) = self.cluster_setup(address, tls.cluster.clone()) else {
             return Ok(());
         };
-        let own = &setup.cluster.own;
+        let (own, awaits_sync) = (&setup.cluster.own, setup.cluster.options.awaits_sync);
         self.info(format!("Cluster name is {}", own.cluster));
         if own.cluster_dynamic {
             let text = "Cluster name was dynamically generated, consider setting one";
@@ -111,7 +115,24 @@ impl Broker<'_> {
             tls: tls.cluster.clone(),
             next_topology: None,
         });
+        if awaits_sync && !self.await_sync() {
+            let text = "Clients are accepted before all routes have brought their subscriptions";
+            self.log(Level::Warn, text);
+        }
         Ok(())
+    }
+
+    /// Waits until the cluster is synced, and returns whether it is. All messages are kept.
+    fn await_sync(&mut self) -> bool {
+        let end = self.clock.now().after(SYNC_WITHIN);
+        while let Ok(message) = self.messages.recv_timeout(end.since(self.clock.now())) {
+            let is_synced = matches!(&message, Message::Cluster((_, status)) if status.is_synced);
+            self.kept.push_back(message);
+            if is_synced {
+                return true;
+            }
+        }
+        false
     }
 
     /// The cluster has changed.

@@ -291,7 +291,6 @@ impl<'a> Broker<'a> {
         if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
         }
-        broker.start_gateway(relayed)?;
         for line in broker.listeners.announcements(options) {
             broker.info(line);
         }
@@ -326,6 +325,8 @@ impl<'a> Broker<'a> {
         if let Some(port) = route_port {
             broker.join_cluster(port, &tls, link_news, sender)?;
         }
+        broker.send_to_all(|| Directive::Accept);
+        broker.start_gateway(relayed)?;
         broker.write_files(options)?;
         broker.info("Server is ready");
         broker.service_manager.ready();
@@ -453,7 +454,7 @@ impl<'a> Broker<'a> {
         }
     }
 
-    /// Waits until every shard is ready, and lets clients in. Returns the shards' threads.
+    /// Waits until every shard is ready. Returns the shards' threads.
     fn wait_until_ready(&mut self) -> Result<Vec<ThreadId>, String> {
         let mut ready = Vec::new();
         while ready.len() < self.shards.len() {
@@ -483,7 +484,6 @@ impl<'a> Broker<'a> {
                 Err(_) => return Err("All shards have ended".to_owned()),
             }
         }
-        self.send_to_all(|| Directive::Accept);
         ready.sort_by_key(|(shard, _)| shard.0);
         Ok(ready.into_iter().map(|(_, thread)| thread).collect())
     }

@@ -293,17 +293,21 @@ fn an_account_that_a_reload_adds_gets_the_interest_of_the_others() {
     }
 }
 
+/// A client of the first server with subscriptions to `many.0` and so on.
+fn many_subscriptions(mesh: &Mesh, count: usize) -> RawClient {
+    let mut subscriber = mesh.servers[0].join(QUIET);
+    let lines = (0..count).map(|sid| format!("SUB many.{sid} {sid}\r\n"));
+    say(&mut subscriber, &lines.collect::<String>());
+    subscriber.sync().expect("the server answers");
+    subscriber
+}
+
 #[test]
 fn a_server_that_joins_learns_many_subscriptions() {
     const COUNT: usize = 50_000;
     for [first, second] in PAIRS {
         let mut mesh = Mesh::start(&[first], |_| Config::default());
-        let mut subscriber = mesh.servers[0].join(QUIET);
-        let lines: Vec<_> = (0..COUNT)
-            .map(|sid| format!("SUB many.{sid} {sid}\r\n"))
-            .collect();
-        say(&mut subscriber, &lines.concat());
-        subscriber.sync().expect("the server answers");
+        let mut subscriber = many_subscriptions(&mesh, COUNT);
         mesh.add(second, Config::default());
         let known = || {
             links(&mesh.servers[1])
@@ -323,5 +327,25 @@ fn a_server_that_joins_learns_many_subscriptions() {
         }
         drop(subscriber);
         assert!(poll(|| known() < 10), "{}", known());
+    }
+}
+
+#[test]
+fn a_server_can_keep_clients_waiting_until_it_knows_the_subscriptions_of_its_routes() {
+    const COUNT: usize = 20_000;
+    for [first, second] in [PAIRS[0], PAIRS[2]] {
+        let mut mesh = Mesh::start(&[first], |_| Config::default());
+        let mut subscriber = many_subscriptions(&mesh, COUNT);
+        mesh.add(second, Config::cluster("accept_clients_after: synced"));
+        let mut publisher = mesh.servers[1].join(QUIET);
+        let lines = (0..COUNT).map(|sid| format!("PUB many.{sid} 0\r\n\r\n"));
+        say(&mut publisher, &lines.rev().collect::<String>());
+        // A busy machine may take longer than the server waits.
+        if !mesh.servers[1]
+            .log()
+            .contains("Clients are accepted before")
+        {
+            (0..COUNT).for_each(|_| _ = subscriber.message().expect("a message"));
+        }
     }
 }

@@ -23,9 +23,11 @@ mod judging;
 #[path = "oracle/meddling.rs"]
 mod meddling;
 
+pub(crate) use expected::matches;
+
 use super::geography::{self, Place, Way};
 use super::promise::{Checked, Promise, broken};
-use expected::{matches, payload};
+use expected::payload;
 use std::collections::{BTreeMap, HashMap};
 
 pub(crate) use expected::{PAYLOAD_MIN, TRACED};

@@ -46,6 +46,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "write_deadline" => cluster.write_deadline = span(reader, &part),
             "write_timeout" => write_timeout(reader, &part),
             "max_pending" => cluster.max_pending = number(reader, &part, LIMIT_BYTES),
+            "accept_clients_after" => cluster.awaits_sync = awaits_sync(reader, &part),
             "max_interest" => cluster.max_interest = number(reader, &part, LIMIT_BYTES),
             _ => part.misshapen(),
         }
@@ -91,6 +92,14 @@ fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         let reason = "write_timeout must be 'default', 'close' or 'retry'";
         reader.fault(field.position(), reason);
     }
+}
+
+fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
+    if !matches!(field.text(), "at_once" | "synced") {
+        let reason = "accept_clients_after must be 'at_once' or 'synced'";
+        reader.fault(field.position(), reason);
+    }
+    field.text() == "synced"
 }
 
 /// 0 means the default, and a negative number no pool.

@@ -421,7 +421,7 @@ pub static BLOCKS: &[Row] = &[
     part(CLUSTER, &["cluster.pool_size"], INTEGER, "Connections to each other server, which share the accounts; -1, one for all").default("3").refused(),
     part(CLUSTER, &["cluster.accounts"], TEXTS, "Accounts with connections of their own, beside the system account").refused(),
     part(CLUSTER, &["cluster.compression"], MODE_OR_MAP,
-        "`off`, `accept`, `s2_uncompressed`, `s2_fast`, `s2_better`, `s2_best` or `s2_auto`, for new connections; or a map with the next two keys")
+        "`off`, `accept`, `s2_fast`, `s2_better`, `s2_best` or `s2_auto`, for new connections; or a map with the next two keys")
         .default("accept"),
     part(CLUSTER, &["compression.mode"], TEXT, "In `compression`: the mode"),
     part(CLUSTER, &["compression.rtt_thresholds", "compression.thresholds", "compression.rtts", "compression.rtt"], LIST,
@@ -430,6 +430,8 @@ pub static BLOCKS: &[Row] = &[
     part(CLUSTER, &["cluster.ping_max"], INTEGER, "Unanswered PINGs before a route is closed as stale (default: the server's)"),
     part(CLUSTER, &["cluster.write_deadline"], DURATION, "Time that a route may take no byte before it is closed (default: the server's)"),
     part(CLUSTER, &["cluster.write_timeout"], TEXT, "No effect: a route stays while it takes bytes"),
+    part(CLUSTER, &["cluster.accept_clients_after"], TEXT,
+        "`synced`: at the start, clients wait up to 5s for the subscriptions of the servers in `routes`; only Trunkline has it").default("at_once"),
     part(CLUSTER, &["cluster.max_pending"], SIZE, "Bytes waiting for one route at which its messages are dropped; only Trunkline has it").default("256MB"),
     part(CLUSTER, &["cluster.max_interest"], SIZE, "Memory for the subscriptions that one route announces; only Trunkline has it").default("1GB"),
 

@@ -79,6 +79,7 @@ struct Pings {
     sent_at: Option<Now>,
     /// How many were sent since the last byte came.
     unheard: u32,
+    has_answer: bool,
 }
 
 /// A link, as the monitor shows it.
@@ -133,6 +134,7 @@ impl Route {
                 next_at: now,
                 sent_at: None,
                 unheard: 0,
+                has_answer: false,
             },
             account: None,
             memo: Memo::default(),
@@ -292,6 +294,9 @@ impl Route {
             RouteOp::Pong => {
                 if let Some(sent_at) = self.pings.sent_at.take() {
                     self.facts.round_trip = round_trip(sent_at, context.now);
+                }
+                if !std::mem::replace(&mut self.pings.has_answer, true) {
+                    self.report(LinkNews::Synced, context);
                 }
             }
             RouteOp::Info(json) => return self.hear_info(json, context),

@@ -668,6 +668,9 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "resolver_tls" => ("resolver_tls {", "}"),
         "callout" => ("authorization { auth_callout {", "} }"),
         "http_gateway" => ("http_gateway {", "}"),
+        "cluster" => ("cluster {", "}"),
+        "cluster_authorization" => ("cluster { authorization {", "} }"),
+        "compression" => ("cluster { compression {", "} }"),
         other => panic!("where does {other} stand?"),
     }
 }

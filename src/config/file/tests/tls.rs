@@ -44,7 +44,7 @@ fn every_part_of_tls_is_read() {
         tls,
         Tls {
             checks_known_urls: false,
-            insecure: false,
+            insecure: true,
             certificates: vec![pair("c.pem", "k.pem")],
             ca_file: Some("ca.pem".into()),
             verify: true,

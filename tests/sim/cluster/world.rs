@@ -1,0 +1,320 @@
+//! One run: clients on the servers of a network, in rounds of storm and calm.
+
+use super::ledger::{Ledger, Subscription};
+use super::network::{Mutant, Network};
+use crate::chance::{Rngs, chance, pick, range};
+use crate::geography::{self, ACCOUNTS};
+use crate::host::Socket;
+use crate::promise::{Checked, Promise, broken};
+use crate::server_lines::{self, Line};
+use std::time::Duration;
+use trunkline::base::clock::Now;
+use trunkline::router::Counters;
+
+const STEP: Duration = Duration::from_micros(1);
+/// Longer than a link waits before it goes on with long work.
+const PAUSE: Duration = Duration::from_millis(3);
+const REST_STEPS_MAX: u32 = 20_000;
+
+/// What the runs have exercised.
+#[derive(Debug, Default)]
+pub(super) struct Work {
+    pub(super) deliveries: u64,
+    pub(super) replies: u64,
+    pub(super) cuts: u64,
+    pub(super) moves: u64,
+    pub(super) handed_on: u64,
+    routed: u64,
+    /// Messages of a calm that were handed on too often, after a member that kept moving.
+    group_gone: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    network: Network,
+    clients: Vec<Client>,
+    ledger: Ledger,
+    now: Now,
+    rngs: Rngs,
+    /// In percent.
+    moves: u32,
+    queues: u32,
+    /// Clients are in so many accounts.
+    accounts: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Client {
+    host: usize,
+    socket: usize,
+    account: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Weather {
+    Storm,
+    Calm,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+        let (mut rngs, now) = (Rngs::new(seed), Now::ZERO);
+        World {
+            network: Network::new(mutant, now, &mut rngs),
+            clients: Vec::new(),
+            ledger: Ledger::default(),
+            now,
+            moves: *pick(&mut rngs.moves, &[0, 5, 40]),
+            queues: *pick(&mut rngs.workload, &[0, 30, 70]),
+            accounts: *pick(
+                &mut rngs.workload,
+                &[1, u32::try_from(ACCOUNTS).expect("few")],
+            ),
+            rngs,
+        }
+    }
+
+    pub(super) fn run(mut self, work: &mut Work) -> Checked {
+        for _ in 0..range(&mut self.rngs.workload, 3, 10) {
+            self.add_client();
+        }
+        for _ in 0..2 {
+            self.go_through(Weather::Storm, work)?;
+            self.ledger.excuse_all();
+            let before = self.sum(|counters| counters.dropped_group_gone);
+            self.go_through(Weather::Calm, work)?;
+            let group_gone = self.sum(|counters| counters.dropped_group_gone) - before;
+            work.group_gone += group_gone;
+            self.ledger.judge(group_gone * u64::from(self.moves > 0))?;
+        }
+        (0..self.clients.len()).for_each(|client| self.socket(client).has_ended = true);
+        self.come_to_rest(work)?;
+        work.moves += self
+            .network
+            .hosts
+            .iter()
+            .map(|host| host.moves)
+            .sum::<u64>();
+        work.handed_on += self.sum(|counters| counters.handed_on);
+        work.routed += self.sum(|counters| counters.from_links.messages);
+        let mut left = self.network.remote_patterns();
+        left.retain(|pattern| !pattern.starts_with("_R_."));
+        match left.is_empty() {
+            true => Ok(()),
+            false => broken(Promise::NothingLeaks, format!("still wanted: {left:?}")),
+        }
+    }
+
+    fn go_through(&mut self, weather: Weather, work: &mut Work) -> Checked {
+        for _ in 0..range(&mut self.rngs.workload, 30, 120) {
+            let client = self.some_client();
+            match (self.rngs.workload.below(100), weather) {
+                (0..25, Weather::Storm) => self.subscribe(client),
+                (25..40, Weather::Storm) => self.unsubscribe(client),
+                (40..43, Weather::Storm) => self.replace(client),
+                (43..46, Weather::Storm) => {
+                    self.network.cut_one(&mut self.rngs);
+                    work.cuts += 1;
+                }
+                (46..52, _) => self.network.stall_one(self.now, &mut self.rngs),
+                _ => self.publish(client),
+            }
+            if chance(&mut self.rngs.moves, self.moves) {
+                let moving = self.some_client();
+                let Client { host, socket, .. } = self.clients[moving];
+                self.network.hosts[host].perhaps_move(socket, &mut self.rngs);
+            }
+            for _ in 0..self.rngs.schedule.below(20) {
+                self.step(work)?;
+            }
+        }
+        self.come_to_rest(work)
+    }
+
+    /// A shard takes a turn, a link carries bytes, or a client reads.
+    fn step(&mut self, work: &mut Work) -> Checked {
+        self.now = self.now.after(STEP);
+        match self.rngs.schedule.below(10) {
+            0..4 => {
+                let host = self.some_host();
+                self.network.hosts[host].some_turn(self.now, &mut self.rngs);
+            }
+            4..9 => self.network.carry_on_one(self.now, &mut self.rngs),
+            _ => return self.read_all(work),
+        }
+        Ok(())
+    }
+
+    fn come_to_rest(&mut self, work: &mut Work) -> Checked {
+        for _ in 0..REST_STEPS_MAX {
+            if self.network.is_quiet() {
+                self.now = self.now.after(PAUSE);
+                if !self.network.hosts.iter().any(|host| host.is_due(self.now)) {
+                    return Ok(());
+                }
+            }
+            for host in &mut self.network.hosts {
+                for shard in 0..host.shards.len() {
+                    self.now = self.now.after(STEP);
+                    host.turn(shard, self.now, &mut self.rngs);
+                }
+            }
+            self.network.carry_on_all(self.now, &mut self.rngs);
+            self.read_all(work)?;
+        }
+        broken(Promise::ComesToRest, "still busy".to_owned())
+    }
+
+    fn add_client(&mut self) {
+        let host = self.some_host();
+        let socket = self.network.hosts[host].sockets.len();
+        let account = self.rngs.workload.below(self.accounts) as usize;
+        let connect = format!(
+            "CONNECT {{{}\"verbose\":false}}\r\n",
+            geography::credentials(account)
+        );
+        self.network.hosts[host].connect(socket, &connect, &mut self.rngs);
+        self.clients.push(Client {
+            host,
+            socket,
+            account,
+        });
+        for _ in 0..self.rngs.workload.below(3) {
+            self.subscribe(self.clients.len() - 1);
+        }
+    }
+
+    /// A client leaves, and a new one comes.
+    fn replace(&mut self, client: usize) {
+        self.socket(client).has_ended = true;
+        for subscription in &mut self.ledger.subscriptions {
+            subscription.is_active &= subscription.client != client;
+        }
+        self.add_client();
+    }
+
+    /// No pattern begins with a wildcard, so none matches a reply subject.
+    fn subscribe(&mut self, client: usize) {
+        let (rng, account) = (&mut self.rngs.workload, self.clients[client].account);
+        let first = pick(rng, &["a", "a", "b", "c"]);
+        let pattern = [first, *pick(rng, &["", ".a", ".c", ".*", ".>", ".*.b"])].concat();
+        let group = match chance(rng, self.queues) {
+            true => format!("q{account}{}", rng.below(2)),
+            false => String::new(),
+        };
+        let sid = self.ledger.subscriptions.len();
+        self.say(client, &format!("SUB {pattern} {group} {sid}\r\n"));
+        self.ledger.subscriptions.push(Subscription {
+            client,
+            account,
+            pattern,
+            group,
+            is_active: true,
+        });
+    }
+
+    fn unsubscribe(&mut self, client: usize) {
+        let mut all = self.ledger.subscriptions.iter_mut().enumerate();
+        if let Some((sid, one)) = all.find(|(_, one)| one.client == client && one.is_active) {
+            one.is_active = false;
+            self.say(client, &format!("UNSUB {sid}\r\n"));
+        }
+    }
+
+    /// Publishes some messages of one shape, or a request with a new subscription for its replies.
+    fn publish(&mut self, client: usize) {
+        let rng = &mut self.rngs.workload;
+        let subject = [
+            *pick(rng, &["a", "a", "b", "c"]),
+            *pick(rng, &["", ".a", ".c"]),
+        ]
+        .concat();
+        let (is_request, width) = (chance(rng, 30), *pick(rng, &[6, 6, 6, 300, 20_000]));
+        let count = if is_request || width > 300 {
+            1
+        } else {
+            range(rng, 1, 5)
+        };
+        for _ in 0..count {
+            let number =
+                self.ledger
+                    .publish(client, self.clients[client].account, &subject, is_request);
+            let mut reply = String::new();
+            if is_request {
+                reply = format!("z.{number}");
+                self.say(client, &format!("SUB {reply} {reply}\r\n"));
+            }
+            self.say(
+                client,
+                &format!("PUB {subject} {reply} {width}\r\n{number:width$}\r\n"),
+            );
+        }
+    }
+
+    fn read_all(&mut self, work: &mut Work) -> Checked {
+        for client in 0..self.clients.len() {
+            let bytes = std::mem::take(&mut self.socket(client).to_client);
+            let mut rest = &bytes[..];
+            while !rest.is_empty() {
+                let Ok(Some((line, len))) = server_lines::read(rest) else {
+                    return broken(Promise::Protocol, String::from_utf8_lossy(rest).into());
+                };
+                self.hear(client, &line, work)?;
+                rest = &rest[len..];
+            }
+        }
+        Ok(())
+    }
+
+    fn hear(&mut self, client: usize, line: &Line<'_>, work: &mut Work) -> Checked {
+        let message = match line {
+            Line::Info(_) => return Ok(()),
+            Line::Message(message) => message,
+            other => return broken(Promise::Protocol, format!("{other:?}")),
+        };
+        let [subject, sid, reply, payload] =
+            [message.subject, message.sid, message.reply, message.payload]
+                .map(String::from_utf8_lossy);
+        let number = |text: &str| text.trim().parse().expect("a number");
+        if let Some(request) = sid.strip_prefix("z.") {
+            work.replies += 1;
+            self.ledger.reply(number(request));
+            return Ok(());
+        }
+        if !reply.is_empty() {
+            self.say(client, &format!("PUB {reply} 0\r\n\r\n"));
+        }
+        work.deliveries += 1;
+        self.ledger
+            .deliver(number(&payload), number(&sid), &subject)
+    }
+
+    fn say(&mut self, client: usize, text: &str) {
+        let socket = self.socket(client);
+        if !socket.has_ended {
+            socket.to_server.extend(text.as_bytes());
+        }
+    }
+
+    fn socket(&mut self, client: usize) -> &mut Socket {
+        let Client { host, socket, .. } = self.clients[client];
+        &mut self.network.hosts[host].sockets[socket]
+    }
+
+    fn some_host(&mut self) -> usize {
+        let count = u32::try_from(self.network.hosts.len()).expect("few servers");
+        self.rngs.schedule.below(count) as usize
+    }
+
+    /// One that has not left.
+    fn some_client(&mut self) -> usize {
+        let all = 0..self.clients.len();
+        let here: Vec<_> = all.filter(|one| !self.socket(*one).has_ended).collect();
+        *pick(&mut self.rngs.workload, &here)
+    }
+
+    fn sum(&self, counter: fn(&Counters) -> u64) -> u64 {
+        let shards = self.network.hosts.iter().flat_map(|host| &host.shards);
+        shards.map(|shard| counter(&shard.snapshot().routed)).sum()
+    }
+}
