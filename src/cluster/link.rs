@@ -41,7 +41,9 @@ pub struct LinkFacts {
     pub address: SocketAddr,
     pub server_id: String,
     pub server_name: String,
-    /// The program of the remote, and its version.
+    /// Otherwise the remote is a nats-server.
+    pub is_trunkline: bool,
+    /// Of that program.
     pub version: String,
     pub share: Share,
     /// Both servers understand headers.

@@ -562,9 +562,11 @@ impl Membership {
             is_configured: self.dials.is_configured(&info.server_id),
             compression: met.compression,
             round_trip: met.round_trip,
-            version: match info.trunkline.as_str() {
-                "" => format!("nats-server {}", info.version),
-                version => format!("Trunkline {version}"),
+            is_trunkline: !info.trunkline.is_empty(),
+            version: if info.trunkline.is_empty() {
+                info.version
+            } else {
+                info.trunkline
             },
             server_id: info.server_id,
             server_name: info.server_name,

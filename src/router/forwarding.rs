@@ -5,8 +5,9 @@
 //!   it. The other server gives every line to its plain subscriptions, so a second line would be a
 //!   second copy.
 //! - A message of another server goes to no link. The exception is a message for a queue group that
-//!   has no member left here: it goes on to a server with members, unless that server wants the
-//!   subject for plain subscriptions, too.
+//!   has no member left here: it goes on to a server with members. A Trunkline is told that it is
+//!   for the group only ([`Groups::repeats_first`]). A nats-server cannot be told, so it is left
+//!   out if it is known to want the subject for plain subscriptions, too.
 //! - A link that is full loses messages, which are counted. It is not closed for them.
 
 use super::delivering::{Copy, Delivering, delivering};
@@ -36,14 +37,15 @@ pub struct Routed {
 }
 
 impl Router {
-    /// Routes messages of another server: to all plain subscriptions, and to one member of each of
-    /// `groups`. A run has one message if there are groups.
+    /// Routes messages of another server: to one member of each of `groups`, and with `plain` to
+    /// all plain subscriptions. A run has one message if there are groups.
     pub fn publish_routed(
         &mut self,
         publisher: Publisher<'_>,
         run: &Run<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
+        plain: bool,
     ) -> Routed {
         let mut routed = Routed {
             count: run.count,
@@ -66,9 +68,9 @@ impl Router {
         let routing = Routing {
             scope: publisher.scope,
             publisher: publisher.sender,
-            plain: true,
+            plain,
             echo: true,
-            hops: 0,
+            hops: u8::from(!plain),
         };
         let copy = Copy {
             run,
@@ -88,12 +90,20 @@ impl Router {
         let mut watch = Unwatched;
         let mut delivering = delivering!(self, tallies, subscribers, None, &mut watch);
         let deliver = |delivering: &mut Delivering<'_, _>, copy: &Copy<'_>, answer: &Answer| {
-            delivering.deliver_with_groups(copy, answer, |_| named.iter().copied())
+            let named = named.iter().copied();
+            if plain {
+                return delivering.deliver_with_groups(copy, answer, |_| named);
+            }
+            if let Recipients::Many(fanout) = answer.recipients() {
+                let names = named.map(|index| &*fanout.groups[index].name);
+                delivering.deliver_picks(copy, answer, names, false);
+            }
+            true
         };
         let reached;
         (reached, routed.count) =
             delivering.route_by(&copy, answer, budget, Fanout::price, deliver);
-        routed.is_response = answer.hops().is_some();
+        routed.is_response = plain && answer.hops().is_some();
         if !gone.is_empty() {
             gone.sort_unstable();
             gone.dedup();
@@ -109,7 +119,7 @@ impl Router {
     /// It cannot circle: this server takes its interest back, and each server that sends it on has
     /// done the same.
     #[cold]
-    fn hand_to_other_servers(&mut self, copy: Copy<'_>, names: &[&[u8]]) {
+    pub(super) fn hand_to_other_servers(&mut self, copy: Copy<'_>, names: &[&[u8]]) {
         let routing = Routing {
             scope: Scope::published(copy.routing.scope.account()),
             plain: false,
@@ -217,7 +227,10 @@ impl<W: Watch> Delivering<'_, W> {
         let message = &copy.run.first;
         let takes = |slot: &Slot| {
             let has_copy = copy.routing.hops >= HANDED_ON && fanout.links.contains(slot);
-            let link = self.links.get(*slot).filter(|_| !has_copy);
+            let link = self
+                .links
+                .get(*slot)
+                .filter(|link| link.is_trunkline || !has_copy);
             link.is_some_and(|link| {
                 self.outboxes.pending(*slot) + message.tail.len() <= link.terms.pending_max
                     && link.terms.exports(message.subject, &group.name)
@@ -260,7 +273,7 @@ impl<W: Watch> Delivering<'_, W> {
         &mut self,
         copy: &Copy<'_>,
         slot: Slot,
-        names: impl ExactSizeIterator<Item = &'p [u8]>,
+        names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
     ) -> bool {
         let (run, message) = (copy.run, &copy.run.first);
         let has_groups = names.len() > 0;
@@ -294,7 +307,9 @@ impl<W: Watch> Delivering<'_, W> {
         let size = message.size();
         let delivered = if has_groups || has_headers_too_many {
             room = room.and_then(|room| room.checked_sub(GROUPS_FRAME_BYTES));
-            let fitting = names.filter(|name| {
+            let is_handed_on = link.is_trunkline && copy.routing.hops >= HANDED_ON;
+            let first_again = names.clone().take(usize::from(is_handed_on));
+            let fitting = first_again.chain(names).filter(|name| {
                 room = room.and_then(|room| room.checked_sub(name.len() + 1));
                 self.counters.refused_by_group += u64::from(room.is_none());
                 room.is_some()

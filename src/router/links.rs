@@ -42,6 +42,7 @@ pub struct OpenLink {
     pub number: ClientNumber,
     pub share: Share,
     pub has_headers: bool,
+    pub is_trunkline: bool,
     pub terms: LinkTerms,
     /// Messages for which the link had no room.
     pub dropped: u64,

@@ -6,6 +6,7 @@ use super::delivering::{Copy, Delivering, delivering};
 use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
 use crate::base::budget::price;
+use crate::interest::Audience;
 use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
 use crate::mesh::{Carried, Routing};
 
@@ -98,6 +99,7 @@ impl Router {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
         }
+        let mut gone = Vec::new();
         for name in carried.picks() {
             let mut part = carried.run;
             if !carried.plain {
@@ -105,10 +107,26 @@ impl Router {
                 // Only a single message has several picks, so the count is the same for all.
                 count = part.count;
             }
-            delivering.deliver_pick(&Copy { run: &part, ..copy }, answer, name);
+            if !delivering.deliver_pick(&Copy { run: &part, ..copy }, answer, name) {
+                gone.push(name);
+            }
+        }
+        if !gone.is_empty() {
+            let run = &carried.run.beginning(count);
+            self.miss_groups(Copy { run, ..copy }, &gone);
         }
         watch.conclude(&self.interest, subject);
         Some(Received { count, is_response })
+    }
+
+    /// No shard has a member of these groups any more.
+    #[cold]
+    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]]) {
+        if copy.routing.scope.audience() == Audience::ROUTED {
+            self.hand_to_other_servers(copy, names);
+        } else {
+            self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+        }
     }
 }
 
@@ -131,18 +149,19 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     /// Delivers to members of a queue group that another shard has picked here. If the group has no
-    /// member left here, hands the messages on.
-    fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) {
-        if let Recipients::Many(fanout) = answer.recipients()
-            && let Some(group) = self.subscribers.group_named(fanout, name)
-        {
-            if group.here > 0 {
-                self.share_out(copy, fanout, group, group.here);
-            } else {
-                self.hand_on(copy, fanout, group, 0);
-            }
+    /// member left here, hands the messages on. Returns `false` if there is no such group.
+    fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
+        let Recipients::Many(fanout) = answer.recipients() else {
+            return false;
+        };
+        let Some(group) = self.subscribers.group_named(fanout, name) else {
+            return false;
+        };
+        if group.here > 0 {
+            self.share_out(copy, fanout, group, group.here);
         } else {
-            self.counters.dropped_group_gone += copy.run.count as u64;
+            self.hand_on(copy, fanout, group, 0);
         }
+        true
     }
 }

@@ -2,12 +2,14 @@
 //! seed is one run.
 //!
 //! - `cargo test --test sim -- cluster` runs some seeds, and the mutants.
-//! - `SIM_SEED=n` runs that seed alone. `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b`
+//! - `SIM_SEED=n` runs that seed alone. With `SIM_TRACE=1` it shows the bytes on the links.
+//! - `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b`
 //!   those between.
 //!
 //! A round has a storm and a calm. In the storm clients subscribe, unsubscribe, leave and move, and
 //! links stall and break. No message may be doubled, out of order or in the wrong place. In the
-//! calm links still stall and clients still move, and each message and each reply must arrive.
+//! calm links still stall, clients still move, and each message and each reply must
+//! arrive.
 //!
 //! | file | what |
 //! |---|---|

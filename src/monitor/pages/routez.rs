@@ -83,7 +83,7 @@ struct RouteEntry<'a> {
     /// the other server runs.
     shard: u8,
     dropped_msgs: u64,
-    remote_version: &'a str,
+    remote_version: String,
 }
 
 impl<'a> Routez<'a> {
@@ -135,7 +135,10 @@ impl<'a> RouteEntry<'a> {
             compression: facts.compression.name(),
             shard,
             dropped_msgs: record.dropped,
-            remote_version: &facts.version,
+            remote_version: match facts.is_trunkline {
+                true => format!("Trunkline {}", facts.version),
+                false => format!("nats-server {}", facts.version),
+            },
         }
     }
 }

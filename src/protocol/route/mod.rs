@@ -75,6 +75,15 @@ impl<'a> Groups<'a> {
         self.0.is_empty()
     }
 
+    /// Whether the first name stands twice. Between Trunklines that means that the message is for
+    /// the groups only. No client can cause it, and nats-server takes it as one name.
+    pub fn repeats_first(self) -> bool {
+        let mut names = self.names();
+        names
+            .next()
+            .is_some_and(|first| names.next() == Some(first))
+    }
+
     pub fn names(self) -> impl Iterator<Item = &'a [u8]> {
         let words = self.0.split(|byte| parser::is_blank(*byte));
         words.filter(|word| !word.is_empty())

@@ -115,6 +115,7 @@ impl Route {
             number: facts.link.number,
             share: facts.share.clone(),
             has_headers: facts.has_headers,
+            is_trunkline: facts.is_trunkline,
             terms: settings.terms.clone(),
             dropped: 0,
         });
@@ -227,9 +228,10 @@ impl Route {
                 echo: true,
                 memo: &mut self.memo,
             };
+            let plain = groups.is_empty() || !self.facts.is_trunkline || !groups.repeats_first();
             let routed = context
                 .router
-                .publish_routed(publisher, run, shared, groups);
+                .publish_routed(publisher, run, shared, groups, plain);
             count = routed.count;
             for one in run.singly().take(count).take_while(|_| routed.is_response) {
                 let (router, services) = (&mut *context.router, &mut *context.services);

@@ -4,7 +4,7 @@
 
 use crate::geography::{Place, Way, places};
 use crate::oracle::matches;
-use crate::promise::{Checked, Promise, broken};
+use crate::promise::{Checked, Promise, Violation, broken};
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
@@ -95,24 +95,23 @@ impl Ledger {
     }
 
     /// Checks the messages since then. `group_gone` have been dropped and counted on their way to a
-    /// member that was moving.
-    pub(super) fn judge(&self, group_gone: u64) -> Checked {
+    /// member. Returns how many of those have missed a group that still has one.
+    pub(super) fn judge(&self, group_gone: u64) -> Result<u64, Violation> {
         let mut missed_groups = BTreeSet::new();
         for (number, message) in self.messages.iter().enumerate().skip(self.judged) {
             let (mut direct, mut is_served) = (0, false);
             for (sid, subscription) in self.subscriptions.iter().enumerate() {
-                let Some(place) = message
-                    .place_of(subscription)
-                    .filter(|_| subscription.is_active)
-                else {
+                let Some(place) = message.place_of(subscription) else {
                     continue;
                 };
                 if message.receivers.contains(&sid) {
                     direct += usize::from(place.way == Way::Published);
                     is_served |= matches!(place.way, Way::Service { .. });
+                } else if !subscription.is_active {
+                    continue;
                 } else if subscription.group.is_empty() {
                     let text = format!("message {number} misses {subscription:?}: {message:?}");
-                    return broken(Promise::NothingLostSilently, text);
+                    broken(Promise::NothingLostSilently, text)?;
                 } else if !self.has_reached(message, &subscription.group) {
                     missed_groups.insert((number, &subscription.group));
                 }
@@ -121,14 +120,14 @@ impl Ledger {
             let expected = direct + usize::from(is_served);
             if message.replies.is_some_and(|replies| replies != expected) {
                 let text = format!("request {number} should have {expected} replies: {message:?}");
-                return broken(Promise::OneResponse, text);
+                broken(Promise::OneResponse, text)?;
             }
         }
         if missed_groups.len() as u64 > group_gone {
             let text = format!("{missed_groups:?} reached no member, and {group_gone} are counted");
-            return broken(Promise::OneCopyPerGroup, text);
+            broken(Promise::OneCopyPerGroup, text)?;
         }
-        Ok(())
+        Ok(missed_groups.len() as u64)
     }
 }
 

@@ -116,6 +116,7 @@ impl Network {
                 version: String::new(),
                 share: cable.share.clone(),
                 has_headers: true,
+                is_trunkline: true,
                 is_dialled: false,
                 is_configured: false,
                 compression: Compression::Off,
@@ -165,13 +166,17 @@ impl Network {
                 socket.has_ended |= chance(&mut rngs.kernel, 30);
                 socket.to_client.clear();
             } else if now >= from.stalled_until {
-                let bytes = match self.mutant {
+                let bytes: Vec<u8> = match self.mutant {
                     Mutant::None => {
                         let count = some_of(socket.to_client.len(), &mut rngs.kernel);
                         socket.to_client.drain(..count).collect()
                     }
                     mutant => mutant.meddle(&std::mem::take(&mut socket.to_client), from),
                 };
+                if !bytes.is_empty() && std::env::var_os("SIM_TRACE").is_some() {
+                    let text = String::from_utf8_lossy(&bytes).replace("  ", "");
+                    println!("{} > {to_host}: {text:?}", from.host);
+                }
                 self.hosts[to_host].sockets[to_socket]
                     .to_server
                     .extend(bytes);
@@ -217,7 +222,7 @@ impl Mutant {
         }
         let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
         while let Some(line) = lines.next() {
-            match (self, &line[..3]) {
+            match (self, line.get(..3).unwrap_or_default()) {
                 (Mutant::InterestComesLate, b"RS+" | b"RS-") => from.late.extend(line),
                 (Mutant::EndsOfInterestAreLost, b"RS-") => {}
                 (Mutant::MessagesAreLost, b"RMS") => _ = lines.next(),

@@ -25,8 +25,10 @@ pub(super) struct Work {
     pub(super) moves: u64,
     pub(super) handed_on: u64,
     routed: u64,
-    /// Messages of a calm that were handed on too often, after a member that kept moving.
+    /// Messages of a calm that found no member of a group. Most such groups had none left.
     group_gone: u64,
+    /// Those whose group still had one.
+    pub(super) groups_missed: u64,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,9 @@ struct Client {
 enum Weather {
     Storm,
     Calm,
+    /// A calm in which clients unsubscribe. It has no requests: one that is handed on to a third
+    /// server may arrive there before the subscription for its reply.
+    Ebb,
 }
 
 impl World {
@@ -78,14 +83,14 @@ impl World {
         for _ in 0..range(&mut self.rngs.workload, 3, 10) {
             self.add_client();
         }
-        for _ in 0..2 {
+        for calm in [Weather::Calm, Weather::Ebb] {
             self.go_through(Weather::Storm, work)?;
             self.ledger.excuse_all();
             let before = self.sum(|counters| counters.dropped_group_gone);
-            self.go_through(Weather::Calm, work)?;
+            self.go_through(calm, work)?;
             let group_gone = self.sum(|counters| counters.dropped_group_gone) - before;
             work.group_gone += group_gone;
-            self.ledger.judge(group_gone * u64::from(self.moves > 0))?;
+            work.groups_missed += self.ledger.judge(group_gone)?;
         }
         (0..self.clients.len()).for_each(|client| self.socket(client).has_ended = true);
         self.come_to_rest(work)?;
@@ -111,13 +116,14 @@ impl World {
             match (self.rngs.workload.below(100), weather) {
                 (0..25, Weather::Storm) => self.subscribe(client),
                 (25..40, Weather::Storm) => self.unsubscribe(client),
+                (25..35, Weather::Ebb) => self.unsubscribe(client),
                 (40..43, Weather::Storm) => self.replace(client),
                 (43..46, Weather::Storm) => {
                     self.network.cut_one(&mut self.rngs);
                     work.cuts += 1;
                 }
                 (46..52, _) => self.network.stall_one(self.now, &mut self.rngs),
-                _ => self.publish(client),
+                _ => self.publish(client, weather),
             }
             if chance(&mut self.rngs.moves, self.moves) {
                 let moving = self.some_client();
@@ -222,14 +228,17 @@ impl World {
     }
 
     /// Publishes some messages of one shape, or a request with a new subscription for its replies.
-    fn publish(&mut self, client: usize) {
+    fn publish(&mut self, client: usize, weather: Weather) {
         let rng = &mut self.rngs.workload;
         let subject = [
             *pick(rng, &["a", "a", "b", "c"]),
             *pick(rng, &["", ".a", ".c"]),
         ]
         .concat();
-        let (is_request, width) = (chance(rng, 30), *pick(rng, &[6, 6, 6, 300, 20_000]));
+        let (is_request, width) = (
+            weather != Weather::Ebb && chance(rng, 30),
+            *pick(rng, &[6, 6, 6, 300, 20_000]),
+        );
         let count = if is_request || width > 300 {
             1
         } else {
