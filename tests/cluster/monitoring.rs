@@ -170,3 +170,17 @@ fn health_includes_the_mesh_on_request() {
         "{gauge:?}"
     );
 }
+
+#[test]
+fn the_documentation_lists_the_metrics_of_a_cluster() {
+    let mesh = Mesh::new(&[Trunkline(1); 2], Config::default());
+    let metrics = http::get(mesh.servers[0].monitor(), "/metrics")
+        .expect("the monitor answers")
+        .text();
+    let is_of_cluster =
+        |name: &&str| name.starts_with("trunkline_cluster_") || name.starts_with("trunkline_link_");
+    let names = metrics.lines().filter_map(|line| line.split('{').next());
+    let page = include_str!("../../docs/cluster.md");
+    let listed: BTreeSet<_> = page.split('`').filter(is_of_cluster).collect();
+    assert_eq!(listed, names.filter(is_of_cluster).collect());
+}
