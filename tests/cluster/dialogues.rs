@@ -156,3 +156,29 @@ fn a_client_on_the_route_port_is_told_so() {
         assert!(last_words(&mut socket).contains("-ERR 'attempted to connect to route port'"));
     });
 }
+
+/// Only a Trunkline can be told that the message is not for its plain subscriptions.
+#[test]
+fn a_message_whose_group_has_left_is_handed_on_without_a_second_copy() {
+    for shards in [1, 4] {
+        let mesh = Mesh::start(&[Trunkline(shards)], |_| Config::default());
+        let server = &mesh.servers[0];
+        let (mut nats, mut ours) = (
+            Peer::new(server, "N"),
+            Peer::with(server, "T", r#","trunkline":"1""#),
+        );
+        nats.tell("RS+ $G a\r\nRS+ $G * q 1\r\n");
+        ours.tell("RS+ $G a\r\nRS+ $G a q 1\r\n");
+        let mut sender = Peer::new(server, "S");
+        for _ in 0..20 {
+            sender.tell("RMSG $G a | q 1\r\nx\r\n");
+            assert_eq!([ours.line(), ours.line()], ["RMSG $G a | q q 1", "x"]);
+        }
+        sender.tell("RMSG $G b | q 1\r\nx\r\n");
+        assert_eq!(nats.line(), "RMSG $G b | q 1");
+        let mut client = mesh.subscriber(0, QUIET, &["c", "c q"]);
+        ours.tell("RMSG $G c | q q 0\r\n\r\n");
+        assert_eq!(client.message().expect("the message").sid, "c/q");
+        assert_eq!(received(&mut client), []);
+    }
+}

@@ -4,6 +4,7 @@ use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{
     Config, LONG, Mesh, PAIRS, QUIET, TRIOS, links, next_info, page, poll, received, say,
 };
+use crate::support::websocket::WebSocket;
 use crate::support::{RawClient, Server};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -376,4 +377,26 @@ fn clients_do_not_wait_for_ever_for_a_route_that_does_not_answer() {
     let server = Trunkline(1).start("s0", config, &[]);
     assert!(server.logs_within("Clients are accepted before all routes have brought", LONG));
     server.join(QUIET);
+}
+
+#[test]
+fn clients_of_a_websocket_learn_the_other_websockets() {
+    let config = Config::more("websocket { listen: \"127.0.0.1:-1\", no_tls: true }");
+    for kinds in PAIRS {
+        let mesh = Mesh::new(&kinds, config);
+        let wanted: BTreeSet<_> = mesh
+            .servers
+            .iter()
+            .map(|one| one.websocket().to_string())
+            .collect();
+        for server in &mesh.servers {
+            assert!(poll(|| {
+                let greeting = WebSocket::connect(server.websocket(), "").line();
+                let mut info: Value =
+                    serde_json::from_str(&greeting["INFO".len()..]).expect("JSON");
+                serde_json::from_value(info["connect_urls"].take())
+                    .is_ok_and(|urls: BTreeSet<_>| urls == wanted)
+            }));
+        }
+    }
 }

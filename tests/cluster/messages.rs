@@ -1,5 +1,7 @@
 //! What clients of different servers see of each other.
 
+use crate::mesh::Kind::{NatsServer, Trunkline};
+use crate::mesh::page;
 use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, poll, received, say, user};
 use crate::support::RawClient;
 use std::collections::BTreeSet;
@@ -346,6 +348,35 @@ fn a_server_can_keep_clients_waiting_until_it_knows_the_subscriptions_of_its_rou
             .contains("Clients are accepted before")
         {
             (0..COUNT).for_each(|_| _ = subscriber.message().expect("a message"));
+        }
+    }
+}
+
+#[test]
+fn a_leaf_node_of_a_nats_server_reaches_the_whole_cluster() {
+    let hub = Config::more("leafnodes { listen: \"127.0.0.1:-1\" }");
+    let mesh = Mesh::start(&[NatsServer, Trunkline(2)], |index| {
+        [hub, Config::default()][index]
+    });
+    mesh.await_links(4);
+    let port = page(&mesh.servers[0], "/varz")["leaf"]["port"].take();
+    let remote = format!("leafnodes {{ remotes: [{{url: \"nats://127.0.0.1:{port}\"}}] }}");
+    let leaf = NatsServer
+        .launch()
+        .config_line(&remote)
+        .start()
+        .expect("the server starts");
+    for (from, to) in [(&leaf, &mesh.servers[1]), (&mesh.servers[1], &leaf)] {
+        let mut subscriber = to.join(QUIET);
+        say(&mut subscriber, "SUB plain 1\r\nSUB queued q 2\r\n");
+        let mut publisher = from.join(QUIET);
+        for subject in ["plain", "queued"] {
+            assert!(poll(|| {
+                publisher.publish(subject, b"x");
+                received(&mut subscriber)
+                    .iter()
+                    .any(|one| one.subject == subject)
+            }));
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, poll, received};
 use crate::support::Certificates;
+use crate::support::tokens::{free, token, unlimited};
+use nkeys::KeyPair;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
+use serde_json::json;
 
 const LOGIN: &str = "authorization { user: route, password: secret }";
 
@@ -163,5 +166,43 @@ fn permissions_limit_what_a_server_imports_and_exports_and_are_reloaded() {
             "{:?}",
             passing()
         );
+    }
+}
+
+/// Trunkline loads an account with its first client, when the other server has long announced it.
+#[test]
+fn accounts_of_an_operator_span_the_cluster() {
+    let (operator, system, account) = (
+        KeyPair::new_operator(),
+        KeyPair::new_account(),
+        KeyPair::new_account(),
+    );
+    let preload = |key: &KeyPair| {
+        let claims = json!({"limits": unlimited()});
+        format!(
+            "{}: {}",
+            key.public_key(),
+            token(&operator, key, "account", claims, json!({}))
+        )
+    };
+    let more = format!(
+        "operator: {}\nsystem_account: {}\nresolver: MEMORY\nresolver_preload: {{\n{}\n{}\n}}",
+        token(&operator, &operator, "operator", json!({}), json!({})),
+        system.public_key(),
+        preload(&system),
+        preload(&account)
+    );
+    let mut claims = free();
+    claims["bearer_token"] = json!(true);
+    let jwt = token(&account, &KeyPair::new_user(), "user", claims, json!({}));
+    let login = json!({"verbose": false, "jwt": jwt}).to_string();
+    for kinds in TRIOS {
+        let mesh = Mesh::new(&kinds, Config::more(&more));
+        let mut subscriber = mesh.subscriber(1, &login, &["early"]);
+        mesh.settle(&login);
+        for server in &mesh.servers {
+            server.join(&login).publish("early", b"x");
+            assert_eq!(subscriber.message().expect("the message").body, b"x");
+        }
     }
 }
