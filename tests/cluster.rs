@@ -4,6 +4,8 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+#[path = "cluster/claims.rs"]
+mod claims;
 #[path = "cluster/dialogues.rs"]
 mod dialogues;
 #[path = "cluster/hostile.rs"]
@@ -21,3 +23,5 @@ mod peer;
 #[path = "cluster/security.rs"]
 mod security;
 mod support;
+#[path = "cluster/system.rs"]
+mod system;

@@ -1,4 +1,5 @@
-//! Counts the clients of an account on all shards. *Control path*: when a client logs in or leaves.
+//! Counts the clients of an account on all shards, and on other servers. *Control path*: when a
+//! client logs in or leaves.
 
 use crate::base::ids::AccountId;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,17 +15,30 @@ pub struct Change {
 
 /// The clients of one account. All versions of the account share the count.
 #[derive(Debug, Default)]
-pub(super) struct Connections(AtomicU32);
+pub(super) struct Connections {
+    here: AtomicU32,
+    /// What the other servers of the cluster have reported.
+    remote: AtomicU32,
+}
 
 impl Connections {
     pub(super) fn count(&self) -> u32 {
-        self.0.load(Ordering::Relaxed)
+        self.here.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_remote(&self, count: u32) {
+        self.remote.store(count, Ordering::Relaxed);
+    }
+
+    /// What other servers leave of a limit.
+    pub(super) fn share_of(&self, max: Option<u32>) -> Option<u32> {
+        max.map(|max| max.saturating_sub(self.remote.load(Ordering::Relaxed)))
     }
 
     /// Counts a new client. `false` if there are `max` already.
     pub(super) fn admit(&self, max: Option<u32>) -> bool {
         let Some(max) = max else {
-            self.0.fetch_add(1, Ordering::Relaxed);
+            self.here.fetch_add(1, Ordering::Relaxed);
             return true;
         };
         self.update(|count| (count < max).then_some(count + 1))
@@ -37,12 +51,12 @@ impl Connections {
 
     /// Stops counting a client.
     pub(super) fn dismiss(&self) {
-        let before = self.0.fetch_sub(1, Ordering::Relaxed);
+        let before = self.here.fetch_sub(1, Ordering::Relaxed);
         debug_assert!(before > 0, "only counted clients leave");
     }
 
     fn update(&self, next: impl FnMut(u32) -> Option<u32>) -> bool {
         let order = Ordering::Relaxed;
-        self.0.fetch_update(order, order, next).is_ok()
+        self.here.fetch_update(order, order, next).is_ok()
     }
 }

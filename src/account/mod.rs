@@ -189,17 +189,32 @@ impl Account {
 
     /// Counts a new client. `false` if the account is at its limit.
     pub fn admit(&self) -> bool {
-        self.connections.admit(self.limits.connections_max)
+        self.connections.admit(self.connections_max())
     }
 
     /// Stops counting a client if the account is above its limit, which a reload may have lowered.
     /// Returns whether it was.
     pub fn give_way(&self) -> bool {
-        self.connections.give_way(self.limits.connections_max)
+        self.connections.give_way(self.connections_max())
     }
 
     /// Stops counting a client.
     pub fn dismiss(&self) {
         self.connections.dismiss();
+    }
+
+    /// Sets the number of clients on other servers. They count for the limit.
+    pub fn set_remote_connections(&self, count: u32) {
+        self.connections.set_remote(count);
+    }
+
+    /// How many clients of this server are above the limit.
+    pub fn surplus(&self) -> u32 {
+        let max = self.connections_max();
+        max.map_or(0, |max| self.connections().saturating_sub(max))
+    }
+
+    fn connections_max(&self) -> Option<u32> {
+        self.connections.share_of(self.limits.connections_max)
     }
 }

@@ -79,6 +79,8 @@ pub enum Refusal {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshStatus {
     pub remotes: usize,
+    /// Of these remotes.
+    pub server_ids: BTreeSet<String>,
     pub links: usize,
     /// Links that these remotes lack.
     pub links_missing: usize,
@@ -187,6 +189,7 @@ impl Membership {
                 && links().all(|one| one.is_synced),
             remotes: self.remotes.len(),
             links: links().count(),
+            server_ids: self.remotes.keys().cloned().collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
         }

@@ -10,6 +10,7 @@ pub mod client_info;
 use crate::config::Labels;
 use crate::protocol::info::ServerInfo;
 use serde::Serialize;
+use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -70,6 +71,17 @@ pub struct Heading<'a> {
     pub id: &'a str,
     /// RFC 3339.
     pub timestamp: &'a str,
+}
+
+/// Followed by a [`server_hash`], the subject on which a server gets the other half of the latency
+/// of a service.
+pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
+
+/// Stands for the name of a server in subjects (nats-server `getHash`).
+pub fn server_hash(name: &str) -> String {
+    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
+    Sha256::digest(name).iter().take(8).map(digit).collect()
 }
 
 /// A time since the Unix epoch, as the JSON of events has it.

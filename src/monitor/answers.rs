@@ -187,6 +187,30 @@ impl MonitorContext {
         Ok(Outcome::NoSuchClient)
     }
 
+    /// Closes the newest clients of an account that is above its limit, `max` at most. Returns how
+    /// many were chosen.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn close_surplus(&self, account: AccountId, max: u32) -> Result<usize, String> {
+        let of = self.server_state.accounts.get(account);
+        let count = of.map_or(0, |account| account.surplus().min(max)) as usize;
+        let mut newest = Vec::new();
+        for shard in self.surveyor.shards().filter(|_| count > 0) {
+            let outcome = self.surveyor.run(shard, Command::Newest(account, count));
+            if let Outcome::Clients(clients) = outcome.await.map_err(text_of)? {
+                newest.extend(clients.into_iter().map(|(number, id)| (number, id, shard)));
+            }
+        }
+        newest.sort_unstable_by_key(|(number, ..)| std::cmp::Reverse(*number));
+        newest.truncate(count);
+        for (_, id, shard) in &newest {
+            let outcome = self.surveyor.run(*shard, Command::KeepToLimits(*id));
+            outcome.await.map_err(text_of)?;
+        }
+        Ok(newest.len())
+    }
+
     /// For a search for a client, which may move to a shard that has answered already.
     fn shards_twice(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.surveyor.shards().chain(self.surveyor.shards())

@@ -85,6 +85,16 @@ impl MonitorContext {
         })
     }
 
+    /// Waits until [`MonitorContext::current`] is another context.
+    pub async fn outdated(&self) {
+        let mut newest = self.newest.clone();
+        let is_newer = |state: &Arc<ServerState>| !Arc::ptr_eq(state, &self.server_state);
+        let has_stopped = newest.wait_for(is_newer).await.is_err();
+        if has_stopped {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// The time of day now.
     pub fn now(&self) -> SystemTime {
         self.time_of_day(self.server_state.clock.now())

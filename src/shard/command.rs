@@ -3,8 +3,9 @@
 
 use super::routes::Routes;
 use super::sessions::Sessions;
+use super::slots::Slots;
 use crate::auth::{Explanation, Operation, explain};
-use crate::base::ids::{ClientNumber, ConnectionId};
+use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
 use crate::model;
 use crate::session::close::CloseReason;
 use crate::session::description::Description;
@@ -24,6 +25,10 @@ pub enum Command {
     Explain(ClientNumber, Operation),
     /// Which of these subjects of the system account have subscribers.
     Wanted(Vec<Box<[u8]>>),
+    /// The newest clients of an account, so many at most.
+    Newest(AccountId, usize),
+    /// Close this client if its account has too many.
+    KeepToLimits(ConnectionId),
     /// The links of the shard.
     Routes,
     /// A page of the subscriptions behind a link. The first one begins at 0.
@@ -43,6 +48,7 @@ pub enum Outcome {
     Explained(Box<Explanation>),
     /// For each of the subjects.
     Wanted(Vec<bool>),
+    Clients(Vec<(ClientNumber, ConnectionId)>),
     Routes(Vec<RouteRecord>),
     /// With the beginning of the next page, if there is one.
     RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
@@ -70,6 +76,15 @@ impl Sessions {
                 .numbered(*number)
                 .and_then(|client| explained(client, &self.settings, operation))
                 .unwrap_or(Outcome::NoSuchClient),
+            Command::Newest(account, count) => {
+                Outcome::Clients(newest(&self.slots, *account, *count))
+            }
+            Command::KeepToLimits(id) => {
+                self.step(*id, |session, context| {
+                    session.keep_to_limits(context).map(drop)
+                });
+                Outcome::Done
+            }
             Command::Routes => Outcome::Routes(Routes(self).records()),
             Command::RouteSubscriptions(number, from) => {
                 let (page, next) = Routes(self).subscriptions(*number, *from);
@@ -110,6 +125,16 @@ impl Sessions {
             .clients()
             .find(|client| client.number() == number)
     }
+}
+
+fn newest(slots: &Slots, account: AccountId, count: usize) -> Vec<(ClientNumber, ConnectionId)> {
+    let clients = slots.clients().filter(|client| client.account() == account);
+    let mut all: Vec<_> = clients
+        .map(|client| (client.number(), client.id()))
+        .collect();
+    all.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
+    all.truncate(count);
+    all
 }
 
 fn explained(

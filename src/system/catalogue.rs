@@ -3,7 +3,9 @@
 //! Names are nats-server's (`events.go`). A request to any other subject has no responders.
 
 use super::claims::TokenService;
+use super::cluster::{COUNTS_INBOX, INBOX};
 use super::options::{Field, Form, OptionType};
+use crate::events::{MEASUREMENTS, server_hash};
 use crate::monitor::Page;
 
 /// A service.
@@ -33,6 +35,21 @@ pub(super) enum Service {
     NoJetstream,
     /// About the tokens of accounts, in operator mode.
     Tokens(TokenService),
+    /// No request, but a message of another server.
+    Peer(PeerEvent),
+}
+
+/// What another server of the cluster says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerEvent {
+    /// Its statistics, or the number of an account's clients.
+    Update,
+    /// It is about to stop.
+    Departure,
+    SubscriptionCount,
+    /// Its part of a service's latency. The subscription only asks for these messages: the link
+    /// that brings one gives it to `services`.
+    Measurement,
 }
 
 /// A service about the account in the subject.
@@ -67,6 +84,22 @@ pub(super) fn all(server_id: &str, has_jetstream: bool) -> Vec<(String, Service)
         all.push(("$JS.API.>".to_owned(), Service::NoJetstream));
     }
     all
+}
+
+/// What a server with this id and this name hears of the other servers.
+pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, Service)> {
+    let hash = server_hash(name);
+    let all = [
+        ("$SYS.SERVER.*.STATSZ".to_owned(), PeerEvent::Update),
+        ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), PeerEvent::Update),
+        (format!("{COUNTS_INBOX}{id}"), PeerEvent::Update),
+        ("$SYS.SERVER.*.SHUTDOWN".to_owned(), PeerEvent::Departure),
+        ("$SYS.SERVER.*.LAMEDUCK".to_owned(), PeerEvent::Departure),
+        (format!("{INBOX}{hash}.*"), PeerEvent::SubscriptionCount),
+        (format!("{MEASUREMENTS}{hash}"), PeerEvent::Measurement),
+    ];
+    all.into_iter()
+        .map(|(subject, event)| (subject, Service::Peer(event)))
 }
 
 const OF_SERVER: &[(&str, Service)] = &[

@@ -47,6 +47,17 @@ pub(super) struct Publication {
     pub(super) before: Vec<Vec<u8>>,
     pub(super) headers: Vec<u8>,
     pub(super) body: Vec<u8>,
+    /// For a count of subscribers, to which other servers may add theirs.
+    pub(super) query: Option<SubscriberQuery>,
+}
+
+/// A count of an account's subscribers on this server.
+#[derive(Debug)]
+pub(super) struct SubscriberQuery {
+    pub(super) account: AccountId,
+    pub(super) count: u64,
+    /// Of the request that asks other servers for the same.
+    pub(super) body: Vec<u8>,
 }
 
 /// The result of reading a request's body.
@@ -76,6 +87,7 @@ impl Publication {
             before: Vec::new(),
             headers: Vec::new(),
             body,
+            query: None,
         }
     }
 }
@@ -130,7 +142,7 @@ impl RequestHandler {
             Service::Statistics => return self.statistics(&message.reply, &message.body).await,
             Service::OfAccount(OfAccount::Connections) => self.connections(message).await?,
             Service::SubscriptionCount => self.subscription_count(&message.body).await?,
-            Service::Subscribers => self.subscribers(message).await?,
+            Service::Subscribers => return self.subscribers(message).await,
             Service::UserInfo => self
                 .envelope
                 .answer(&self.context, &self.user_info(message).await),
@@ -172,10 +184,8 @@ impl RequestHandler {
         };
         let (body, used) = encoding.apply(body, usize::MAX);
         Some(Publication {
-            subject: message.reply.clone(),
-            before: Vec::new(),
             headers: headers::with(b"", CONTENT_ENCODING, used.name().as_bytes()),
-            body,
+            ..Publication::plain(&message.reply, body)
         })
     }
 
@@ -245,6 +255,7 @@ impl RequestHandler {
             | Service::Subscribers
             | Service::UserInfo
             | Service::NoJetstream
+            | Service::Peer(_)
             | Service::Tokens(_) => return None,
         })
     }
@@ -425,7 +436,7 @@ impl RequestHandler {
         Some(count.to_string().into_bytes())
     }
 
-    async fn subscribers(&self, message: &ReceivedMessage) -> Option<Vec<u8>> {
+    async fn subscribers(&self, message: &ReceivedMessage) -> Option<Publication> {
         let requester = requester(&message.headers).ok()?;
         let name = match (&*requester.service, &*requester.account) {
             ("", "") => None,
@@ -440,12 +451,27 @@ impl RequestHandler {
         let mut words = text.trim().split(' ');
         let subject = words.next().unwrap_or_default();
         let queue = words.next().map(|queue| queue.as_bytes().to_vec());
+        let name = self.context.server_state().accounts.name(account);
+        let mut fields = vec![("acc", json(&name)), ("subject", json(&subject))];
+        fields.extend(
+            queue
+                .iter()
+                .map(|queue| ("queue", json(&BASE64.encode(queue)))),
+        );
+        let body = object(&fields);
         let count = match queue {
             // No group has an empty name, but nats-server searches for it.
             Some(queue) if queue.is_empty() => 0,
-            queue => self.count(account, subject, queue).await?,
+            queue => self.count(account, subject, queue).await? as u64,
         };
-        Some(count.to_string().into_bytes())
+        Some(Publication {
+            query: Some(SubscriberQuery {
+                account,
+                count,
+                body,
+            }),
+            ..Publication::plain(&message.reply, json(&count))
+        })
     }
 
     /// The number of an account's subscriptions that match `subject`. If that is a pattern, the
@@ -539,6 +565,10 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
         let service = Service::Tokens(*service);
         ((*subject).to_owned(), service)
     }));
+    if state.options.cluster.is_some() {
+        let info = &state.info;
+        all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
+    }
     all
 }
 
@@ -576,7 +606,7 @@ fn profile(name: &str) -> Content {
 }
 
 /// The account in a subject.
-fn account_in(subject: &str) -> Option<&str> {
+pub(super) fn account_in(subject: &str) -> Option<&str> {
     let tokens: Vec<&str> = subject.split('.').collect();
     match tokens[..] {
         [_, _, _, account, _] => Some(account),

@@ -24,16 +24,20 @@
 //! | `options` | parses the options in a request's body |
 //! | `waiting` | requests that wait for their answer |
 //! | `user` | the answer about a user's own permissions |
+//! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
 //! | `cadence`, `heartbeat` | the times of periodic events |
 
 mod cadence;
 mod catalogue;
 mod claims;
+mod cluster;
 mod envelope;
 mod handler;
 mod heartbeat;
 mod options;
+mod peers;
 mod reload;
+mod sums;
 mod user;
 mod waiting;
 
@@ -46,8 +50,9 @@ use crate::runtime::account_changes::{AccountChanges, Counted};
 use crate::runtime::conversation::{Conversation, Heard, ReceivedMessage};
 use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
-use catalogue::Service;
+use catalogue::{OfAccount, Service};
 pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
+use cluster::Cluster;
 use envelope::EnvelopeWriter;
 use futures_lite::future::{or, yield_now};
 use handler::{Publication, RequestHandler};
@@ -159,6 +164,7 @@ struct SystemService {
     account_changes: AccountChanges,
     cadence: Cadence,
     heartbeat: Heartbeat,
+    cluster: Cluster,
     waiting: RequestQueues,
     /// For each kind of requester: whether an answer is being made.
     is_busy: [bool; 2],
@@ -183,6 +189,8 @@ enum Event {
     /// A periodic event is due.
     Due,
     AccountsChanged,
+    /// The server has a new state.
+    Outdated,
     Answered(Answer),
     Heard(io::Result<Heard>),
 }
@@ -203,6 +211,7 @@ impl SystemService {
             account_changes: dependencies.account_changes,
             cadence: Cadence::starting(now),
             heartbeat: Heartbeat::starting(now),
+            cluster: Cluster::default(),
             waiting: RequestQueues::default(),
             is_busy: [false; 2],
             answers,
@@ -245,25 +254,7 @@ impl SystemService {
         let _ = started.try_send(());
         let mut events = 0_u32;
         loop {
-            let due_in = self.due_in();
-            let departing = async { Event::Departing(announcements.recv().await) };
-            let due = async {
-                sleep(due_in).await;
-                Event::Due
-            };
-            let changed = async {
-                self.account_changes.wait().await;
-                Event::AccountsChanged
-            };
-            let answered = async {
-                match self.answers.recv().await {
-                    Some(answer) => Event::Answered(answer),
-                    // This does not happen: `self` holds a sender.
-                    None => std::future::pending().await,
-                }
-            };
-            let heard = async { Event::Heard(conversation.hear().await) };
-            let event = or(or(departing, due), or(changed, or(answered, heard))).await;
+            let event = self.next_event(announcements, &mut conversation).await;
             // The answer to a reload request goes before the events that the reload causes.
             if !self.is_busy[Asker::Operator as usize] {
                 self.refresh(&mut conversation).await?;
@@ -280,10 +271,13 @@ impl SystemService {
                 }
                 Event::Answered((asker, publication)) => {
                     self.is_busy[asker as usize] = false;
-                    publish(publication, &mut conversation);
+                    let context = &self.handler.context;
+                    let complete = |own| self.cluster.complete(own, context, &mut conversation);
+                    publish(publication.and_then(complete), &mut conversation);
                 }
                 Event::Heard(Ok(Heard::Message(message))) => self.admit(message, &mut conversation),
-                Event::Heard(Ok(Heard::Pong | Heard::Written | Heard::Info(_))) => {}
+                Event::Outdated
+                | Event::Heard(Ok(Heard::Pong | Heard::Written | Heard::Info(_))) => {}
                 Event::Heard(Ok(Heard::Error(text))) => return Err(io::Error::other(text)),
                 Event::Heard(Err(error)) => return Err(error),
             }
@@ -298,6 +292,45 @@ impl SystemService {
         }
     }
 
+    async fn next_event(
+        &mut self,
+        announcements: &mut mpsc::UnboundedReceiver<Announcement>,
+        conversation: &mut Conversation,
+    ) -> Event {
+        let due_in = self.due_in();
+        let departing = async { Event::Departing(announcements.recv().await) };
+        let due = async {
+            sleep(due_in).await;
+            Event::Due
+        };
+        let changed = async {
+            self.account_changes.wait().await;
+            Event::AccountsChanged
+        };
+        let answered = async {
+            match self.answers.recv().await {
+                Some(answer) => Event::Answered(answer),
+                // This does not happen: `self` holds a sender.
+                None => std::future::pending().await,
+            }
+        };
+        let outdated = async {
+            let context = &self.handler.context;
+            let is_clustered = context.server_state().options.cluster.is_some();
+            if self.is_busy[Asker::Operator as usize] || !is_clustered {
+                std::future::pending::<()>().await;
+            }
+            context.outdated().await;
+            Event::Outdated
+        };
+        let heard = async { Event::Heard(conversation.hear().await) };
+        or(
+            or(departing, due),
+            or(or(changed, outdated), or(answered, heard)),
+        )
+        .await
+    }
+
     /// Takes over the newest state of the server. If its labels have changed, the statistics are
     /// published, which contain them.
     async fn refresh(&mut self, conversation: &mut Conversation) -> io::Result<()> {
@@ -307,6 +340,7 @@ impl SystemService {
         }
         let with_newest = Rc::new(self.handler.with(newest));
         let before = std::mem::replace(&mut self.handler, with_newest);
+        self.cluster.refresh(&before.context, &self.handler.context);
         if before.context.server_state().info.labels
             == self.handler.context.server_state().info.labels
         {
@@ -344,10 +378,16 @@ impl SystemService {
         let Some(service) = self.handler.service(&message) else {
             return;
         };
-        if message.reply.is_empty() && service != Service::Statistics {
+        let context = Rc::clone(&self.handler.context);
+        if let Service::Peer(event) = service {
+            return self.cluster.hear(event, &message, &context, conversation);
+        }
+        let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
+        if is_for_counts && self.cluster.takes_request(&message, &context)
+            || message.reply.is_empty() && service != Service::Statistics
+        {
             return;
         }
-        let context = Rc::clone(&self.handler.context);
         if let Err((_, message)) = self
             .waiting
             .add((service, message), context.system_account())
@@ -430,13 +470,20 @@ impl SystemService {
     fn due_in(&self) -> Duration {
         let now = self.handler.context.clock();
         let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
-        next_at.since(now)
+        next_at.min(self.cluster.next_at()).since(now)
     }
 
     async fn publish_due_events(&mut self, conversation: &mut Conversation) -> io::Result<()> {
         let now = self.handler.context.clock();
-        if self.cadence.is_due(now) {
+        let due = self.cluster.work(&self.handler, conversation).await;
+        if self.cadence.is_due(now) || due.statistics {
             self.publish_statistics(conversation).await?;
+        }
+        for accounts in due.accounts.chunks(ACCOUNTS_AT_ONCE) {
+            self.publish_accounts(accounts, conversation).await?;
+        }
+        if now < self.heartbeat.next_at() {
+            return Ok(());
         }
         let accounts = self.handler.context.server_state().accounts.iter();
         let in_use = accounts.filter(|(_, account)| account.connections() > 0);
@@ -559,6 +606,7 @@ fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
         before,
         headers,
         body,
+        ..
     }) = publication
     {
         for body in before {
