@@ -25,3 +25,5 @@ mod security;
 mod support;
 #[path = "cluster/system.rs"]
 mod system;
+#[path = "cluster/traces.rs"]
+mod traces;

@@ -48,6 +48,8 @@ pub struct LinkFacts {
     pub share: Share,
     /// Both servers understand headers.
     pub has_headers: bool,
+    /// The remote reports on traced messages.
+    pub has_traces: bool,
     /// This server has dialled.
     pub is_dialled: bool,
     /// The remote is in this server's list of routes.

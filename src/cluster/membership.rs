@@ -17,7 +17,7 @@ use crate::base::log::{Level, Record};
 use crate::config::cluster::{Cluster, Compression, Login, POOL_SIZE_MAX, RouteUrl};
 use crate::config::host_port;
 use crate::protocol::info::{Topology, Urls};
-use crate::protocol::route::greeting::{GossipMode, RouteInfo};
+use crate::protocol::route::greeting::{GossipMode, ROUTE_PROTOCOL, RouteInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
@@ -561,6 +561,7 @@ impl Membership {
             address: met.address,
             share: self.share_of(slot, &info),
             has_headers: info.headers && self.setup.own.headers,
+            has_traces: info.proto >= ROUTE_PROTOCOL,
             is_dialled: dial.is_some(),
             is_configured: self.dials.is_configured(&info.server_id),
             compression: met.compression,

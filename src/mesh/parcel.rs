@@ -92,6 +92,8 @@ pub struct Report<'a> {
     /// How many steps there are, and how many had no room.
     pub told: u32,
     pub omitted: u32,
+    /// Other servers that have got the message, and report on it.
+    pub hops: u32,
 }
 
 /// Messages on their way to another shard.

@@ -19,7 +19,7 @@ use crate::cluster::{Dial, DialFailure, Introduction, LinkFacts, LinkNews, Refus
 use crate::config::cluster::Compression;
 use crate::model::Secret;
 use crate::protocol::reply;
-use crate::protocol::route::greeting::{ROUTE_PROTOCOL, RouteConnect, RouteInfo};
+use crate::protocol::route::greeting::{ROUTE_PROTOCOL_MIN, RouteConnect, RouteInfo};
 use crate::runtime::directive::Directive;
 use crate::wire::s2::S2;
 use crate::wire::tls::Secured;
@@ -208,7 +208,7 @@ async fn join(
 ) -> Result<LinkFacts, DialFailure> {
     let info = connection.expect_info().await?;
     // The port for clients speaks a lower level, and would take the password of the route.
-    if info.proto < ROUTE_PROTOCOL {
+    if info.proto < ROUTE_PROTOCOL_MIN {
         return Err(DialFailure::Refused("this is no route port".to_owned()));
     }
     shared.change(|membership, now| membership.greeted(dial.id, &info, now))?;

@@ -12,13 +12,13 @@
 
 use super::delivering::{Copy, Delivering, delivering};
 use super::outbox::Delivered;
-use super::watch::{Unwatched, Watch};
+use super::watch::{Onward, Unwatched, Watch};
 use super::{Publisher, Router};
 use crate::base::budget::{Budget, price};
 use crate::base::ids::Slot;
 use crate::interest::{Answer, Fanout, GroupFanout, Known, Memo, Recipients, Scope};
 use crate::mesh::{Carried, Routing};
-use crate::protocol::message::Run;
+use crate::protocol::message::{Message, Run};
 use crate::protocol::route::{Groups, LINE_BYTES_MAX, writer};
 use bytes::Bytes;
 
@@ -46,6 +46,7 @@ impl Router {
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         plain: bool,
+        mut watch: impl Watch,
     ) -> Routed {
         let mut routed = Routed {
             count: run.count,
@@ -87,7 +88,6 @@ impl Router {
         }
         named.sort_unstable();
         named.dedup();
-        let mut watch = Unwatched;
         let mut delivering = delivering!(self, tallies, subscribers, None, &mut watch);
         let deliver = |delivering: &mut Delivering<'_, _>, copy: &Copy<'_>, answer: &Answer| {
             let named = named.iter().copied();
@@ -104,7 +104,8 @@ impl Router {
         (reached, routed.count) =
             delivering.route_by(&copy, answer, budget, Fanout::price, deliver);
         routed.is_response = plain && answer.hops().is_some();
-        if !gone.is_empty() {
+        watch.conclude(&self.interest, subject);
+        if !gone.is_empty() && watch.delivers() {
             gone.sort_unstable();
             gone.dedup();
             self.hand_to_other_servers(copy, &gone);
@@ -275,16 +276,26 @@ impl<W: Watch> Delivering<'_, W> {
         slot: Slot,
         names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
     ) -> bool {
-        let (run, message) = (copy.run, &copy.run.first);
-        let has_groups = names.len() > 0;
+        let (mut copy, has_groups) = (*copy, names.len() > 0);
+        let first = &copy.run.first;
         let link = self.links.get_mut(slot);
-        let Some(link) = link.filter(|link| has_groups || link.terms.exports(message.subject, b""))
+        let Some(link) = link.filter(|link| has_groups || link.terms.exports(first.subject, b""))
         else {
             return false;
         };
-        if !self.watch.delivers() {
-            return true;
+        let (mut tail, rewritten);
+        match self.watch.reach_link(link, first.headers()) {
+            Onward::Unchanged => {}
+            Onward::With(headers) => {
+                tail = Vec::new();
+                let (subject, reply, payload) = (first.subject, first.reply(), first.payload());
+                rewritten =
+                    Run::of_one(Message::write(subject, reply, &headers, payload, &mut tail));
+                (copy.run, copy.shared) = (&rewritten, None);
+            }
+            Onward::Nothing => return true,
         }
+        let (run, message) = (copy.run, &copy.run.first);
         let head = &mut self.scratch.link_head;
         head.clear();
         let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());

@@ -43,6 +43,7 @@ pub struct OpenLink {
     pub share: Share,
     pub has_headers: bool,
     pub is_trunkline: bool,
+    pub has_traces: bool,
     pub terms: LinkTerms,
     /// Messages for which the link had no room.
     pub dropped: u64,
@@ -292,7 +293,7 @@ impl OpenLink {
 
 impl LinkTerms {
     /// Whether other servers are asked for the messages of a pattern.
-    fn imports(&self, pattern: &[u8]) -> bool {
+    pub fn imports(&self, pattern: &[u8]) -> bool {
         let permissions = self.permissions.as_ref();
         permissions.is_none_or(|permissions| permissions.may_publish(pattern))
     }

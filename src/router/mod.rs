@@ -65,7 +65,7 @@ pub use links::{LinkTerms, Linking, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};
-pub use watch::{Miss, Shown, Unwatched, Watch};
+pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 
 /// Routing for one shard.
 #[derive(Debug)]

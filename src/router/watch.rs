@@ -3,7 +3,7 @@
 //!
 //! The code of [`super::delivering::Delivering`] is the same for all messages.
 
-use super::Copy;
+use super::{Copy, OpenLink};
 use crate::base::ids::{ShardId, Slot};
 use crate::interest::{Interest, SubscriptionId};
 use crate::mesh::Mesh;
@@ -27,6 +27,12 @@ pub trait Watch {
         picks: impl Iterator<Item = &'p [u8]>,
     );
 
+    /// A link wants a message with these headers. Decides what the link gets.
+    #[inline(always)]
+    fn reach_link(&mut self, _link: &OpenLink, _headers: &[u8]) -> Onward {
+        Onward::Unchanged
+    }
+
     /// All deliveries have been made. Looks up what the trace reports about them.
     fn conclude(&mut self, interest: &Interest, subject: &[u8]);
 
@@ -35,6 +41,15 @@ pub trait Watch {
     fn shown(&self) -> Option<&[u8]> {
         None
     }
+}
+
+/// What a link gets of a message.
+#[derive(Debug)]
+pub enum Onward {
+    Unchanged,
+    /// The message with these headers instead of its own.
+    With(Vec<u8>),
+    Nothing,
 }
 
 /// Why a matching subscription did not get a message.

@@ -74,10 +74,12 @@ impl Services {
         sender: Sender,
         message: &Message<'_>,
         shared: Option<&Bytes>,
+        journal: Option<&mut Journal>,
     ) {
         router.charge(price::IMPORT);
         let describe = member_of(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
+        import_path.journal = journal;
         self.take_response(router, account, message, shared, &mut import_path);
     }
 

@@ -301,8 +301,12 @@ impl Sessions {
             Some(client) => Connection {
                 number: client.number().0,
                 name: client.name().to_owned(),
+                is_route: false,
             },
-            None => Connection::default(),
+            None => {
+                let route = slots.in_slot(slot).and_then(Session::as_route);
+                route.map(|route| route.in_trace()).unwrap_or_default()
+            }
         };
         let (router, server) = (&mut self.router, &self.settings.info);
         for journal in self.traces.take_journals() {

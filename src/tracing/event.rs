@@ -54,10 +54,13 @@ pub(super) enum TraceStep<'a> {
         cid: u64,
         #[serde(skip_serializing_if = "str::is_empty")]
         name: &'a str,
+        /// For a link: the header `Nats-Trace-Hop` in the event of the other server.
+        #[serde(skip_serializing_if = "str::is_empty")]
+        hop: &'a str,
         /// Empty for the account in which the message was published.
         #[serde(rename = "acc", skip_serializing_if = "str::is_empty")]
         account: &'a str,
-        #[serde(rename = "sub")]
+        #[serde(rename = "sub", skip_serializing_if = "str::is_empty")]
         pattern: &'a str,
         #[serde(skip_serializing_if = "str::is_empty")]
         queue: &'a str,
@@ -70,6 +73,7 @@ pub(super) enum TraceStep<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionKind {
     Client = 0,
+    Route = 1,
 }
 
 impl Serialize for ConnectionKind {
@@ -98,6 +102,8 @@ impl TraceStep<'_> {
 
 /// The whole event about a message of `size` bytes. [`TraceStep::write`] has written `steps`.
 ///
+/// `hops` is the number of other servers that send an event because of this one.
+///
 /// `omitted` is the number of steps that are missing. nats-server has no such field, because it has
 /// no limit. Readers ignore fields that they do not know.
 pub(super) fn render(
@@ -105,6 +111,7 @@ pub(super) fn render(
     header: &BTreeMap<String, Vec<String>>,
     size: usize,
     steps: &[u8],
+    hops: u32,
     omitted: usize,
 ) -> Vec<u8> {
     let request = Request {
@@ -116,6 +123,9 @@ pub(super) fn render(
     serde_json::to_writer(&mut event, server).expect("plain data turns into JSON");
     event.extend_from_slice(b",\"request\":");
     serde_json::to_writer(&mut event, &request).expect("plain data turns into JSON");
+    if hops > 0 {
+        event.extend_from_slice(format!(",\"hops\":{hops}").as_bytes());
+    }
     event.extend_from_slice(b",\"events\":[");
     event.extend_from_slice(steps);
     event.push(b']');
@@ -156,6 +166,7 @@ mod tests {
             kind: ConnectionKind::Client,
             cid: 8,
             name: "n",
+            hop: "",
             account: "A",
             pattern: ">",
             queue: "q",
@@ -179,7 +190,7 @@ mod tests {
         };
         let headers = BTreeMap::from([("K".to_owned(), vec!["1".to_owned(), "2".to_owned()])]);
         let text = |omitted| {
-            let event = render(&server, &headers, 12, &steps, omitted);
+            let event = render(&server, &headers, 12, &steps, 0, omitted);
             String::from_utf8(event).expect("text")
         };
         assert!(text(7).ends_with(r#""error":"lost"}],"omitted":7}"#));

@@ -8,13 +8,14 @@
 //! one step. The journal counts the steps that there is no room for.
 
 use super::event::{ConnectionKind, TraceStep};
+use super::request::with_hop;
 use crate::account::Accounts;
 use crate::base::ids::{AccountId, ShardId, Slot};
 use crate::base::limits::TRACE_PART_BYTES_MAX;
 use crate::events::rfc3339;
 use crate::interest::{Interest, SubscriptionId};
 use crate::mesh::{Mesh, Report, Ticket};
-use crate::router::{Copy, Miss, Watch};
+use crate::router::{Copy, Miss, Onward, OpenLink, Watch};
 use std::time::Duration;
 
 /// What happened to one traced message on this shard.
@@ -36,6 +37,8 @@ pub struct Journal {
     room: usize,
     /// Steps that there was no room for.
     omitted: usize,
+    /// Other servers that have got the message, and report on it.
+    hops: u32,
 }
 
 /// The steps of a journal, as they are reported.
@@ -53,6 +56,17 @@ pub(super) struct Written {
 pub struct Connection {
     pub number: u64,
     pub name: String,
+    /// A link. The name is that of the other server.
+    pub is_route: bool,
+}
+
+impl Connection {
+    pub(super) fn kind(&self) -> ConnectionKind {
+        match self.is_route {
+            true => ConnectionKind::Route,
+            false => ConnectionKind::Client,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -83,6 +97,12 @@ enum Entry {
         pattern: String,
         queue: String,
         miss: Option<Miss>,
+    },
+    /// The number of the link is its hop: the shards cannot count links together.
+    Link {
+        slot: Slot,
+        /// Whether the other server reports on the message.
+        is_followed: bool,
     },
 }
 
@@ -132,6 +152,24 @@ impl Watch for &mut Journal {
         }
     }
 
+    fn reach_link(&mut self, link: &OpenLink, headers: &[u8]) -> Onward {
+        let can_follow = link.has_traces && link.has_headers;
+        let headers = can_follow
+            .then(|| with_hop(headers, link.number.0))
+            .flatten();
+        let (slot, is_followed) = (link.id.slot, headers.is_some());
+        self.hops += u32::from(is_followed);
+        if self.has_room(STEP_BYTES) {
+            self.entries.push(Entry::Link { slot, is_followed });
+        }
+        match headers {
+            Some(headers) => Onward::With(headers),
+            None if self.delivers() => Onward::Unchanged,
+            // The other server would deliver the message.
+            None => Onward::Nothing,
+        }
+    }
+
     fn conclude(&mut self, interest: &Interest, subject: &[u8]) {
         self.room_for_deliveries = TRACE_PART_BYTES_MAX;
         for seen in std::mem::take(&mut self.deliveries) {
@@ -171,6 +209,7 @@ impl Journal {
             room_for_deliveries: TRACE_PART_BYTES_MAX,
             room: TRACE_PART_BYTES_MAX,
             omitted: 0,
+            hops: 0,
         }
     }
 
@@ -206,6 +245,7 @@ impl Journal {
             steps: &written.steps,
             told: narrow(written.told),
             omitted: narrow(written.omitted),
+            hops: self.hops,
         }
     }
 
@@ -304,12 +344,13 @@ impl Journal {
                 miss,
             } => {
                 let is_elsewhere = *account != self.ticket.account;
-                let Connection { number, name } = connection(*slot);
+                let Connection { number, name, .. } = connection(*slot);
                 let step = TraceStep::Egress {
                     ts,
                     kind: ConnectionKind::Client,
                     cid: number,
                     name: &name,
+                    hop: "",
                     account: if is_elsewhere {
                         accounts.name(*account)
                     } else {
@@ -321,7 +362,30 @@ impl Journal {
                 };
                 step.write(steps);
             }
+            Entry::Link { slot, is_followed } => {
+                self.write_link(&connection(*slot), *is_followed, ts, steps);
+            }
         }
+    }
+
+    fn write_link(&self, link: &Connection, is_followed: bool, ts: &str, steps: &mut Vec<u8>) {
+        let (hop, error) = match is_followed {
+            true => (link.number.to_string(), ""),
+            false if self.ticket.only => (String::new(), NOT_SENT),
+            false => (String::new(), NOT_FOLLOWED),
+        };
+        let step = TraceStep::Egress {
+            ts,
+            kind: ConnectionKind::Route,
+            cid: link.number,
+            name: &link.name,
+            hop: &hop,
+            account: "",
+            pattern: "",
+            queue: "",
+            error,
+        };
+        step.write(steps);
     }
 }
 
@@ -336,6 +400,10 @@ fn reason(miss: Miss) -> &'static str {
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
+const NOT_FOLLOWED: &str = "Message delivered but remote does not support message tracing so no \
+                            trace event generated from there";
 
 /// The JSON of a step without its texts.
 const STEP_BYTES: usize = 96;

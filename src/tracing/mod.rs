@@ -19,6 +19,9 @@
 //! | `journal` | the steps of one message on one shard |
 //! | `event` | the JSON of the event |
 //!
+//! In a cluster, each server makes an event of its own. For a message of another server, the shard
+//! of the link is the publisher's shard.
+//!
 //! Invariants
 //! - Each copy of the message carries a share of its weight, and the report of the copy brings the
 //!   share back. So the event is complete when the weight is, in whatever order reports come, and
@@ -52,7 +55,7 @@ use crate::mesh::{Report, Ticket};
 use crate::protocol::headers;
 use crate::protocol::info::ServerInfo;
 use crate::router::Router;
-use event::{ConnectionKind, TraceStep};
+use event::TraceStep;
 pub use journal::{Connection, Journal};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -102,6 +105,8 @@ struct Trace {
     steps: Vec<u8>,
     /// Steps that there was no room for.
     omitted: usize,
+    /// Other servers that have got the message, and report on it.
+    hops: u32,
     /// The weight of the copies that are not reported yet.
     weight: u32,
 }
@@ -157,6 +162,7 @@ impl Traces {
             error: String::new(),
             steps: Vec::new(),
             omitted: 0,
+            hops: 0,
             weight,
         });
         let ticket = Ticket {
@@ -279,9 +285,12 @@ impl Traces {
         let server = EventServer::new(server, self.events.next_number(), &time);
         let steps = trace.all_steps(router.interest().accounts());
         let Trace {
-            traced, omitted, ..
+            traced,
+            omitted,
+            hops,
+            ..
         } = trace;
-        let mut body = event::render(&server, &traced.headers, traced.size, &steps, omitted);
+        let mut body = event::render(&server, &traced.headers, traced.size, &steps, hops, omitted);
         let mut headers = Vec::new();
         if let Some(encoding) = traced.encoding {
             let used;
@@ -313,6 +322,7 @@ impl Trace {
     /// Adds the steps of a report, if there is room for them. Returns how many bytes they take.
     fn hear(&mut self, report: &Report<'_>, may_grow: bool) -> usize {
         let before = self.steps.len();
+        self.hops += report.hops;
         self.omitted += report.omitted as usize;
         if !may_grow || before + report.steps.len() > TRACE_BYTES_MAX {
             self.omitted += report.told as usize;
@@ -335,7 +345,7 @@ impl Trace {
         } = &self.traced;
         let ingress = TraceStep::Ingress {
             ts: &rfc3339(self.began),
-            kind: ConnectionKind::Client,
+            kind: connection.kind(),
             cid: connection.number,
             name: &connection.name,
             account: accounts.name(*account),

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `Nats-Trace-Dest` | publish the event of the trace to this subject |
 //! | `Nats-Trace-Only` | trace the message and do not deliver it |
+//! | `Nats-Trace-Hop` | names the link over which the message has come from another server |
 //! | `traceparent` | W3C trace context. If it says "sampled", the account may want an event |
 //! | `Accept-Encoding` | how the event may be compressed |
 //!
@@ -12,6 +13,7 @@
 
 use crate::base::encoding::{ACCEPT_ENCODING, Encoding};
 use crate::base::limits::TRACE_HEADERS_BYTES_MAX;
+use crate::subject;
 use memchr::memmem::Finder;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -29,6 +31,7 @@ pub const DESTINATION: &str = "Nats-Trace-Dest";
 /// As a destination: the message is not to be traced.
 pub const DISABLED: &str = "trace disabled";
 const ONLY: &str = "Nats-Trace-Only";
+const HOP: &str = "Nats-Trace-Hop";
 const ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
 const CONTEXT: &[u8] = b"traceparent";
 const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
@@ -87,6 +90,30 @@ impl TraceRequest {
     fn first(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.first().map(String::as_str)
     }
+}
+
+/// Whether a subject from a header may be published to: it has no wildcards and no white space, and
+/// is not longer than any other subject.
+pub fn is_publishable(subject: &[u8]) -> bool {
+    subject::is_short_enough(subject)
+        && subject::is_pedantic_publish(subject)
+        && !subject.iter().any(u8::is_ascii_whitespace)
+}
+
+/// Whether only the server may publish to a subject. `is_system`: in the system account.
+pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
+    subject.starts_with(b"_GR_.") || subject.starts_with(b"$NRG.") && !is_system
+}
+
+/// The headers for the server behind the link `hop`. `None` if they ask it for no trace.
+///
+/// The new header is the first one, and no line is removed. Otherwise, the other server could find
+/// another destination in malformed headers than the one that this server has checked.
+pub(super) fn with_hop(block: &[u8], hop: u64) -> Option<Vec<u8>> {
+    let rest = block.strip_prefix(FIRST_LINE)?;
+    let destination = entries(rest).find(|(name, _)| *name == DESTINATION.as_bytes());
+    let is_disabled = destination.is_some_and(|(_, value)| value == DISABLED.as_bytes());
+    (!is_disabled).then(|| [FIRST_LINE, format!("{HOP}: {hop}\r\n").as_bytes(), rest].concat())
 }
 
 #[cold]

@@ -164,6 +164,7 @@ impl Parcel {
         self.put_bytes(report.steps);
         self.put_number(report.told);
         self.put_number(report.omitted);
+        self.put_number(report.hops);
     }
 
     pub fn put_move(&mut self, moved: Move) {

@@ -149,7 +149,7 @@ proptest! {
         let traced = Message { subject: b"t", tail: b"2\r\nhi\r\n", line_len: 3, reply_len: 0, header_len: None };
         let routing = Routing { scope: scopes[1], publisher, plain: true, echo: false, hops: 2 };
         parcel.put_traced(ticket, &Run::of_one(traced), None, routing, std::iter::once(&b"q"[..]));
-        let report = Report { number: 7, weight, steps: b"{},{}", told: 2, omitted: weight };
+        let report = Report { number: 7, weight, steps: b"{},{}", told: 2, omitted: weight, hops: 3 };
         parcel.put_report(report);
         parcel.put_responder(AccountId::MAX, b"_R_.a.b.T", b"{}");
         parcel.put_pause(publisher.connection);
@@ -236,7 +236,7 @@ proptest! {
         let names = || picks.iter().map(|name| &name[..]);
         let layer = Layer::importers(account);
         let ticket = Ticket { number, weight: other_number, account, only };
-        let report = Report { number, weight: other_number, steps: &tails, told: number, omitted: other_number };
+        let report = Report { number, weight: other_number, steps: &tails, told: number, omitted: other_number, hops: number };
 
         let mut parcel = Parcel::default();
         parcel.put_wants(&Wants { layer, pattern: &pattern, queue: &queue, weight: number });

@@ -116,6 +116,7 @@ impl<'a> Iterator for Items<'a> {
                 steps: self.take_bytes(),
                 told: self.take_number(),
                 omitted: self.take_number(),
+                hops: self.take_number(),
             }),
             MOVE => {
                 let [from, to] = *self.take_array();

@@ -5,9 +5,10 @@
 use crate::model::SubjectRules;
 use serde::{Deserialize, Serialize};
 
-/// The level of the protocol between servers that Trunkline speaks: accounts, and no message
-/// traces.
-pub const ROUTE_PROTOCOL: i64 = 2;
+/// The level of the protocol between servers that Trunkline speaks: the one with message traces.
+pub const ROUTE_PROTOCOL: i64 = 3;
+/// The lowest level on a route port: the one with accounts.
+pub const ROUTE_PROTOCOL_MIN: i64 = 2;
 
 /// What a server says of itself, or of a server that it has met.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,8 +12,7 @@ use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::reply::{ErrorReply, quoted};
 use crate::session::role::Context;
-use crate::subject;
-use crate::tracing::request::{DESTINATION, DISABLED, TraceRequest};
+use crate::tracing::request::{DESTINATION, DISABLED, TraceRequest, is_publishable};
 use crate::tracing::{Connection, Traced};
 use bytes::Bytes;
 
@@ -57,8 +56,10 @@ impl ConnectedUser {
                 .charge(price::TRACE_HEADER_BYTE * header_bytes);
             match self.treatment_of(message.headers(), message.subject, message.size(), context) {
                 Treatment::Drop => {}
-                Treatment::Plain => self.publish_further::<false>(&one, shared, context),
-                Treatment::Marked => {
+                Treatment::Plain if !may_be_traced_elsewhere(message.headers(), context) => {
+                    self.publish_further::<false>(&one, shared, context);
+                }
+                Treatment::Plain | Treatment::Marked => {
                     let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
                     let mut tail = Vec::new();
                     let (reply, payload) = (message.reply(), message.payload());
@@ -162,6 +163,7 @@ impl ConnectedUser {
         let account = self.member.rules.account;
         let destination = match &request.destination {
             Some(destination) => destination.clone(),
+            None if may_be_traced_elsewhere(block, context) => return Treatment::Marked,
             None => match destination_of(account, context) {
                 None => return Treatment::Plain,
                 Some((destination, sampled)) if sampled => destination,
@@ -193,6 +195,7 @@ impl ConnectedUser {
             connection: Connection {
                 number: self.endpoint.number.0,
                 name: self.profile.options.name.clone(),
+                is_route: false,
             },
             subject: String::from_utf8_lossy(subject).into_owned(),
         }))
@@ -207,6 +210,12 @@ impl ConnectedUser {
     }
 }
 
+/// Whether another server could find a destination in a message that this one does not trace. That
+/// destination has not been checked against the permissions of the publisher.
+fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
+    context.settings.options.cluster.is_some() && headers::has(block, DESTINATION)
+}
+
 /// Where an account wants to hear of messages with a trace context, and whether this one is
 /// sampled.
 fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<u8>, bool)> {
@@ -215,12 +224,4 @@ fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<
     // nats-server draws from 0 to 99 and compares with "less or equal".
     let sampled = trace.sampling >= 100 || context.router.draw(100) <= u32::from(trace.sampling);
     Some((trace.destination.clone().into_bytes(), sampled))
-}
-
-/// Whether a subject from a header may be published to: it has no wildcards and no white space, and
-/// is not longer than any other subject.
-fn is_publishable(subject: &[u8]) -> bool {
-    subject::is_short_enough(subject)
-        && subject::is_pedantic_publish(subject)
-        && !subject.iter().any(u8::is_ascii_whitespace)
 }

@@ -14,6 +14,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
 use crate::session::role::Context;
 use crate::subject::{self, Mapped};
+use crate::tracing::request::is_server_subject;
 use bytes::Bytes;
 
 impl ConnectedUser {
@@ -254,7 +255,7 @@ impl ConnectedUser {
     /// Whether only the server may publish to this subject.
     pub(super) fn is_server_subject(&self, subject: &[u8], context: &Context<'_>) -> bool {
         let is_system = self.member.rules.account == context.settings.accounts.system();
-        is_gateway_reply(subject) || subject.starts_with(b"$NRG.") && !is_system
+        is_server_subject(subject, is_system)
     }
 
     /// Answers a request that no subscription has got.

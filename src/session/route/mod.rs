@@ -9,6 +9,7 @@
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
 mod role;
+mod traces;
 mod wishes;
 
 use super::carry::{Carry, Ingest};
@@ -29,7 +30,7 @@ use crate::protocol::reply::{self, quoted};
 use crate::protocol::route::greeting::RouteInfo;
 use crate::protocol::route::parser::{self, RouteLimits, RouteStep};
 use crate::protocol::route::{Announced, Groups, RouteOp};
-use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic};
+use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic, Unwatched};
 use bytes::Bytes;
 use std::time::Duration;
 use wishes::{Ignored, Wishes};
@@ -116,6 +117,7 @@ impl Route {
             share: facts.share.clone(),
             has_headers: facts.has_headers,
             is_trunkline: facts.is_trunkline,
+            has_traces: facts.has_traces,
             terms: settings.terms.clone(),
             dropped: 0,
         });
@@ -221,22 +223,12 @@ impl Route {
     ) -> usize {
         let mut count = run.count;
         if let Some(account) = self.account_named(account, context) {
-            let sender = Sender::new(context.router.mesh.shard(), self.endpoint.id);
-            let publisher = Publisher {
-                sender,
-                scope: Scope::new(account, Audience::ROUTED),
-                echo: true,
-                memo: &mut self.memo,
+            let has_headers = run.first.header_len.is_some();
+            count = if has_headers && traces::may_ask_for_trace(account, run, context) {
+                self.route_perhaps_traced(account, run, shared, groups, context)
+            } else {
+                self.route(account, run, shared, groups, context)
             };
-            let plain = groups.is_empty() || !self.facts.is_trunkline || !groups.repeats_first();
-            let routed = context
-                .router
-                .publish_routed(publisher, run, shared, groups, plain);
-            count = routed.count;
-            for one in run.singly().take(count).take_while(|_| routed.is_response) {
-                let (router, services) = (&mut *context.router, &mut *context.services);
-                services.respond_from_link(router, account, sender, &one.first, shared);
-            }
         } else {
             context.router.counters.dropped_no_interest += count as u64;
             let text = format!("Unknown account {} for a routed message", quoted(account));
@@ -251,6 +243,46 @@ impl Route {
             .count_run(count, run.first.size());
         self.received.count_run(count, run.first.size());
         count
+    }
+
+    #[inline(always)]
+    fn route(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let plain = self.is_plain(groups);
+        let publisher = self.publisher(account, router);
+        let sender = publisher.sender;
+        let routed = router.publish_routed(publisher, run, shared, groups, plain, Unwatched);
+        for one in run
+            .singly()
+            .take(routed.count)
+            .take_while(|_| routed.is_response)
+        {
+            services.respond_from_link(router, account, sender, &one.first, shared, None);
+        }
+        routed.count
+    }
+
+    /// Whether a message with these groups is for plain subscriptions, too.
+    #[inline(always)]
+    fn is_plain(&self, groups: Groups<'_>) -> bool {
+        groups.is_empty() || !self.facts.is_trunkline || !groups.repeats_first()
+    }
+
+    #[inline(always)]
+    fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
+        Publisher {
+            sender: Sender::new(router.mesh.shard(), self.endpoint.id),
+            scope: Scope::new(account, Audience::ROUTED),
+            echo: true,
+            memo: &mut self.memo,
+        }
     }
 
     /// The account that a line names. The lines of a pinned account have an empty name.
