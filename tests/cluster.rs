@@ -10,6 +10,8 @@ mod claims;
 mod dialogues;
 #[path = "cluster/hostile.rs"]
 mod hostile;
+#[path = "cluster/latency.rs"]
+mod latency;
 #[path = "cluster/membership.rs"]
 mod membership;
 #[path = "cluster/mesh.rs"]

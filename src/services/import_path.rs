@@ -16,6 +16,8 @@ pub(super) struct ImportPath<'a> {
     home: AccountId,
     pub(super) sender: Sender,
     pub(super) echo: bool,
+    /// It has come from another server.
+    pub(super) is_routed: bool,
     /// The subject that subscribers see, if it is not the one by which the message is routed.
     pub(super) shown: Option<&'a [u8]>,
     pub(super) describe: Describe<'a>,
@@ -52,6 +54,7 @@ impl<'a> ImportPath<'a> {
             home,
             sender,
             echo,
+            is_routed: false,
             shown: None,
             describe,
             passed: Vec::new(),

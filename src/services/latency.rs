@@ -4,6 +4,7 @@
 //! As in nats-server (`accounts.go`): which requests are measured, which of their headers a
 //! measurement repeats, and the JSON.
 
+use super::remote_latency::Responder;
 use crate::account::ServiceExport;
 use crate::base::clock::{Now, WallClock};
 use crate::base::rng::Rng;
@@ -24,14 +25,15 @@ pub(super) struct Measured {
     headers: Headers,
     started: Now,
     /// The responder, if it is a client of another shard. That shard sends this before the
-    /// response.
-    pub(super) responder: Option<ClientInfo>,
+    /// response. Another server sends it before or after the response.
+    pub(super) responder: Option<Responder>,
 }
 
 /// How a request ended.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    Answered(Box<ClientInfo>),
+    /// With the time at which the response came.
+    Answered(Box<Responder>, Now),
     Failed(Failure),
 }
 
@@ -93,9 +95,15 @@ pub(super) fn begin(
 }
 
 impl Measured {
+    /// About how much memory the request takes.
+    pub(super) fn bytes(&self) -> usize {
+        let texts = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
+        let values: usize = self.headers.values().map(|values| 2 + values.len()).sum();
+        size_of::<Measured>() + values * size_of::<String>() + texts.map_or(0, |texts| texts.len())
+    }
+
     /// The JSON of how the request has ended.
     pub(super) fn metric(&self, id: &str, outcome: &Outcome, now: Now, wall: WallClock) -> Vec<u8> {
-        let took = nanos(now.since(self.started));
         let way = self.requestor.round_trip_nanos;
         let start = wall.at(self.started) - Duration::from_nanos(way);
         let (status, description) = outcome.status();
@@ -113,9 +121,12 @@ impl Measured {
             system: 0,
             total: 0,
         };
-        if let Outcome::Answered(responder) = outcome {
+        if let Outcome::Answered(answered, at) = outcome {
+            let (responder, took) = (&answered.responder, nanos(at.since(self.started)));
+            let inside = took.saturating_sub(responder.round_trip_nanos);
             metric.responder = Some(responder);
-            metric.service = took.saturating_sub(responder.round_trip_nanos);
+            metric.service = answered.service.unwrap_or(inside);
+            metric.system = inside.saturating_sub(metric.service);
             metric.total = took + way;
         }
         serde_json::to_vec(&metric).expect("plain data turns into JSON")
@@ -125,7 +136,7 @@ impl Measured {
 impl Outcome {
     fn status(&self) -> (u16, &'static str) {
         match self {
-            Outcome::Answered(_) => (200, ""),
+            Outcome::Answered(..) => (200, ""),
             Outcome::Failed(Failure::BadRequest) => (400, "Bad Request"),
             Outcome::Failed(Failure::InterestLost) => (408, "Request Timeout"),
             Outcome::Failed(Failure::Unavailable) => (503, "Service Unavailable"),
@@ -209,7 +220,7 @@ fn canonical(name: &[u8]) -> String {
     spelled.collect()
 }
 
-fn nanos(span: Duration) -> u64 {
+pub(super) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 

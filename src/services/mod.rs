@@ -15,6 +15,7 @@
 //! | `import_path` | the accounts that a message has come through |
 //! | `replies` | the responses that a shard awaits |
 //! | `latency` | measurements of services |
+//! | `remote_latency`, `recent` | measurements whose responder is on another server |
 //! | `server_quota` | how much accounts may ask the server's own services |
 //!
 //! Invariants
@@ -34,6 +35,8 @@
 
 mod import_path;
 mod latency;
+mod recent;
+mod remote_latency;
 mod replies;
 mod requests;
 mod responses;
@@ -59,6 +62,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use import_path::ImportPath;
 use latency::{Failure, Measured, Outcome};
+use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{Awaited, Replies};
 use server_quota::ServerQuota;
@@ -71,6 +75,7 @@ pub struct Services {
     pub counters: ServiceCounters,
     /// The responses that requests of this shard await.
     replies: Replies,
+    remote: RemoteLatency,
     server_quota: ServerQuota,
     /// The accounts in which the other shards know that responses of this shard go to it.
     announced: HashSet<AccountId, Keyed>,
@@ -94,6 +99,7 @@ impl Services {
         Services {
             counters: ServiceCounters::default(),
             replies: Replies::new(secrets.child()),
+            remote: RemoteLatency::new(),
             server_quota: ServerQuota::new(),
             announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),
             wall: WallClock::default(),

@@ -46,6 +46,8 @@ const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnop
 pub(super) struct Replies {
     /// `_R_.<shard>.`
     prefix: Box<[u8]>,
+    /// The end of the subject of a response that is measured.
+    measured_suffix: Box<[u8]>,
     entries: Slab<Entry>,
     /// One list for each threshold. There are few.
     lists: Vec<List>,
@@ -114,6 +116,7 @@ impl Replies {
         prefix.push(b'.');
         Replies {
             prefix: prefix.into(),
+            measured_suffix: MEASURED.into(),
             entries: Slab::new(),
             lists: Vec::new(),
             by_reply: KeyTable::new(),
@@ -124,6 +127,11 @@ impl Replies {
             bytes_of: Vec::new(),
             bytes: 0,
         }
+    }
+
+    /// From now on, the subjects of measured responses name this server by its hash.
+    pub(super) fn name_server(&mut self, hash: &str) {
+        self.measured_suffix = [b".", hash.as_bytes(), MEASURED].concat().into();
     }
 
     /// The beginning of all reply subjects of this shard.
@@ -190,7 +198,7 @@ impl Replies {
         write_number(u64::from(key), TOKEN_LEN, &mut subject);
         write_number(entry.tag, TAG_LEN, &mut subject);
         if entry.awaited.measured.is_some() {
-            subject.extend_from_slice(MEASURED);
+            subject.extend_from_slice(&self.measured_suffix);
         }
         subject
     }
@@ -198,7 +206,9 @@ impl Replies {
     /// The entry for a message that was published to `subject` in `account`.
     pub(super) fn find(&self, account: AccountId, subject: &[u8]) -> Option<u32> {
         let digits = subject.strip_prefix(&*self.prefix)?;
-        let digits = digits.strip_suffix(MEASURED).unwrap_or(digits);
+        let digits = digits
+            .strip_suffix(&*self.measured_suffix)
+            .unwrap_or(digits);
         let (slot, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
         let key = u32::try_from(read_number(slot)?).ok()?;
         let tag = read_number(
@@ -365,6 +375,7 @@ fn weight(awaited: &Awaited) -> usize {
 }
 
 /// Whether messages to a subject are responses that some shard measures.
+#[inline]
 pub fn is_measured(subject: &[u8]) -> bool {
     subject.starts_with(REPLY_PREFIX) && subject.ends_with(MEASURED)
 }

@@ -2,14 +2,15 @@
 
 use super::Services;
 use super::import_path::ImportPath;
-use super::latency::Outcome;
+use super::latency::{Measured, Outcome};
+use super::remote_latency::Responder;
 use super::replies::Awaited;
 use super::requests::is_ack;
 use crate::base::budget::price;
 use crate::base::ids::AccountId;
 use crate::base::limits::RELAYED_PARCELS_MAX;
 use crate::events::client_info::{ClientInfo, Describe, Detail};
-use crate::interest::Scope;
+use crate::interest::{Audience, Scope};
 use crate::mesh::Carried;
 use crate::model::ResponseKind;
 use crate::protocol::message::Message;
@@ -22,28 +23,29 @@ impl Services {
     /// requester measures the service. [`Services::note_responder`] takes that in there.
     #[cold]
     pub fn introduce_responder(
-        &self,
+        &mut self,
         router: &mut Router,
         account: AccountId,
         subject: &[u8],
         describe: Describe<'_>,
     ) {
-        let peers = router.peers_for(Scope::published(account), subject);
-        if peers.is_empty() {
-            return;
-        }
-        let info = serde_json::to_vec(&describe(Detail::Full)).expect("plain data turns into JSON");
-        for peer in peers.iter() {
-            router.mesh.introduce(peer, account, subject, &info);
-        }
+        let responder = Responder {
+            responder: describe(Detail::Full),
+            service: None,
+        };
+        self.spread_responder(router, account, subject, responder);
     }
 
-    /// Notes who publishes the response that comes next.
-    pub fn note_responder(&mut self, account: AccountId, subject: &[u8], info: &[u8]) {
-        let key = self.replies.find(account, subject);
-        let measured = key.and_then(|key| self.replies.get_mut(key)?.measured.as_mut());
-        if let Some(measured) = measured {
-            measured.responder = serde_json::from_slice(info).ok();
+    /// Notes who publishes a response.
+    pub fn note_responder(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        info: &[u8],
+    ) {
+        if let Ok(responder) = serde_json::from_slice(info) {
+            self.take_responder(router, account, subject, responder);
         }
     }
 
@@ -59,6 +61,7 @@ impl Services {
         let account = carried.scope.account();
         let describe = member_of(account, router);
         let mut import_path = ImportPath::new(account, carried.publisher, carried.echo, &describe);
+        import_path.is_routed = carried.scope.audience() == Audience::ROUTED;
         import_path.shown = shown;
         import_path.journal = journal;
         let message = &carried.run.first;
@@ -79,6 +82,7 @@ impl Services {
         router.charge(price::IMPORT);
         let describe = member_of(account, router);
         let mut import_path = ImportPath::new(account, sender, true, &describe);
+        import_path.is_routed = true;
         import_path.journal = journal;
         self.take_response(router, account, message, shared, &mut import_path);
     }
@@ -137,11 +141,8 @@ impl Services {
         });
         // When too many responses are awaited, this one goes on without a reply subject.
         let answer = answer.and_then(Result::ok);
-        if let Some(mut measured) = measured {
-            let introduced = measured.responder.take();
-            let responder = introduced.unwrap_or_else(|| (import_path.describe)(Detail::Full));
-            let outcome = Outcome::Answered(Box::new(responder));
-            self.report(router, exporter, &measured, &outcome);
+        if let Some(measured) = measured {
+            self.end_measurement(router, exporter, message.subject, measured, import_path);
         }
         let to = match self.may_relay(router) {
             true => self.mapped(router, importer, &reply),
@@ -181,6 +182,30 @@ impl Services {
             self.replies.take(importer, &subject);
         }
         reached
+    }
+
+    /// Publishes the measurement of a request whose response has come. If the responder is on
+    /// another server, that server's half may still be missing.
+    fn end_measurement(
+        &mut self,
+        router: &mut Router,
+        exporter: AccountId,
+        subject: &[u8],
+        mut measured: Box<Measured>,
+        import_path: &ImportPath<'_>,
+    ) {
+        let responder = match measured.responder.take() {
+            Some(responder) => responder,
+            None if import_path.is_routed && self.remote.is_on() => {
+                return self.remote.keep(exporter, subject, measured, router.now());
+            }
+            None => Responder {
+                responder: (import_path.describe)(Detail::Full),
+                service: None,
+            },
+        };
+        let outcome = Outcome::Answered(Box::new(responder), router.now());
+        self.report(router, exporter, &measured, &outcome);
     }
 
     /// Whether a message that came over a lane may go over another one. Counts the message if not.

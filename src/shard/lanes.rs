@@ -169,10 +169,12 @@ impl Shard {
                     account,
                     subject,
                     info,
-                } => self
-                    .sessions
-                    .services
-                    .note_responder(account, subject, info),
+                } => {
+                    let Sessions {
+                        router, services, ..
+                    } = &mut self.sessions;
+                    services.note_responder(router, account, subject, info);
+                }
                 Item::Pause(publisher) => self.sessions.pause(publisher),
                 Item::Resume(publisher) => {
                     // It may publish now, as a connection of this shard.

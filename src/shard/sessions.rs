@@ -73,10 +73,13 @@ impl Sessions {
     pub(super) fn new(
         settings: Arc<Settings>,
         router: Router,
-        services: Services,
+        mut services: Services,
         homes: Homes,
     ) -> Sessions {
         let options = &settings.options;
+        if options.cluster.is_some() && settings.system.is_some() {
+            services.join_cluster(&settings.info.server_name);
+        }
         Sessions {
             settings_before: None,
             concerned: Concerned::All,

@@ -137,8 +137,8 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
         "the types have text keys only, which JSON can always hold",
     ),
     (
-        "src/services/responses.rs",
-        1,
+        "src/services/remote_latency.rs",
+        2,
         "the types have text keys only, which JSON can always hold",
     ),
     (

@@ -31,6 +31,7 @@ use crate::protocol::route::greeting::RouteInfo;
 use crate::protocol::route::parser::{self, RouteLimits, RouteStep};
 use crate::protocol::route::{Announced, Groups, RouteOp};
 use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic, Unwatched};
+use crate::services::is_measured;
 use bytes::Bytes;
 use std::time::Duration;
 use wishes::{Ignored, Wishes};
@@ -224,7 +225,19 @@ impl Route {
         let mut count = run.count;
         if let Some(account) = self.account_named(account, context) {
             let has_headers = run.first.header_len.is_some();
-            count = if has_headers && traces::may_ask_for_trace(account, run, context) {
+            if is_measured(run.first.reply()) {
+                let reply = run.first.reply();
+                context
+                    .services
+                    .note_arrival(context.router, account, reply);
+            }
+            let is_system = context.settings.system == Some(account);
+            count = if is_system && context.services.is_half(run.first.subject) {
+                context
+                    .services
+                    .take_half(context.router, run.first.payload());
+                1
+            } else if has_headers && traces::may_ask_for_trace(account, run, context) {
                 self.route_perhaps_traced(account, run, shared, groups, context)
             } else {
                 self.route(account, run, shared, groups, context)
