@@ -4,10 +4,14 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+#[path = "cluster/claims.rs"]
+mod claims;
 #[path = "cluster/dialogues.rs"]
 mod dialogues;
 #[path = "cluster/hostile.rs"]
 mod hostile;
+#[path = "cluster/latency.rs"]
+mod latency;
 #[path = "cluster/membership.rs"]
 mod membership;
 #[path = "cluster/mesh.rs"]
@@ -21,3 +25,7 @@ mod peer;
 #[path = "cluster/security.rs"]
 mod security;
 mod support;
+#[path = "cluster/system.rs"]
+mod system;
+#[path = "cluster/traces.rs"]
+mod traces;

@@ -17,7 +17,7 @@ use crate::base::log::{Level, Record};
 use crate::config::cluster::{Cluster, Compression, Login, POOL_SIZE_MAX, RouteUrl};
 use crate::config::host_port;
 use crate::protocol::info::{Topology, Urls};
-use crate::protocol::route::greeting::{GossipMode, RouteInfo};
+use crate::protocol::route::greeting::{GossipMode, ROUTE_PROTOCOL, RouteInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
@@ -79,6 +79,8 @@ pub enum Refusal {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshStatus {
     pub remotes: usize,
+    /// Of these remotes.
+    pub server_ids: BTreeSet<String>,
     pub links: usize,
     /// Links that these remotes lack.
     pub links_missing: usize,
@@ -187,6 +189,7 @@ impl Membership {
                 && links().all(|one| one.is_synced),
             remotes: self.remotes.len(),
             links: links().count(),
+            server_ids: self.remotes.keys().cloned().collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
         }
@@ -558,6 +561,7 @@ impl Membership {
             address: met.address,
             share: self.share_of(slot, &info),
             has_headers: info.headers && self.setup.own.headers,
+            has_traces: info.proto >= ROUTE_PROTOCOL,
             is_dialled: dial.is_some(),
             is_configured: self.dials.is_configured(&info.server_id),
             compression: met.compression,

@@ -73,10 +73,13 @@ impl Sessions {
     pub(super) fn new(
         settings: Arc<Settings>,
         router: Router,
-        services: Services,
+        mut services: Services,
         homes: Homes,
     ) -> Sessions {
         let options = &settings.options;
+        if options.cluster.is_some() && settings.system.is_some() {
+            services.join_cluster(&settings.info.server_name);
+        }
         Sessions {
             settings_before: None,
             concerned: Concerned::All,
@@ -301,8 +304,12 @@ impl Sessions {
             Some(client) => Connection {
                 number: client.number().0,
                 name: client.name().to_owned(),
+                is_route: false,
             },
-            None => Connection::default(),
+            None => {
+                let route = slots.in_slot(slot).and_then(Session::as_route);
+                route.map(|route| route.in_trace()).unwrap_or_default()
+            }
         };
         let (router, server) = (&mut self.router, &self.settings.info);
         for journal in self.traces.take_journals() {
