@@ -128,7 +128,7 @@ impl Accounts {
             None => {
                 let mut exports = Exports::new(model, self.version);
                 if id == self.system && self.system_services.is_some() {
-                    let services = SystemServices::new(id, &mut exports);
+                    let services = SystemServices::new(id, &mut exports, self.cluster.is_some());
                     self.system_services = Some(Arc::new(services));
                 }
                 Arc::new(exports)

@@ -58,7 +58,7 @@ pub struct Accounts {
     importers: Pages<Importers>,
     /// Other servers know accounts by their names.
     by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
-    /// The name of the server's cluster, for mappings.
+    /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
     system: AccountId,
     /// `None` for a server without a system account of its own.

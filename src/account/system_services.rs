@@ -6,7 +6,7 @@
 //! - An import or export in the operator's configuration replaces that of the server.
 //! - An account can only ask about itself: the server puts the name of the account into the
 //!   subject.
-//! - All accounts share the list of imports. Only messages to `$SYS.REQ.…` need it.
+//! - All accounts share the list of imports. Only subjects that begin with `$` need it.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::ServiceImport;
@@ -35,7 +35,7 @@ pub(super) struct Service {
     share: bool,
 }
 
-static SERVICES: [Service; 4] = [
+static SERVICES: [Service; 5] = [
     Service {
         exported: "$SYS.REQ.ACCOUNT.*.CONNZ",
         responses: ResponseKind::Stream,
@@ -64,19 +64,35 @@ static SERVICES: [Service; 4] = [
         local: &[USER_INFO],
         share: true,
     },
+    // Only Trunkline has it, and only in a cluster.
+    Service {
+        exported: "$SYS.REQ.FLUSH.*",
+        responses: ResponseKind::Singleton,
+        account_token_position: 0,
+        local: &[FLUSH],
+        share: false,
+    },
 ];
-/// The only one of these services that the system account imports too.
+/// The only two of these services that the system account imports too.
+const FLUSH: &str = "$TRUNKLINE.FLUSH";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The beginning of all subjects in the importing accounts.
-const PREFIX: &[u8] = b"$SYS.REQ.";
+const PREFIX: &[u8] = b"$";
 /// The number of the first import.
 const FIRST: usize = 1 << 32;
 
 impl SystemServices {
     /// Adds the services to the exports of the system account.
-    pub(super) fn new(system: AccountId, exports: &mut Exports) -> SystemServices {
+    pub(super) fn new(
+        system: AccountId,
+        exports: &mut Exports,
+        is_clustered: bool,
+    ) -> SystemServices {
         let mut imports = Vec::new();
-        for service in &SERVICES {
+        for service in SERVICES
+            .iter()
+            .filter(|one| is_clustered || one.local != [FLUSH])
+        {
             let export = exports.add_service(
                 service.exported,
                 service.account_token_position,
@@ -106,7 +122,11 @@ impl Accounts {
             && let Some(exporter) = self.accounts.get_mut(system.index())
         {
             let exports = Arc::make_mut(&mut exporter.exports);
-            self.system_services = Some(Arc::new(SystemServices::new(system, exports)));
+            self.system_services = Some(Arc::new(SystemServices::new(
+                system,
+                exports,
+                self.cluster.is_some(),
+            )));
         }
         self
     }
@@ -189,7 +209,8 @@ impl Accounts {
         import: &ServiceImport,
     ) -> Option<Vec<u8>> {
         let here = import.here();
-        let is_asked = account != self.system || here == USER_INFO.as_bytes();
+        let is_asked =
+            account != self.system || [USER_INFO, FLUSH].map(str::as_bytes).contains(&here);
         if !is_asked || asking.services.has_literal(here) || !is_token(&asking.name) {
             return None;
         }

@@ -75,9 +75,9 @@ impl Options {
         }
     }
 
-    /// The configured name of the cluster, if the server is in one.
+    /// The configured name of the cluster, if the server is in one. Empty if it has none.
     pub fn cluster_name(&self) -> Option<&str> {
-        self.cluster.as_ref()?.name.as_deref()
+        Some(self.cluster.as_ref()?.name.as_deref().unwrap_or_default())
     }
 
     /// Whether the server has a monitoring port.

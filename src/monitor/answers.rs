@@ -211,6 +211,14 @@ impl MonitorContext {
         Ok(newest.len())
     }
 
+    /// Waits until the other servers have all subscriptions that this one has now.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn flush_links(&self) -> Result<(), String> {
+        self.surveyor.flush_links().await.map_err(text_of)
+    }
+
     /// For a search for a client, which may move to a shard that has answered already.
     fn shards_twice(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.surveyor.shards().chain(self.surveyor.shards())

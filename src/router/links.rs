@@ -22,8 +22,12 @@ use std::sync::Arc;
 const FADING_MAX: usize = 4096;
 /// The verb, the blanks, the weight and the end of a line of interest.
 const INTEREST_FRAME_BYTES: usize = 20;
-/// Each server answers these requests to the system account itself, as in nats-server.
-const LOCAL_ONLY: [&[u8]; 2] = [b"$SYS.REQ.USER.*.INFO", b"$SYS.DEBUG.SUBSCRIBERS"];
+/// Each server answers these requests to the system account itself.
+const LOCAL_ONLY: [&[u8]; 3] = [
+    b"$SYS.REQ.FLUSH.*",
+    b"$SYS.REQ.USER.*.INFO",
+    b"$SYS.DEBUG.SUBSCRIBERS",
+];
 
 /// The links of a shard.
 #[derive(Debug, Default)]

@@ -31,6 +31,8 @@ pub enum Command {
     KeepToLimits(ConnectionId),
     /// The links of the shard.
     Routes,
+    /// Begins a flush of each of them.
+    FlushRoutes,
     /// A page of the subscriptions behind a link. The first one begins at 0.
     RouteSubscriptions(ClientNumber, u32),
 }
@@ -50,6 +52,8 @@ pub enum Outcome {
     Wanted(Vec<bool>),
     Clients(Vec<(ClientNumber, ConnectionId)>),
     Routes(Vec<RouteRecord>),
+    /// For each link: the value of [`RouteRecord::flushed`] at which its flush is over.
+    Flushing(Vec<(ClientNumber, u64)>),
     /// With the beginning of the next page, if there is one.
     RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
 }
@@ -85,6 +89,7 @@ impl Sessions {
                 });
                 Outcome::Done
             }
+            Command::FlushRoutes => Outcome::Flushing(Routes(self).flush()),
             Command::Routes => Outcome::Routes(Routes(self).records()),
             Command::RouteSubscriptions(number, from) => {
                 let (page, next) = Routes(self).subscriptions(*number, *from);

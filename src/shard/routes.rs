@@ -54,6 +54,25 @@ impl Routes<'_> {
         }
     }
 
+    /// Begins a flush of each link. Returns the links, and the ends of their flushes.
+    pub(super) fn flush(&mut self) -> Vec<(ClientNumber, u64)> {
+        let links = self
+            .0
+            .router
+            .links
+            .iter()
+            .map(|link| (link.id, link.number));
+        let mut ends = Vec::new();
+        for (id, number) in links.collect::<Vec<_>>() {
+            self.step(id, |route, context| {
+                ends.push((number, route.flush(context)));
+                Ok(())
+            });
+        }
+        self.0.settle();
+        ends
+    }
+
     pub(super) fn records(&self) -> Vec<RouteRecord> {
         let router = &self.0.router;
         let routes = router.links.iter().filter_map(|link| self.get(link.id));

@@ -31,6 +31,8 @@ pub(super) enum Service {
     /// The same as plain text.
     Subscribers,
     UserInfo,
+    /// Waits until the other servers have the subscriptions of this one. Only Trunkline has it.
+    Flush,
     /// The JetStream API, which says that the system account has no JetStream.
     NoJetstream,
     /// About the tokens of accounts, in operator mode.

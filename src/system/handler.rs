@@ -254,6 +254,7 @@ impl RequestHandler {
             | Service::SubscriptionCount
             | Service::Subscribers
             | Service::UserInfo
+            | Service::Flush
             | Service::NoJetstream
             | Service::Peer(_)
             | Service::Tokens(_) => return None,
@@ -568,6 +569,7 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     if state.options.cluster.is_some() {
         let info = &state.info;
         all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
+        all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));
     }
     all
 }

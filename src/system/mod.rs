@@ -65,7 +65,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use waiting::{Request, RequestQueues};
 
 /// How long the supervisor waits for the services to start. The machine may be busy, and their
@@ -73,6 +73,8 @@ use waiting::{Request, RequestQueues};
 const START_WITHIN: Duration = Duration::from_secs(30);
 /// How long the supervisor waits until an event is sent.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+/// How long a flush waits for the other servers.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 /// How long to wait before connecting again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Bytes of answers that the shard has not read yet. Above this, no further answers are made.
@@ -166,19 +168,23 @@ struct SystemService {
     heartbeat: Heartbeat,
     cluster: Cluster,
     waiting: RequestQueues,
+    /// Requests for the next flush.
+    flushes: RequestQueues,
     /// For each kind of requester: whether an answer is being made.
-    is_busy: [bool; 2],
+    is_busy: [bool; 3],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
     refusals: u64,
     refusals_logged_at: Now,
 }
 
-/// The two kinds of requesters. The requests of each are answered one after another.
+/// The kinds of requesters. The requests of each are answered one after another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asker {
     Operator,
     Account,
+    /// Of any account. One flush serves all that have come since the last one began.
+    Flush,
 }
 
 /// A finished answer, and the kind of its requester.
@@ -213,7 +219,8 @@ impl SystemService {
             heartbeat: Heartbeat::starting(now),
             cluster: Cluster::default(),
             waiting: RequestQueues::default(),
-            is_busy: [false; 2],
+            flushes: RequestQueues::default(),
+            is_busy: [false; 3],
             answers,
             answered,
             refusals: 0,
@@ -388,10 +395,11 @@ impl SystemService {
         {
             return;
         }
-        if let Err((_, message)) = self
-            .waiting
-            .add((service, message), context.system_account())
-        {
+        let queues = match service {
+            Service::Flush => &mut self.flushes,
+            _ => &mut self.waiting,
+        };
+        if let Err((_, message)) = queues.add((service, message), context.system_account()) {
             self.refusals += 1;
             self.log_refusals();
             if conversation.unwritten() < UNWRITTEN_REFUSALS_MAX && !message.reply.is_empty() {
@@ -428,6 +436,35 @@ impl SystemService {
         {
             self.make_answer(Asker::Account, request);
         }
+        if !self.is_busy[Asker::Flush as usize] {
+            self.flush();
+        }
+    }
+
+    /// Flushes the links for all requests that wait, in a task of its own.
+    fn flush(&mut self) {
+        let next = || {
+            self.flushes
+                .next_of_operators()
+                .or_else(|| self.flushes.next_of_accounts())
+        };
+        let requests: Vec<Request> = std::iter::from_fn(next).collect();
+        if requests.is_empty() {
+            return;
+        }
+        self.is_busy[Asker::Flush as usize] = true;
+        let (context, answered) = (Rc::clone(&self.handler.context), self.answered.clone());
+        spawn_local(async move {
+            let is_flushed = timeout(FLUSH_WITHIN, context.flush_links()).await == Ok(Ok(()));
+            for (_, message) in requests {
+                let mut answer = Publication::plain(&message.reply, Vec::new());
+                if !is_flushed {
+                    answer.headers = UNAVAILABLE.to_vec();
+                }
+                // The services may have stopped.
+                let _ = answered.send((Asker::Flush, Some(answer)));
+            }
+        });
     }
 
     /// Makes an answer in a task of its own.

@@ -278,3 +278,25 @@ fn a_flood_of_gossip_ends_its_link() {
     assert!(mesh.servers[0].logs_within("Too many INFO protocols", LONG));
     Peer::new(&mesh.servers[0], "Q").tell("");
 }
+
+#[test]
+fn a_flush_waits_for_two_round_trips_and_not_for_ever() {
+    let mesh = alone(Config::cluster("ping_interval: \"30s\""));
+    let mut peer = Peer::new(&mesh.servers[0], "P");
+    // No `PING` has asked for these.
+    peer.tell("PONG\r\nPONG\r\nPONG\r\n");
+    peer.tell("");
+    peer.0.leave_pings();
+    let mut client = mesh.subscriber(0, QUIET, &["flushed"]);
+    for (pongs, answer) in [(2, ""), (1, "NATS/1.0 503\r\n\r\n")] {
+        client.publish("$TRUNKLINE.FLUSH flushed", b"");
+        for _ in 0..pongs {
+            while peer.line() != "PING" {}
+            peer.say("PONG\r\n");
+        }
+        assert_eq!(
+            client.message().expect("the answer").body,
+            answer.as_bytes()
+        );
+    }
+}

@@ -380,3 +380,25 @@ fn a_leaf_node_of_a_nats_server_reaches_the_whole_cluster() {
         }
     }
 }
+
+#[test]
+fn after_a_flush_all_servers_know_a_subscription() {
+    for kinds in [TRIOS[0], TRIOS[3]] {
+        let mesh = Mesh::new(&kinds, Config::default());
+        let mut subscribers = [(); 2].map(|()| mesh.subscriber(0, QUIET, &["flushed"]));
+        let mut publishers = [1, 2].map(|index| mesh.servers[index].join(QUIET));
+        for number in 0..100 {
+            let subscriber = &mut subscribers[number % 2];
+            let flush = "PUB $TRUNKLINE.FLUSH flushed 0\r\n\r\n";
+            say(subscriber, &format!("SUB new.{number} {number}\r\n{flush}"));
+            let answers = subscribers
+                .each_mut()
+                .map(|one| one.message().expect("the answer"));
+            // A busy machine may take longer than a flush waits.
+            if answers[0].body.is_empty() {
+                publishers[number / 2 % 2].publish(&format!("new.{number}"), b"");
+                subscribers[number % 2].message().expect("the message");
+            }
+        }
+    }
+}

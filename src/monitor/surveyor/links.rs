@@ -5,6 +5,11 @@ use crate::cluster::Link;
 use crate::monitor::reply::Refusal;
 use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::shard::command::{Command, Outcome};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
 
 impl Surveyor {
     /// All links, the oldest first.
@@ -17,6 +22,22 @@ impl Surveyor {
         }
         all.sort_unstable_by_key(|record| record.facts.link.number);
         Ok(all)
+    }
+
+    /// Waits until the other servers have all subscriptions that this one has now. A link that ends
+    /// is not waited for: the next one begins with all subscriptions.
+    pub(in crate::monitor) async fn flush_links(&self) -> Result<(), Refusal> {
+        let mut ends = BTreeMap::new();
+        for shard in self.shards() {
+            if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
+                ends.extend(some);
+            }
+        }
+        let is_behind = |one: &RouteRecord| ends.get(&one.facts.link.number) > Some(&one.flushed);
+        while self.links().await?.iter().any(is_behind) {
+            sleep(FLUSH_CHECKED_EVERY).await;
+        }
+        Ok(())
     }
 }
 

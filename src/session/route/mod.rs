@@ -8,6 +8,7 @@
 //!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
+mod pings;
 mod role;
 mod traces;
 mod wishes;
@@ -33,6 +34,7 @@ use crate::protocol::route::{Announced, Groups, RouteOp};
 use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic, Unwatched};
 use crate::services::is_measured;
 use bytes::Bytes;
+use pings::Pings;
 use std::time::Duration;
 use wishes::{Ignored, Wishes};
 
@@ -52,6 +54,8 @@ pub struct Route {
     /// When long work goes on.
     works_at: Now,
     pings: Pings,
+    /// They wait for the end of the listing.
+    pongs_owed: u64,
     /// The account of the last line, by its name there.
     account: Option<(Vec<u8>, AccountId)>,
     memo: Memo,
@@ -71,17 +75,6 @@ struct Listing {
     cursor: Cursor,
     /// After a reload: the terms under which the last list was sent.
     before: Option<LinkTerms>,
-    has_ping: bool,
-}
-
-#[derive(Debug)]
-struct Pings {
-    next_at: Now,
-    /// The oldest one without an answer.
-    sent_at: Option<Now>,
-    /// How many were sent since the last byte came.
-    unheard: u32,
-    has_answer: bool,
 }
 
 /// A link, as the monitor shows it.
@@ -96,6 +89,8 @@ pub struct RouteRecord {
     pub sent: Traffic,
     pub dropped: u64,
     pub subscriptions: usize,
+    /// For [`Route::flush`].
+    pub flushed: u64,
 }
 
 /// A subscription of another server, as the monitor shows it.
@@ -127,6 +122,7 @@ impl Route {
             is_route: true,
             ..Endpoint::new(id, facts.link.number, address, now)
         };
+        let pings = Pings::new(facts.is_dialled, now);
         let route = Route {
             endpoint,
             facts,
@@ -134,12 +130,8 @@ impl Route {
             wishes: Wishes::new(id.slot, settings.interest_max),
             listing: Some(Listing::default()),
             works_at: now,
-            pings: Pings {
-                next_at: now,
-                sent_at: None,
-                unheard: 0,
-                has_answer: false,
-            },
+            pings,
+            pongs_owed: 0,
             account: None,
             memo: Memo::default(),
             tail: Vec::new(),
@@ -187,6 +179,7 @@ impl Route {
             received: self.received,
             sent: outboxes.traffic(slot),
             dropped: router.links.get(slot).map_or(0, |link| link.dropped),
+            flushed: self.pings.trips_done,
             subscriptions: self.wishes.applied().len(),
         }
     }
@@ -334,18 +327,11 @@ impl Route {
                 }
             }
             RouteOp::Interest(announced) => self.note_interest(announced, context),
-            RouteOp::Ping => match &mut self.listing {
-                Some(listing) => listing.has_ping = true,
-                None => self.send(reply::PONG, context),
-            },
-            RouteOp::Pong => {
-                if let Some(sent_at) = self.pings.sent_at.take() {
-                    self.facts.round_trip = round_trip(sent_at, context.now);
-                }
-                if !std::mem::replace(&mut self.pings.has_answer, true) {
-                    self.report(LinkNews::Synced, context);
-                }
+            RouteOp::Ping => {
+                self.pongs_owed += 1;
+                self.answer_ping(context);
             }
+            RouteOp::Pong => self.hear_pong(context),
             RouteOp::Info(json) => return self.hear_info(json, context),
             RouteOp::Ignored => {}
             RouteOp::Err(text) => {
@@ -408,6 +394,43 @@ impl Route {
         Ok(())
     }
 
+    fn answer_ping(&mut self, context: &mut Context<'_>) {
+        if self.listing.is_none() {
+            self.pongs_owed -= 1;
+            context.router.charge(price::OPERATION);
+            self.send(reply::PONG, context);
+        }
+    }
+
+    fn hear_pong(&mut self, context: &mut Context<'_>) {
+        if let Some(sent_at) = self.pings.sent_at.take() {
+            self.facts.round_trip = round_trip(sent_at, context.now);
+        }
+        if self.pings.note_pong() && self.pings.answered == 1 {
+            self.report(LinkNews::Synced, context);
+        }
+        self.go_on_with_flush(context);
+    }
+
+    /// Begins a flush. The other server has all subscriptions that this one has now, once
+    /// [`RouteRecord::flushed`] has reached the result.
+    pub fn flush(&mut self, context: &mut Context<'_>) -> u64 {
+        let end = self.pings.flush();
+        self.go_on_with_flush(context);
+        end
+    }
+
+    fn go_on_with_flush(&mut self, context: &mut Context<'_>) {
+        if self.listing.is_none() && self.pings.begin_trip() {
+            self.send_ping(context);
+        }
+    }
+
+    fn send_ping(&mut self, context: &mut Context<'_>) {
+        self.pings.note_ping(context.now);
+        self.send(reply::PING, context);
+    }
+
     fn list_again(&mut self, before: Option<LinkTerms>, context: &mut Context<'_>) {
         let listing = self.listing.get_or_insert_default();
         listing.cursor = Cursor::default();
@@ -431,11 +454,12 @@ impl Route {
                 if router.outboxes.pending(slot) > LISTING_BYTES_MAX {
                     break context.now.after(LISTING_PAUSE);
                 }
-                if !Linking(router).tell_next(slot, &mut listing.cursor, listing.before.as_ref())
-                    && self.listing.take().is_some_and(|listing| listing.has_ping)
-                {
-                    self.send(reply::PONG, context);
+                if !Linking(router).tell_next(slot, &mut listing.cursor, listing.before.as_ref()) {
+                    self.listing = None;
+                    self.go_on_with_flush(context);
                 }
+            } else if self.pongs_owed > 0 {
+                self.answer_ping(context);
             } else {
                 break Now::NEVER;
             }

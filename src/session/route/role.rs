@@ -5,7 +5,6 @@ use crate::base::clock::Now;
 use crate::base::ids::AccountId;
 use crate::base::log::Level;
 use crate::cluster::LinkNews;
-use crate::protocol::reply;
 use crate::session::carry;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
@@ -23,9 +22,8 @@ impl Route {
         }
         self.pings.unheard += 1;
         self.pings.next_at = context.now.after(settings.ping_interval);
-        self.pings.sent_at.get_or_insert(context.now);
         self.info_bytes = 0;
-        self.send(reply::PING, context);
+        self.send_ping(context);
         self.log_drops(context);
         Ok(())
     }
