@@ -20,8 +20,6 @@ mod mesh;
 mod messages;
 #[path = "cluster/monitoring.rs"]
 mod monitoring;
-#[path = "cluster/peer.rs"]
-mod peer;
 #[path = "cluster/security.rs"]
 mod security;
 mod support;

@@ -55,6 +55,8 @@ mod new_subjects;
 mod one_byte_at_a_time;
 #[path = "hostile/one_byte_records.rs"]
 mod one_byte_records;
+#[path = "hostile/other_servers.rs"]
+mod other_servers;
 #[path = "hostile/overlapping_wildcards.rs"]
 mod overlapping_wildcards;
 #[path = "hostile/page_floods.rs"]

@@ -2,8 +2,8 @@
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{Config, Mesh, QUIET, poll, received, say};
-use crate::peer::{Peer, greeted, last_words};
 use crate::support::RawClient;
+use crate::support::peer::{Peer, greeted, last_words};
 
 fn on_each(check: impl Fn(&Mesh)) {
     for kind in [Trunkline(1), Trunkline(4), NatsServer] {
@@ -29,7 +29,7 @@ fn await_interest(mesh: &Mesh, subject: &str, is_wanted: bool) {
 fn the_first_and_the_last_subscription_are_announced_and_each_change_of_a_queue() {
     on_each(|mesh| {
         let mut first = mesh.subscriber(0, QUIET, &["early"]);
-        let mut peer = Peer::new(&mesh.servers[0], "P");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
         assert_eq!(peer.line(), "RS+ $G early");
         let mut second = mesh.servers[0].join(QUIET);
         tell(&mut second, "SUB early 1\r\nSUB a.* q 2\r\n");
@@ -48,7 +48,7 @@ fn the_first_and_the_last_subscription_are_announced_and_each_change_of_a_queue(
 #[test]
 fn a_message_is_one_line_with_its_reply_and_its_queue_groups() {
     on_each(|mesh| {
-        let mut peer = Peer::new(&mesh.servers[0], "P");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
         peer.tell("RS+ $G a\r\nRS+ $G *\r\nRS+ $G b q 1\r\n");
         await_interest(mesh, "b", true);
         let mut client = mesh.servers[0].join(QUIET);
@@ -82,7 +82,7 @@ fn a_message_is_one_line_with_its_reply_and_its_queue_groups() {
 #[test]
 fn a_server_without_headers_gets_the_payload_alone() {
     on_each(|mesh| {
-        let mut peer = Peer::with(&mesh.servers[0], "P", "");
+        let mut peer = Peer::with(mesh.servers[0].route_port(), "P", "");
         peer.tell("RS+ $G a\r\n");
         await_interest(mesh, "a", true);
         tell(
@@ -97,7 +97,7 @@ fn a_server_without_headers_gets_the_payload_alone() {
 fn a_routed_message_reaches_plain_subscriptions_and_only_the_named_groups() {
     on_each(|mesh| {
         let mut clients = ["a", "a one", "a two"].map(|one| mesh.subscriber(0, QUIET, &[one]));
-        let mut peer = Peer::new(&mesh.servers[0], "P");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
         peer.tell(
             "RMSG $G a 1\r\n1\r\nRMSG $G a | one 1\r\n2\r\nrmsg\t$G  a + back one two 1\r\n3\r\n",
         );
@@ -117,7 +117,8 @@ fn a_routed_message_reaches_plain_subscriptions_and_only_the_named_groups() {
 fn a_routed_message_goes_to_no_other_server() {
     on_each(|mesh| {
         let mut local = mesh.subscriber(0, QUIET, &["a"]);
-        let [mut one, mut other] = ["P", "Q"].map(|name| Peer::new(&mesh.servers[0], name));
+        let [mut one, mut other] =
+            ["P", "Q"].map(|name| Peer::new(mesh.servers[0].route_port(), name));
         other.tell("RS+ $G a\r\nRS+ $G b\r\n");
         one.tell("RS+ $G a\r\nRMSG $G a 0\r\n\r\n");
         local.message().expect("the message");
@@ -135,7 +136,7 @@ fn a_routed_message_goes_to_no_other_server() {
 #[test]
 fn interest_of_leaf_nodes_lasts_until_its_last_origin_ends() {
     on_each(|mesh| {
-        let mut peer = Peer::new(&mesh.servers[0], "P");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
         peer.tell("LS+ east $G a\r\nLS+ west $G a\r\nRS+ $G a\r\nRS- $G a\r\nLS- east $G a\r\n");
         await_interest(mesh, "a", true);
         tell(&mut mesh.servers[0].join(QUIET), "PUB a 0\r\n\r\n");
@@ -148,7 +149,7 @@ fn interest_of_leaf_nodes_lasts_until_its_last_origin_ends() {
 #[test]
 fn a_client_on_the_route_port_is_told_so() {
     on_each(|mesh| {
-        let mut socket = greeted(&mesh.servers[0]);
+        let mut socket = greeted(mesh.servers[0].route_port());
         say(
             &mut socket,
             "CONNECT {\"verbose\":false,\"lang\":\"go\"}\r\n",
@@ -164,12 +165,12 @@ fn a_message_whose_group_has_left_is_handed_on_without_a_second_copy() {
         let mesh = Mesh::start(&[Trunkline(shards)], |_| Config::default());
         let server = &mesh.servers[0];
         let (mut nats, mut ours) = (
-            Peer::new(server, "N"),
-            Peer::with(server, "T", r#","trunkline":"1""#),
+            Peer::new(server.route_port(), "N"),
+            Peer::with(server.route_port(), "T", r#","trunkline":"1""#),
         );
         nats.tell("RS+ $G a\r\nRS+ $G * q 1\r\n");
         ours.tell("RS+ $G a\r\nRS+ $G a q 1\r\n");
-        let mut sender = Peer::new(server, "S");
+        let mut sender = Peer::new(server.route_port(), "S");
         for _ in 0..20 {
             sender.tell("RMSG $G a | q 1\r\nx\r\n");
             assert_eq!([ours.line(), ours.line()], ["RMSG $G a | q q 1", "x"]);

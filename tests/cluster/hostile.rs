@@ -3,7 +3,7 @@
 
 use crate::mesh::Kind::Trunkline;
 use crate::mesh::{Config, LONG, Mesh, QUIET, links, page, poll, received, say};
-use crate::peer::{Peer, connect_line, greeted, info_line, last_words};
+use crate::support::peer::{Peer, connect_line, greeted, info_line, last_words};
 use crate::support::{RawClient, http};
 
 fn alone(config: Config<'_>) -> Mesh {
@@ -37,7 +37,7 @@ fn nothing_counts_before_the_login_of_a_server() {
         connect_line("P") + &info,
         as_guest + &info,
     ] {
-        let mut socket = greeted(&mesh.servers[0]);
+        let mut socket = greeted(mesh.servers[0].route_port());
         say(&mut socket, &[&beginning, attack].concat());
         assert_eq!(
             last_words(&mut socket),
@@ -50,7 +50,7 @@ fn nothing_counts_before_the_login_of_a_server() {
 #[test]
 fn a_stranger_that_says_nothing_is_closed() {
     let mesh = alone(Config::cluster("authorization { timeout: 0.2 }"));
-    let mut socket = greeted(&mesh.servers[0]);
+    let mut socket = greeted(mesh.servers[0].route_port());
     assert_eq!(last_words(&mut socket), "-ERR 'Authentication Timeout'\r\n");
 }
 
@@ -59,7 +59,9 @@ fn idle_strangers_keep_no_server_out() {
     let config = Config::cluster("authorization { timeout: 600 }");
     let mut mesh = alone(config);
     let before = mesh.servers[0].open_files();
-    let mut strangers: Vec<_> = (0..400).map(|_| greeted(&mesh.servers[0])).collect();
+    let mut strangers: Vec<_> = (0..400)
+        .map(|_| greeted(mesh.servers[0].route_port()))
+        .collect();
     // The oldest ones have made room for the last 256.
     strangers[143].end().expect("it is closed");
     assert!(mesh.servers[0].open_files() <= before + 256);
@@ -70,7 +72,7 @@ fn idle_strangers_keep_no_server_out() {
 #[test]
 fn a_line_that_makes_no_sense_ends_its_link_and_nothing_else() {
     let mesh = alone(Config::default());
-    let mut witness = Peer::new(&mesh.servers[0], "W");
+    let mut witness = Peer::new(mesh.servers[0].route_port(), "W");
     for (number, line) in [
         "PUB a 0\r\n\r\n".to_owned(),
         "RS+ $G\r\n".to_owned(),
@@ -88,7 +90,7 @@ fn a_line_that_makes_no_sense_ends_its_link_and_nothing_else() {
     .iter()
     .enumerate()
     {
-        let mut peer = Peer::new(&mesh.servers[0], &format!("P{number}"));
+        let mut peer = Peer::new(mesh.servers[0].route_port(), &format!("P{number}"));
         peer.tell("RS+ $G a\r\n");
         // The server may close the link before it has read everything.
         drop(peer.0.send(line.as_bytes()));
@@ -120,11 +122,11 @@ fn a_request_for_an_impossible_slot_is_refused() {
             "unsupported route compression mode",
         ),
     ] {
-        let said = last_words(&mut Peer::with(&mesh.servers[0], "P", fields).0);
+        let said = last_words(&mut Peer::with(mesh.servers[0].route_port(), "P", fields).0);
         assert!(said.contains(text), "{said}");
     }
     Peer::with(
-        &mesh.servers[0],
+        mesh.servers[0].route_port(),
         "P",
         r#","route_pool_size":256,"route_pool_idx":255"#,
     )
@@ -135,7 +137,7 @@ fn a_request_for_an_impossible_slot_is_refused() {
 #[test]
 fn huge_queue_weights_cost_nothing() {
     let mesh = alone(Config::default());
-    let mut peers = ["P", "Q", "R"].map(|name| Peer::new(&mesh.servers[0], name));
+    let mut peers = ["P", "Q", "R"].map(|name| Peer::new(mesh.servers[0].route_port(), name));
     for peer in &mut peers {
         peer.tell("RS+ $G a q 2147483647\r\nRS+ $G * q 2147483647\r\n");
     }
@@ -161,7 +163,7 @@ fn huge_queue_weights_cost_nothing() {
 #[test]
 fn interest_above_max_interest_is_ignored_until_there_is_room() {
     let mesh = alone(Config::cluster("max_interest: 1MB"));
-    let mut peer = Peer::new(&mesh.servers[0], "P");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
     // Each takes 128 bytes and the 128 of its subject.
     let line =
         |verb: &str, account: &str, number: u32| format!("{verb} {account} {number:0128}\r\n");
@@ -182,7 +184,7 @@ fn interest_above_max_interest_is_ignored_until_there_is_room() {
     );
     assert_eq!(subscriptions(&mesh), 4095);
     // Accounts that do not exist count, too.
-    let mut peer = Peer::new(&mesh.servers[0], "Q");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "Q");
     peer.tell(
         &(0..5000)
             .map(|number| line("RS+", "X", number))
@@ -199,7 +201,7 @@ fn a_server_that_does_not_read_loses_its_own_messages_only() {
         "max_pending: 1MB, write_deadline: \"10m\", ping_interval: \"30s\"",
     ));
     let server = &mesh.servers[0];
-    let mut deaf = Peer::new(server, "P");
+    let mut deaf = Peer::new(server.route_port(), "P");
     deaf.tell("RS+ $G a\r\n");
     let mut subscriber = mesh.subscriber(0, QUIET, &["a"]);
     let (mut publisher, body) = (server.join(QUIET), vec![b'x'; 10_000]);
@@ -234,7 +236,7 @@ fn a_server_that_reads_nothing_at_all_is_closed_after_the_write_deadline() {
     let mesh = alone(Config::cluster(
         "write_deadline: \"300ms\", ping_interval: \"30s\"",
     ));
-    let mut deaf = Peer::new(&mesh.servers[0], "P");
+    let mut deaf = Peer::new(mesh.servers[0].route_port(), "P");
     deaf.tell("RS+ $G a\r\n");
     let (mut publisher, body) = (mesh.subscriber(0, QUIET, &[]), vec![b'x'; 1_000_000]);
     assert!(poll(|| {
@@ -249,7 +251,7 @@ fn a_server_that_reads_nothing_at_all_is_closed_after_the_write_deadline() {
 fn a_slow_client_does_not_hold_up_its_link() {
     let mesh = alone(Config::more("max_pending: 2MB"));
     let slow: RawClient = mesh.subscriber(0, QUIET, &["a"]);
-    let mut peer = Peer::new(&mesh.servers[0], "P");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
     let message = format!("RMSG $G a 100000\r\n{}\r\n", "x".repeat(100_000));
     peer.tell(&message.repeat(300));
     assert!(poll(
@@ -262,7 +264,7 @@ fn a_slow_client_does_not_hold_up_its_link() {
 #[test]
 fn a_flood_of_gossip_ends_its_link() {
     let mesh = alone(Config::cluster("ping_interval: \"30s\""));
-    let mut peer = Peer::new(&mesh.servers[0], "P");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
     peer.tell("");
     let gossip = |number: u32| {
         info_line(
@@ -276,13 +278,13 @@ fn a_flood_of_gossip_ends_its_link() {
     );
     last_words(&mut peer.0);
     assert!(mesh.servers[0].logs_within("Too many INFO protocols", LONG));
-    Peer::new(&mesh.servers[0], "Q").tell("");
+    Peer::new(mesh.servers[0].route_port(), "Q").tell("");
 }
 
 #[test]
 fn a_flush_waits_for_two_round_trips_and_not_for_ever() {
     let mesh = alone(Config::cluster("ping_interval: \"30s\""));
-    let mut peer = Peer::new(&mesh.servers[0], "P");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
     // No `PING` has asked for these.
     peer.tell("PONG\r\nPONG\r\nPONG\r\n");
     peer.tell("");

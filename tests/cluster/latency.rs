@@ -2,7 +2,7 @@
 
 use crate::mesh::Kind::Trunkline;
 use crate::mesh::{Config, Mesh, PAIRS, received, user};
-use crate::peer::Peer;
+use crate::support::peer::Peer;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn a_measurement_has_the_halves_of_both_servers() {
 #[test]
 fn the_halves_may_come_in_any_order() {
     let mesh = Mesh::start(&[Trunkline(3)], |_| Config::more(ACCOUNTS));
-    let mut peer = Peer::new(&mesh.servers[0], "other");
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "other");
     let mut watcher = mesh.subscriber(0, &user("b"), &["latency"]);
     peer.tell("RS+ B help\r\n");
     for is_response_first in [true, false, false, true] {

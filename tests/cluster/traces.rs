@@ -2,8 +2,8 @@
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{Config, Mesh, QUIET, TRIOS, received, say, user};
-use crate::peer::Peer;
 use crate::support::RawClient;
+use crate::support::peer::Peer;
 use serde_json::Value;
 
 const ONLY: &str = "Nats-Trace-Dest: trace\r\nNats-Trace-Only: true\r\n";
@@ -74,7 +74,7 @@ fn each_server_reports_its_part_of_a_trace() {
 fn a_server_without_traces_gets_no_message_that_is_only_traced() {
     for kind in [Trunkline(2), NatsServer] {
         let mesh = Mesh::start(&[kind], |_| Config::default());
-        let mut peer = Peer::new(&mesh.servers[0], "old");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "old");
         peer.tell("RS+ $G x\r\n");
         let mut tracer = mesh.subscriber(0, QUIET, &["trace"]);
         for (headers, error) in [(ONLY, "Not delivered"), (DELIVERED, "Message delivered")] {
@@ -101,7 +101,7 @@ fn a_destination_that_the_cluster_may_not_import_gets_no_event() {
     for kind in [Trunkline(2), NatsServer] {
         let mesh = Mesh::start(&[kind], |_| config);
         let mut watcher = mesh.subscriber(0, QUIET, &[">"]);
-        let mut peer = Peer::new(&mesh.servers[0], "other");
+        let mut peer = Peer::new(mesh.servers[0].route_port(), "other");
         for destination in ["secret", "$NRG.x", "_GR_.a.b.c.d.e.f.g.h.i.j.k", "trace"] {
             let headers = format!("Nats-Trace-Dest: {destination}\r\n");
             peer.say(&with_headers("HMSG $G x", &headers));

@@ -8,6 +8,7 @@
 //! - [`http`] asks for monitoring pages.
 //! - [`Certificates`] are an authority and certificates for the servers and clients of a test.
 //!
+//! - [`peer`] plays another server of a cluster.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
 //! - [`filter`] restricts a server as service managers and containers do.
 //!
@@ -20,6 +21,7 @@
 mod client;
 pub(crate) mod filter;
 pub(crate) mod http;
+pub(crate) mod peer;
 mod server;
 mod tls;
 pub(crate) mod tokens;

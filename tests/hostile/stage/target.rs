@@ -58,6 +58,10 @@ impl<'a> Target<'a> {
         self.server.gateway()
     }
 
+    pub(crate) fn route_port(&self) -> SocketAddr {
+        self.server.route_port()
+    }
+
     /// Whether there is time left.
     pub(crate) fn goes_on(&self) -> bool {
         let now = Instant::now();

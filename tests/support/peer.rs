@@ -1,12 +1,12 @@
-//! A test in the role of another server, with one link for all accounts.
+//! A test in the role of another server of the cluster `C`, with one link for all accounts.
 
-use crate::mesh::say;
-use crate::support::{RawClient, Server};
+use super::RawClient;
+use std::net::SocketAddr;
 
 /// Connects to the route port, and reads the greeting.
-pub(crate) fn greeted(server: &Server) -> RawClient {
-    let mut socket = RawClient::connect(server.route_port()).expect("the route port is open");
-    crate::mesh::next_info(&mut socket);
+pub(crate) fn greeted(route_port: SocketAddr) -> RawClient {
+    let mut socket = RawClient::connect(route_port).expect("the route port is open");
+    socket.line().expect("the server greets");
     socket
 }
 
@@ -26,18 +26,18 @@ pub(crate) fn info_line(name: &str, more: &str) -> String {
 pub(crate) struct Peer(pub(crate) RawClient);
 
 impl Peer {
-    pub(crate) fn new(server: &Server, name: &str) -> Peer {
-        Peer::with(server, name, r#","headers":true"#)
+    pub(crate) fn new(route_port: SocketAddr, name: &str) -> Peer {
+        Peer::with(route_port, name, r#","headers":true"#)
     }
 
-    pub(crate) fn with(server: &Server, name: &str, more: &str) -> Peer {
-        let mut peer = Peer(greeted(server));
+    pub(crate) fn with(route_port: SocketAddr, name: &str, more: &str) -> Peer {
+        let mut peer = Peer(greeted(route_port));
         peer.say(&[connect_line(name), info_line(name, more)].concat());
         peer
     }
 
     pub(crate) fn say(&mut self, text: &str) {
-        say(&mut self.0, text);
+        self.0.send(text.as_bytes()).expect("the server reads");
     }
 
     /// The next line, without its end. Skips what concerns the server itself.
