@@ -139,6 +139,7 @@ fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Erro
         credentials: Credentials::default(),
         tls: None,
         is_websocket: false,
+        others: Vec::new(),
     };
     let settings = Settings {
         threads: Some(1),

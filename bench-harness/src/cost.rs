@@ -49,6 +49,10 @@ impl Watch {
         })
     }
 
+    pub fn memory_before_bytes(&self) -> u64 {
+        self.memory_before_bytes
+    }
+
     pub fn measuring_begins(&mut self) {
         self.begun = Usage::read(&self.directory).ok();
     }
@@ -91,6 +95,30 @@ impl Watch {
             bytes_per_receive: calls.and_then(Calls::bytes_per_receive),
             bytes_per_send: calls.and_then(Calls::bytes_per_send),
         })
+    }
+}
+
+impl ServerCost {
+    /// The cost of all servers for the same messages. `None` if the cost of one is not known.
+    pub(crate) fn sum(costs: impl IntoIterator<Item = Option<ServerCost>>) -> Option<ServerCost> {
+        let costs = costs.into_iter();
+        costs.reduce(|sum, cost| Some(sum?.plus(&cost?))).flatten()
+    }
+
+    fn plus(&self, other: &ServerCost) -> ServerCost {
+        ServerCost {
+            user_ns: self.user_ns + other.user_ns,
+            system_ns: self.system_ns + other.system_ns,
+            ns_per_message: self.ns_per_message + other.ns_per_message,
+            memory_before_bytes: self.memory_before_bytes + other.memory_before_bytes,
+            memory_peak_bytes: self.memory_peak_bytes + other.memory_peak_bytes,
+            voluntary_switches: self.voluntary_switches + other.voluntary_switches,
+            involuntary_switches: self.involuntary_switches + other.involuntary_switches,
+            // Calls are counted only for a single server.
+            system_calls_per_message: None,
+            bytes_per_receive: None,
+            bytes_per_send: None,
+        }
     }
 }
 
@@ -300,6 +328,25 @@ mod tests {
         assert!(cost.memory_peak_bytes >= cost.memory_before_bytes);
         assert_eq!(grown.len(), 8 << 20);
         assert_eq!(cost.system_calls_per_message, None);
+    }
+
+    #[test]
+    fn a_cluster_costs_the_sum_of_its_servers() {
+        let cost = |unit: u64| ServerCost {
+            user_ns: unit,
+            system_ns: 2 * unit,
+            ns_per_message: 3.0 * unit as f64,
+            memory_before_bytes: 4 * unit,
+            memory_peak_bytes: 5 * unit,
+            voluntary_switches: 6 * unit,
+            involuntary_switches: 7 * unit,
+            system_calls_per_message: None,
+            bytes_per_receive: None,
+            bytes_per_send: None,
+        };
+        let costs = [1, 10, 100].map(|unit| Some(cost(unit)));
+        assert_eq!(ServerCost::sum(costs), Some(cost(111)));
+        assert_eq!(ServerCost::sum([Some(cost(1)), None]), None);
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! | `disk` | how long the disk takes to make data durable |
 //! | `cost` | processor time and memory of the server | [`cost::Watch`] |
 //! | `crash` | kills a server again and again, and compares what it has kept |
+//! | `trial` | interest storms and failover, with clusters in turns | [`trial::run`] |
 //! | `server` | servers that can be started | [`server::Started`] |
 //! | `load` | the load engine | [`load::run`] |
 //! | `wire` | the client side of the protocols, without sockets | [`wire::Wire`] |
@@ -46,6 +47,7 @@ pub mod server;
 pub mod sink;
 pub mod stamp;
 mod temporary;
+pub mod trial;
 pub mod verification;
 pub mod wire;
 

@@ -62,6 +62,9 @@ pub struct ServerIdentity {
     pub address: String,
     /// Empty if the server was already running.
     pub command: Vec<String>,
+    /// The addresses of the other servers, if the run was against a cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -108,7 +111,7 @@ pub struct Verdict {
     pub unanswered: u64,
 }
 
-/// The server's process during the measurement.
+/// The server's process during the measurement. For a cluster, the sum of its servers.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ServerCost {
     pub user_ns: u64,
@@ -188,6 +191,24 @@ pub struct Ratios {
     pub p99: Option<Spread>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_peak: Option<Spread>,
+}
+
+/// The result of `storm` or `failover`: clusters of several servers, in turns.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Trials {
+    pub schema: u32,
+    pub started: String,
+    pub machine: Machine,
+    /// What was done, as a sentence.
+    pub about: String,
+    pub cluster_size: u16,
+    /// The first server is compared with the others.
+    pub servers: Vec<String>,
+    /// The figures of each round, by the name of the server and of the figure.
+    pub rounds: Vec<BTreeMap<String, BTreeMap<String, f64>>>,
+    /// By the name of the other server and of the figure: the other server's figure divided by the
+    /// first server's. So a ratio above 1 means that the first server is better.
+    pub ratios: BTreeMap<String, BTreeMap<String, Spread>>,
 }
 
 /// The median and the range over the rounds of a case.

@@ -19,8 +19,8 @@ pub struct Run<'a> {
     /// The run adds the version that the server reports.
     pub server: ServerIdentity,
     pub target: Target,
-    /// The server's process, if it is known and on this machine.
-    pub pid: Option<u32>,
+    /// The processes of all servers. Empty if one is not known, or not on this machine.
+    pub pids: &'a [u32],
     /// The directory with the server's files, if it is known.
     pub directory: Option<&'a Path>,
     /// Also count system calls, which slows the server down.
@@ -117,7 +117,8 @@ fn messages(scenario: &Scenario, measurement: &Measurement) -> u64 {
 
 /// Measures the server's process at the right moments of a run.
 struct Watcher<'a> {
-    watch: Option<Watch>,
+    /// One for each server, or none.
+    watches: Vec<Watch>,
     calls: Option<CallCounter>,
     /// Why a figure is missing.
     complaints: Vec<String>,
@@ -127,25 +128,28 @@ struct Watcher<'a> {
 impl<'a> Watcher<'a> {
     fn new(run: &Run<'_>, show: &'a mut dyn FnMut(&Progress)) -> Watcher<'a> {
         let mut watcher = Watcher {
-            watch: None,
+            watches: Vec::new(),
             calls: None,
             complaints: Vec::new(),
             show,
         };
-        let Some(pid) = run.pid else {
+        let Some(&pid) = run.pids.first() else {
             watcher.complaints.push(
                 "the server's process is not known or not on this machine, so its cost is not shown; --pid names it"
                     .to_owned(),
             );
             return watcher;
         };
-        match Watch::new(pid) {
-            Ok(watch) => watcher.watch = Some(watch),
-            Err(error) => watcher.complaints.push(format!(
+        let watch = |&pid: &u32| Watch::new(pid).map_err(|error| (pid, error));
+        match run.pids.iter().map(watch).collect() {
+            Ok(watches) => watcher.watches = watches,
+            Err((pid, error)) => watcher.complaints.push(format!(
                 "the server's cost is not shown: /proc/{pid} cannot be read: {error}"
             )),
         }
-        if run.is_counting_calls {
+        if run.is_counting_calls && run.pids.len() > 1 {
+            watcher.refuse_calls("this works only with a single server");
+        } else if run.is_counting_calls {
             let port = match &run.target.address {
                 Address::Port(address) => Some(address.port()),
                 Address::Unix(_) => None,
@@ -172,11 +176,9 @@ impl<'a> Watcher<'a> {
                 None
             }
         };
-        let cost = self
-            .watch
-            .as_ref()
-            .and_then(|watch| watch.cost(messages, calls.as_ref()));
-        if self.watch.is_some() && cost.is_none() {
+        let watches = self.watches.iter();
+        let cost = ServerCost::sum(watches.map(|watch| watch.cost(messages, calls.as_ref())));
+        if !self.watches.is_empty() && cost.is_none() {
             self.complaints.push(
                 "the server's cost is not shown: its process ended, or nothing was measured"
                     .to_owned(),
@@ -194,27 +196,43 @@ impl Observer for Watcher<'_> {
             self.calls = None;
             self.refuse_calls(&error.to_string());
         }
-        if let Some(watch) = &mut self.watch {
-            watch.measuring_begins();
-        }
+        self.watches.iter_mut().for_each(Watch::measuring_begins);
     }
 
     fn progress(&mut self, progress: Progress) {
-        if let Some(watch) = &mut self.watch {
-            watch.sample();
-        }
+        self.watches.iter_mut().for_each(Watch::sample);
         (self.show)(&progress);
     }
 
     fn measuring_ends(&mut self) {
-        if let Some(watch) = &mut self.watch {
-            watch.measuring_ends();
-        }
+        self.watches.iter_mut().for_each(Watch::measuring_ends);
         if let Some(counter) = &mut self.calls
             && let Err(error) = counter.measuring_ends()
         {
             self.calls = None;
             self.refuse_calls(&error.to_string());
+        }
+    }
+}
+
+impl ServerIdentity {
+    /// Without the version, which the run adds.
+    pub(crate) fn new(name: &str, target: &Target, command: Vec<String>) -> ServerIdentity {
+        let address = |server: &Target| server.address.to_string();
+        ServerIdentity {
+            name: name.to_owned(),
+            version: String::new(),
+            address: address(target),
+            command,
+            others: target.others.iter().map(address).collect(),
+        }
+    }
+
+    /// `, a cluster of 3`. Empty for a single server.
+    pub(crate) fn cluster_note(&self) -> String {
+        match self.others.len() {
+            0 => String::new(),
+            others => format!(", a cluster of {}", others + 1),
         }
     }
 }

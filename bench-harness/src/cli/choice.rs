@@ -1,8 +1,9 @@
 //! Options for the servers that a command starts, and for their programs.
 
 use super::{Failure, failure};
-use crate::server::ServerTable;
 use crate::server::table::TRUNKLINES;
+use crate::server::{Server, ServerTable};
+use clap::builder::RangedI64ValueParser;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
@@ -48,7 +49,38 @@ impl Choice {
         }
         Ok(table)
     }
+
+    /// The servers of a comparison. Fails before the first run if one cannot be started.
+    pub(super) fn sides(
+        &self,
+        first: &String,
+        against: &[String],
+        cluster_size: u16,
+    ) -> Result<Vec<Server>, Failure> {
+        let table = self.table()?;
+        let mut servers: Vec<Server> = Vec::new();
+        for name in std::iter::once(first).chain(against) {
+            if servers.iter().any(|server| server.name == *name) {
+                return Err(failure(format!(
+                    "{name} is named twice. To compare two builds of one server, give them different names in a \
+                     file for --servers"
+                )));
+            }
+            let server = table.named(name)?;
+            server.check(cluster_size)?;
+            servers.push(server.clone());
+        }
+        Ok(servers)
+    }
 }
+
+/// Parses the number of `--cluster`.
+pub(super) fn cluster_size(least: i64) -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(least..=CLUSTER_SIZE_MAX)
+}
+
+/// All servers run on this machine.
+const CLUSTER_SIZE_MAX: i64 = 100;
 
 fn pair<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
     text.split_once('=').ok_or_else(|| {

@@ -1,19 +1,19 @@
 //! `compare`: several servers in turns, with a new process for each run.
 
-use super::choice::Choice;
+use super::choice::{Choice, cluster_size};
 use super::progress::ProgressLine;
 use super::run::{Generator, with_log};
 use super::{FAILED, Failure, INTERRUPTED, failure, listing, open_draft, print, publish, signals};
 use crate::compare::{At, PAIRS_MIN, Place, Plan, Runner, compare, text};
-use crate::load::{Credentials, Settings, Target, spare_cores};
-use crate::record::{Record, ServerIdentity};
+use crate::load::{Credentials, Settings, spare_cores};
+use crate::record::Record;
 use crate::run::{Run, now};
 use crate::scenario::file::explained;
 use crate::scenario::form::Form;
 use crate::scenario::quantity::{Seconds, Written};
 use crate::scenario::{Rate, Scenario};
 use crate::server::table::TRUNKLINE;
-use crate::server::{Server, Started};
+use crate::server::{Cluster, Server};
 use clap::ValueEnum;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -23,6 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const QUICK: &str = "quick";
 const QUICK_DURATION_S: f64 = 1.0;
 const QUICK_WARM_UP_S: f64 = 0.3;
+/// The built-in scenarios for clusters.
+const ROUTED: &str = "routed";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -32,7 +34,11 @@ pub(super) struct Arguments {
     /// The server that is compared with the others
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE)]
     first: String,
-    /// Only these scenarios or groups, such as everyday [default: all]
+    /// Start so many of each server as a cluster: the publishers connect to the first one, and the
+    /// subscribers to the others. CPU and memory are those of all servers together
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = cluster_size(1))]
+    cluster: u16,
+    /// Only these scenarios or groups, such as everyday [default: all; for a cluster, routed]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     scenarios: Vec<String>,
     /// A file of scenarios, instead of the built-in ones
@@ -91,6 +97,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         settings: arguments
             .generator
             .settings(|| spare_cores(&arguments.choice.pin_server)),
+        cluster_size: arguments.cluster,
         cores: &arguments.choice.pin_server,
         is_counting_calls: arguments.count_calls,
         line: ProgressLine::new(arguments.progress),
@@ -135,35 +142,21 @@ impl Arguments {
             }
         }
         Ok(Plan {
-            servers: self.servers()?,
+            servers: self
+                .choice
+                .sides(&self.first, &self.against, self.cluster)?,
             scenarios: self.scenarios()?,
             rounds: self.pairs,
             at,
         })
     }
 
-    /// Fails before the first run if a program is missing.
-    fn servers(&self) -> Result<Vec<Server>, Failure> {
-        let table = self.choice.table()?;
-        let mut servers: Vec<Server> = Vec::new();
-        for name in std::iter::once(&self.first).chain(&self.against) {
-            if servers.iter().any(|server| server.name == *name) {
-                return Err(failure(format!(
-                    "{name} is named twice. To compare two builds of one server, give them different names in a \
-                     file for --servers"
-                )));
-            }
-            let server = table.named(name)?;
-            server.program()?;
-            servers.push(server.clone());
-        }
-        Ok(servers)
-    }
-
     fn scenarios(&self) -> Result<Vec<Scenario>, Failure> {
         let file = listing::read(self.file.as_ref())?;
         let mut scenarios = if self.quick {
             file.selected(&[QUICK.to_owned()])?
+        } else if self.scenarios.is_empty() && self.cluster > 1 && self.file.is_none() {
+            file.selected(&[ROUTED.to_owned()])?
         } else if self.scenarios.is_empty() {
             file.scenarios().to_vec()
         } else {
@@ -192,6 +185,7 @@ impl Arguments {
 /// Starts a new process for each run, so that no run influences the next.
 struct Fresh<'a> {
     settings: Settings,
+    cluster_size: u16,
     cores: &'a [usize],
     is_counting_calls: bool,
     line: ProgressLine,
@@ -207,24 +201,21 @@ impl Runner for Fresh<'_> {
     ) -> Result<Record, String> {
         self.line.begin(prefix(server, scenario, place));
         let server = &server.for_scenario(scenario);
-        let started = Started::start(server, self.cores).map_err(|error| error.to_string())?;
+        let credentials = Credentials::default();
+        let started = Cluster::start(
+            server,
+            self.cluster_size,
+            self.cores,
+            &credentials,
+            self.stop,
+        )
+        .map_err(|error| error.to_string())?;
         let run = Run {
             scenario,
-            server: ServerIdentity {
-                name: server.name.clone(),
-                version: String::new(),
-                address: started.listens_at().to_string(),
-                command: started.command.clone(),
-            },
-            target: Target {
-                address: started.listens_at(),
-                protocol: server.wire(),
-                credentials: Credentials::default(),
-                tls: started.tls.clone(),
-                is_websocket: started.is_websocket,
-            },
-            pid: Some(started.pid()),
-            directory: Some(started.directory()),
+            server: started.identity(),
+            target: started.target.clone(),
+            pids: &started.pids(),
+            directory: Some(started.servers[0].directory()),
             is_counting_calls: self.is_counting_calls,
             settings: &self.settings,
         };

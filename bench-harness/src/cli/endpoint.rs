@@ -12,9 +12,15 @@ use std::path::{Path, PathBuf};
 #[command(next_help_heading = "The server")]
 pub(super) struct Endpoint {
     /// Address of a running server: localhost:4222, nats://name:word@host, ws://host:8080, or
-    /// unix:/path of a Unix socket
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4222")]
-    server: String,
+    /// unix:/path of a Unix socket. For a cluster, several with commas: the publishers connect to
+    /// the first one, and the subscribers to the others
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        value_delimiter = ',',
+        default_value = "127.0.0.1:4222"
+    )]
+    server: Vec<String>,
     /// Protocol [default: nats, or what the address says]
     #[arg(long, value_name = "PROTOCOL")]
     protocol: Option<Speech>,
@@ -75,10 +81,16 @@ impl Speech {
 
 impl Endpoint {
     pub(super) fn target(&self) -> Result<Target, Failure> {
-        if let Some(path) = self.server.strip_prefix("unix:") {
+        let servers = self.server.iter().map(|written| self.one_target(written));
+        let servers = servers.collect::<Result<Vec<_>, _>>()?;
+        Target::of_cluster(servers).ok_or_else(|| failure("--server names no server"))
+    }
+
+    fn one_target(&self, written: &str) -> Result<Target, Failure> {
+        if let Some(path) = written.strip_prefix("unix:") {
             return self.unix_target(path);
         }
-        let (is_secure, web_port) = match self.server.split_once("://") {
+        let (is_secure, web_port) = match written.split_once("://") {
             Some(("tls", _)) => (true, None),
             Some(("ws", _)) => (false, Some(80)),
             Some(("wss", _)) => (true, Some(443)),
@@ -86,10 +98,8 @@ impl Endpoint {
         };
         let scheme = Speech::SCHEMES
             .iter()
-            .find_map(|(scheme, speech)| Some((self.server.strip_prefix(scheme)?, *speech)));
-        let (rest, spoken) = scheme.map_or((self.server.as_str(), None), |(rest, speech)| {
-            (rest, Some(speech))
-        });
+            .find_map(|(scheme, speech)| Some((written.strip_prefix(scheme)?, *speech)));
+        let (rest, spoken) = scheme.map_or((written, None), |(rest, speech)| (rest, Some(speech)));
         let speech = self.protocol.or(spoken).unwrap_or(Speech::Nats);
         let (who, place) = match rest.rsplit_once('@') {
             Some((who, place)) => (Some(who), place),
@@ -102,6 +112,7 @@ impl Endpoint {
             )?
             .into(),
             is_websocket: web_port.is_some(),
+            others: Vec::new(),
             protocol: speech.protocol(),
             credentials: self.credentials(who)?,
             tls: self.tls.wanted(is_secure, place)?,
@@ -114,6 +125,7 @@ impl Endpoint {
             protocol: self.protocol.unwrap_or(Speech::Nats).protocol(),
             credentials: self.credentials(None)?,
             is_websocket: false,
+            others: Vec::new(),
             // The name of a server in a certificate is that of its machine.
             tls: self.tls.wanted(false, "localhost")?,
         })

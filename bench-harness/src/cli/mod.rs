@@ -5,6 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
+//! | `trial` | `storm` and `failover`: clusters in turns |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -25,6 +26,7 @@ mod progress;
 mod run;
 mod security;
 mod signals;
+mod trial;
 
 use crate::draft::Draft;
 use crate::{micro, report};
@@ -42,6 +44,7 @@ const INTERRUPTED: u8 = 130;
 /// One run against a running server:  trunkline-bench run
 /// Start a server for it:             trunkline-bench run fan-out-8 --start nats-server
 /// Compare two brokers:               trunkline-bench compare --against nats-server
+/// Compare two clusters:              trunkline-bench compare --against nats-server --cluster 3
 #[derive(Debug, Parser)]
 #[command(name = "trunkline-bench", version, verbatim_doc_comment)]
 struct CommandLine {
@@ -57,6 +60,10 @@ enum Command {
     Compare(Box<compare::Arguments>),
     /// Kill a server again and again under load, and verify that it keeps acknowledged messages
     Crash(Box<crash::Arguments>),
+    /// Make many subscriptions on one server of a cluster, and measure another server
+    Storm(Box<trial::StormArguments>),
+    /// Kill a server of a cluster, and measure when its client receives messages again
+    Failover(Box<trial::FailoverArguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -129,6 +136,8 @@ pub fn main() -> ExitCode {
         Command::Run(arguments) => run::run(&arguments),
         Command::Compare(arguments) => compare::run(&arguments),
         Command::Crash(arguments) => crash::run(&arguments),
+        Command::Storm(arguments) => trial::storm(&arguments),
+        Command::Failover(arguments) => trial::failover(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

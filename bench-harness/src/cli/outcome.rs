@@ -5,9 +5,9 @@ use crate::record::{Disk, Distribution, GeneratorCost, Latency, Record, ServerCo
 use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
 use crate::scenario::{Exchange, Work};
 
-/// The whole result. `pid` is the server's process.
-pub(super) fn text(record: &Record, pid: Option<u32>) -> String {
-    let mut text = head(record, pid);
+/// The whole result. `pids` are the processes of the servers.
+pub(super) fn text(record: &Record, pids: &[u32]) -> String {
+    let mut text = head(record, pids);
     text += &traffic(record);
     if let Some(latency) = &record.latency {
         text.push('\n');
@@ -28,24 +28,30 @@ pub(super) fn text(record: &Record, pid: Option<u32>) -> String {
     text
 }
 
-fn head(record: &Record, pid: Option<u32>) -> String {
+fn head(record: &Record, pids: &[u32]) -> String {
     let scenario = &record.scenario;
     let about = if scenario.about.is_empty() {
         String::new()
     } else {
         format!(": {}", scenario.about)
     };
-    let pid = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
+    let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
+    let pid = match &pids[..] {
+        [] => String::new(),
+        [pid] => format!(" (process {pid})"),
+        _ => format!(" (processes {})", pids.join(", ")),
+    };
     let interrupted = if record.interrupted {
         ", interrupted"
     } else {
         ""
     };
     format!(
-        "{}{about}\n{} at {}{pid}, measured {}{interrupted}\n\n",
+        "{}{about}\n{} at {}{}{pid}, measured {}{interrupted}\n\n",
         scenario.name,
         record.server.version,
         record.server.address,
+        record.server.cluster_note(),
         seconds(record.measured_s)
     )
 }

@@ -1,6 +1,6 @@
 //! `run`: one scenario against a running server, or against one that is started for it.
 
-use super::choice::Choice;
+use super::choice::{Choice, cluster_size};
 use super::endpoint::Endpoint;
 use super::progress::ProgressLine;
 use super::{
@@ -16,7 +16,7 @@ use crate::run::{Outcome, Run};
 use crate::scenario::Scenario;
 use crate::scenario::file::explained;
 use crate::scenario::form::Form;
-use crate::server::Started;
+use crate::server::Cluster;
 use std::iter::once;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -38,9 +38,19 @@ pub(super) struct Arguments {
     /// Start this server for the run (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", conflicts_with_all = ["server", "protocol", "pid"], help_heading = "The server")]
     start: Option<String>,
-    /// The server's process, to measure its CPU and memory [default: the process that listens]
-    #[arg(long, value_name = "PID", help_heading = "The server")]
-    pid: Option<u32>,
+    /// Start so many servers as a cluster: the publishers connect to the first one, and the
+    /// subscribers to the others
+    #[arg(long, value_name = "COUNT", requires = "start", value_parser = cluster_size(1), help_heading = "The server")]
+    cluster: Option<u16>,
+    /// The server's process, to measure its CPU and memory; for a cluster, several with commas
+    /// [default: the process that listens]
+    #[arg(
+        long,
+        value_name = "PID",
+        value_delimiter = ',',
+        help_heading = "The server"
+    )]
+    pid: Vec<u32>,
     /// Count system calls and their bytes; needs root and `perf`, and slows the server down
     #[arg(long, help_heading = "The server")]
     count_calls: bool,
@@ -133,27 +143,31 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let target_wanted = arguments.endpoint.target()?;
     let drafts = Drafts::open(&arguments.output)?;
     let stop = signals::stop_flag()?;
-    let (started, server, target) = arguments.server(target_wanted, &scenario)?;
-    let pid = match &started {
-        Some(started) => Some(started.pid()),
-        None => arguments
-            .pid
-            .or_else(|| process_listening_at(&target.address)),
+    let started = arguments.start(&target_wanted, &scenario, &stop)?;
+    let (server, target, pids) = match &started {
+        Some(cluster) => (cluster.identity(), cluster.target.clone(), cluster.pids()),
+        None => {
+            let server = ServerIdentity::new("given", &target_wanted, Vec::new());
+            let pids = arguments.pids(&target_wanted)?;
+            (server, target_wanted, pids)
+        }
     };
     let run = Run {
         scenario: &scenario,
         server,
         target,
-        pid,
+        pids: &pids,
         is_counting_calls: arguments.count_calls,
-        directory: started.as_ref().map(Started::directory),
+        directory: started
+            .as_ref()
+            .map(|cluster| cluster.servers[0].directory()),
         settings: &settings,
     };
     let began = SystemTime::now();
     let outcome = measure(run, arguments.output.progress, &stop)
         .map_err(|error| with_log(&error, started.as_ref()))?;
     drop(started);
-    let text = outcome::text(&outcome.record, pid);
+    let text = outcome::text(&outcome.record, &pids);
     if drafts.takes_standard_output() {
         eprint!("{text}");
     } else {
@@ -169,8 +183,8 @@ fn measure(run: Run<'_>, is_progress_wanted: bool, stop: &AtomicBool) -> Result<
 }
 
 /// Adds the server's output: it usually says why the server failed.
-pub(super) fn with_log(error: &Failure, started: Option<&Started>) -> Failure {
-    let log = started.map(Started::log).unwrap_or_default();
+pub(super) fn with_log(error: &Failure, started: Option<&Cluster>) -> Failure {
+    let log = started.map(Cluster::log).unwrap_or_default();
     if log.is_empty() {
         return failure(error.text.clone());
     }
@@ -226,37 +240,34 @@ impl Arguments {
         }
     }
 
-    fn server(
+    fn start(
         &self,
-        given: Target,
+        given: &Target,
         scenario: &Scenario,
-    ) -> Result<(Option<Started>, ServerIdentity, Target), Failure> {
+        stop: &AtomicBool,
+    ) -> Result<Option<Cluster>, Failure> {
         let Some(name) = &self.start else {
-            let identity = ServerIdentity {
-                name: "given".to_owned(),
-                version: String::new(),
-                address: given.address.to_string(),
-                command: Vec::new(),
-            };
-            return Ok((None, identity, given));
+            return Ok(None);
         };
-        let table = self.choice.table()?;
-        let server = table.named(name)?.for_scenario(scenario);
-        let started = Started::start(&server, &self.choice.pin_server)?;
-        let identity = ServerIdentity {
-            name: name.clone(),
-            version: String::new(),
-            address: started.listens_at().to_string(),
-            command: started.command.clone(),
-        };
-        let target = Target {
-            address: started.listens_at(),
-            protocol: server.wire(),
-            credentials: given.credentials,
-            tls: started.tls.clone(),
-            is_websocket: started.is_websocket,
-        };
-        Ok((Some(started), identity, target))
+        let server = self.choice.table()?.named(name)?.for_scenario(scenario);
+        let (size, cores) = (self.cluster.unwrap_or(1), &self.choice.pin_server);
+        let cluster = Cluster::start(&server, size, cores, &given.credentials, stop)?;
+        Ok(Some(cluster))
+    }
+
+    /// The processes of all servers, or none: a part of a cluster's cost would mislead.
+    fn pids(&self, given: &Target) -> Result<Vec<u32>, Failure> {
+        if self.pid.is_empty() {
+            let listening = |server: &Target| process_listening_at(&server.address);
+            let pids: Option<Vec<u32>> = given.servers().map(listening).collect();
+            return Ok(pids.unwrap_or_default());
+        }
+        if self.pid.len() != given.servers().count() {
+            return Err(failure(
+                "--pid needs one process for each address of --server",
+            ));
+        }
+        Ok(self.pid.clone())
     }
 }
 
@@ -296,14 +307,14 @@ struct Drafts {
 }
 
 /// The target of a result.
-enum Place {
+pub(super) enum Place {
     Nowhere,
     StandardOutput,
     File(Draft),
 }
 
 impl Place {
-    fn open(path: Option<&Path>) -> Result<Place, Failure> {
+    pub(super) fn open(path: Option<&Path>) -> Result<Place, Failure> {
         Ok(match path {
             None => Place::Nowhere,
             Some(path) if path == Path::new("-") => Place::StandardOutput,
@@ -311,7 +322,10 @@ impl Place {
         })
     }
 
-    fn publish(self, content: impl FnOnce() -> Result<String, Failure>) -> Result<(), Failure> {
+    pub(super) fn publish(
+        self,
+        content: impl FnOnce() -> Result<String, Failure>,
+    ) -> Result<(), Failure> {
         match self {
             Place::Nowhere => Ok(()),
             Place::StandardOutput => print(&content()?),

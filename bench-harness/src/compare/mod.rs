@@ -14,7 +14,7 @@
 //! - A [`Runner`] runs the servers: nothing here starts a process or reads a clock.
 
 pub(crate) mod ratios;
-mod schedule;
+pub(crate) mod schedule;
 mod table;
 
 use crate::record::{Case, Comparison, Machine, Record, Round, SCHEMA, Spread};

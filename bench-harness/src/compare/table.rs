@@ -13,8 +13,9 @@ pub fn text(comparison: &Comparison) -> String {
     let first = comparison.servers.first().map_or("", String::as_str);
     let machine = &comparison.machine;
     let mut text = format!(
-        "{}: {}, {} processors, {}\n{}\n",
+        "{}{}: {}, {} processors, {}\n{}\n",
         comparison.servers.join(" | "),
+        cluster_note(comparison),
         machine.processor,
         machine.processors,
         machine.kernel,
@@ -37,6 +38,13 @@ pub fn text(comparison: &Comparison) -> String {
         text += &format!("warning: {warning}\n");
     }
     text
+}
+
+/// The size of the clusters. It is the same in all runs.
+fn cluster_note(comparison: &Comparison) -> String {
+    let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
+    let record = rounds.flat_map(|round| &round.records).next();
+    record.map_or_else(String::new, |record| record.server.cluster_note())
 }
 
 /// Where the load generator ran. It is the same in all runs.

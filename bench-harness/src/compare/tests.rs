@@ -83,6 +83,7 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
             version: String::new(),
             address: String::new(),
             command: Vec::new(),
+            others: Vec::new(),
         },
         scenario: scenario.clone(),
         interrupted: false,

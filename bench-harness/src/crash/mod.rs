@@ -14,7 +14,7 @@ mod ledger;
 mod publisher;
 
 use crate::load::jetstream::{self, Api};
-use crate::load::{Credentials, LoadError, Target};
+use crate::load::{Credentials, LoadError};
 use crate::record::Verdict;
 use crate::rng::Rng;
 use crate::scenario::quantity::{Seconds, Written};
@@ -107,13 +107,7 @@ pub fn run(
     let started = Started::start(&plan.server, &plan.cores)?;
     let mut patient = plan.server.clone();
     patient.ready.within = Written(Seconds(ANSWER_WITHIN.as_secs_f64()));
-    let target = Target {
-        address: started.listens_at(),
-        protocol: plan.server.wire(),
-        credentials: Credentials::default(),
-        tls: started.tls.clone(),
-        is_websocket: started.is_websocket,
-    };
+    let target = started.target(&Credentials::default());
     let mut api = Api::open(&target)?;
     api.request(&format!("STREAM.CREATE.{STREAM}"), &config())?;
     let ledgers = (0..plan.publishers).map(|_| Mutex::default());

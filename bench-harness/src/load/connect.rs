@@ -24,6 +24,21 @@ pub(super) struct Spec {
     pub(super) group: Option<String>,
     /// The local address. `None`: the kernel selects it.
     pub(super) source: Option<Ipv4Addr>,
+    /// The position of its server in [`Target::servers`].
+    pub(super) server: usize,
+}
+
+impl Spec {
+    /// A connection to the first server, which is not a part of the load.
+    pub(super) fn single(name: &str, patterns: Arc<Vec<String>>) -> Spec {
+        Spec {
+            name: format!("trunkline-bench-{name}"),
+            patterns,
+            group: None,
+            source: None,
+            server: 0,
+        }
+    }
 }
 
 /// The connections in the order of their specs, and the server's greeting to the first one.
@@ -51,6 +66,7 @@ pub(super) fn open_all<W: Wire>(
         buffer: vec![0; BUFFER_BYTES],
         clock: Clock::start(),
         progress_ns: 0,
+        timeout_s: timeout_s(specs),
     };
     let mut events = Events::with_capacity(AT_A_TIME);
     while batch.finished < specs.len() {
@@ -93,6 +109,7 @@ struct Batch<'a, W> {
     buffer: Vec<u8>,
     clock: Clock,
     progress_ns: u64,
+    timeout_s: u64,
 }
 
 struct Opening<W> {
@@ -116,14 +133,19 @@ enum Stage {
     Finished,
 }
 
-impl<W: Wire> Batch<'_, W> {
+impl<'a, W: Wire> Batch<'a, W> {
+    fn server_of(&self, index: usize) -> &'a Target {
+        self.target.server(self.specs[index].server)
+    }
+
     fn start_some(&mut self) -> Result<(), LoadError> {
         while self.opening.len() < self.specs.len()
             && self.opening.len() - self.finished < AT_A_TIME
         {
             let index = self.opening.len();
             let spec = &self.specs[index];
-            let address = &self.target.address;
+            let target = self.server_of(index);
+            let address = &target.address;
             let mut socket = match Socket::connect(address, spec.source) {
                 // The accept queue of a Unix socket is full. The next tick tries again.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -137,7 +159,7 @@ impl<W: Wire> Batch<'_, W> {
                     Interest::READABLE | Interest::WRITABLE,
                 )
                 .map_err(machine("watch a socket"))?;
-            let wire = W::new(&self.target.credentials, &spec.name);
+            let wire = W::new(&target.credentials, &spec.name);
             self.opening.push(Opening {
                 connection: Connection::new(socket, address.clone(), wire),
                 stage: Stage::Connecting,
@@ -171,16 +193,17 @@ impl<W: Wire> Batch<'_, W> {
     }
 
     fn connected(&mut self, index: usize) -> Result<(), LoadError> {
+        let target = self.server_of(index);
         let opening = &mut self.opening[index];
         let socket = &opening.connection.pipe.transport.socket;
         let connected = socket.is_connected();
-        if !connected.map_err(unreachable(&self.target.address))? {
+        if !connected.map_err(unreachable(&target.address))? {
             return Ok(());
         }
         socket.send_at_once().map_err(machine("set up a socket"))?;
-        match &self.target.tls {
+        match &target.tls {
             None => self.open(index),
-            Some(tls) if tls.is_first || self.target.is_websocket => self.begin_tls(index),
+            Some(tls) if tls.is_first || target.is_websocket => self.begin_tls(index),
             Some(_) => {
                 opening.stage = Stage::Greeting;
                 Ok(())
@@ -190,10 +213,10 @@ impl<W: Wire> Batch<'_, W> {
 
     /// Sends the driver's first bytes.
     fn open(&mut self, index: usize) -> Result<(), LoadError> {
+        let target = self.server_of(index);
         let opening = &mut self.opening[index];
-        if self.target.is_websocket {
-            opening.connection.pipe.websocket =
-                Some(Box::new(WebSocket::new(&self.target.address)));
+        if target.is_websocket {
+            opening.connection.pipe.websocket = Some(Box::new(WebSocket::new(&target.address)));
         }
         opening
             .connection
@@ -219,10 +242,11 @@ impl<W: Wire> Batch<'_, W> {
     }
 
     fn begin_tls(&mut self, index: usize) -> Result<(), LoadError> {
+        let target = self.server_of(index);
         let opening = &mut self.opening[index];
-        if let Some(tls) = &self.target.tls {
+        if let Some(tls) = &target.tls {
             let begun = opening.connection.pipe.transport.secure(tls);
-            begun.map_err(insecure(&self.target.address))?;
+            begun.map_err(insecure(&target.address))?;
         }
         opening.connection.wire.secured();
         opening.stage = Stage::Tls;
@@ -230,12 +254,13 @@ impl<W: Wire> Batch<'_, W> {
     }
 
     fn secure(&mut self, index: usize) -> Result<(), LoadError> {
+        let target = self.server_of(index);
         let connection = &mut self.opening[index].connection;
         let is_over = connection
             .pipe
             .transport
             .handshake()
-            .map_err(insecure(&self.target.address))?;
+            .map_err(insecure(&target.address))?;
         if is_over {
             return self.open(index);
         }
@@ -243,7 +268,8 @@ impl<W: Wire> Batch<'_, W> {
     }
 
     fn handshake(&mut self, index: usize) -> Result<(), LoadError> {
-        let address = || self.target.address.clone();
+        let target = self.server_of(index);
+        let address = || target.address.clone();
         let Opening {
             connection,
             stage,
@@ -273,7 +299,7 @@ impl<W: Wire> Batch<'_, W> {
                     return Err(LoadError::Refused { address, said });
                 }
                 Handshake::WrongProtocol => {
-                    return Err(wrong_protocol::<W>(&self.target.address, &held[consumed..]));
+                    return Err(wrong_protocol::<W>(&target.address, &held[consumed..]));
                 }
                 Handshake::Unable(what) => {
                     let address = address();
@@ -345,10 +371,12 @@ impl<W: Wire> Batch<'_, W> {
     /// Fails if no connection has made progress for a while.
     fn check_timeout(&self) -> Result<(), LoadError> {
         let waited_ns = self.clock.now_ns() - self.progress_ns;
-        if waited_ns < TIMEOUT_S * 1_000_000_000 {
+        if waited_ns < self.timeout_s * 1_000_000_000 {
             return Ok(());
         }
-        let address = self.target.address.clone();
+        let is_waiting = |opening: &Opening<W>| opening.stage != Stage::Finished;
+        let waiting = self.opening.iter().position(is_waiting).unwrap_or(0);
+        let address = self.server_of(waiting).address.clone();
         let is_connecting = self
             .opening
             .iter()
@@ -361,10 +389,16 @@ impl<W: Wire> Batch<'_, W> {
             false => LoadError::Silent {
                 address,
                 protocol: W::PROTOCOL,
-                waited_s: TIMEOUT_S,
+                waited_s: self.timeout_s,
             },
         })
     }
+}
+
+/// Sockets can hold some 100,000 subscriptions. The server is silent until it has read them all.
+fn timeout_s(specs: &[Spec]) -> u64 {
+    let most = specs.iter().map(|spec| spec.patterns.len()).max();
+    TIMEOUT_S + (most.unwrap_or(0) as u64 / 1000).min(SUBSCRIBING_S_MAX)
 }
 
 fn unreachable(address: &Address) -> impl Fn(io::Error) -> LoadError {
@@ -401,3 +435,16 @@ const AT_A_TIME: usize = 128;
 const BUFFER_BYTES: usize = 64 << 10;
 const TICK: Duration = Duration::from_millis(50);
 const TIMEOUT_S: u64 = 5;
+const SUBSCRIBING_S_MAX: u64 = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_subscriptions_get_more_time_up_to_a_limit() {
+        let spec = |count| Spec::single("test", Arc::new(vec![String::new(); count]));
+        let timeouts = [1, 20_000, 200_000].map(|count| timeout_s(&[spec(0), spec(count)]));
+        assert_eq!(timeouts, [5, 25, 105]);
+    }
+}

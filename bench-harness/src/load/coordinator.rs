@@ -1,7 +1,7 @@
 //! The thread that called [`run`]: it starts the load threads, begins and ends the phases, and
 //! collects the results.
 //!
-//! - It sends nothing to the server, and sleeps nearly all the time.
+//! - It sends no load to the server, and sleeps nearly all the time.
 //! - A phase is over when all messages are delivered, or when none has arrived for a while.
 
 use super::command::{Command, PhasePlan, Report};
@@ -11,7 +11,7 @@ use super::jetstream::{Findings, Streams};
 use super::summary::{Summary, seconds};
 use super::threads::{LoadThreads, tag};
 use super::{LoadError, Measurement, Observer, Phase, Progress, Settings, Target};
-use super::{cores, plan};
+use super::{cores, plan, propagation};
 use crate::scenario::subjects::{self, Names};
 use crate::scenario::{Exchange, Length, Rate, Scenario, Sharing};
 use crate::verification;
@@ -37,6 +37,9 @@ pub(super) fn run<W: Wire>(
     let greeting = greet::<W>(target)?;
     check_payloads(scenario, target, &greeting)?;
     let names = Names::new(scenario, &tag());
+    // A new route gets the existing subscriptions in any order, so the routes must be there first.
+    propagation::wait(target, &names.silent("routes", 0), ROUTES_WITHIN, stop)?;
+    let marker = names.silent("interest", 0);
     let streams = match &scenario.jetstream {
         Some(jetstream) => Some(Streams::create(scenario, jetstream, target, &names)?),
         None => None,
@@ -44,6 +47,7 @@ pub(super) fn run<W: Wire>(
     let threads = LoadThreads::start::<W>(scenario, target, settings, count, names)?;
     let coordinator = Coordinator {
         scenario,
+        target,
         streams,
         threads,
         observer,
@@ -54,11 +58,12 @@ pub(super) fn run<W: Wire>(
         shown: (0, Totals::default()),
         stalled: false,
     };
-    coordinator.measure(greeting.version)
+    coordinator.measure(greeting.version, &marker)
 }
 
 struct Coordinator<'a> {
     scenario: &'a Scenario,
+    target: &'a Target,
     threads: LoadThreads,
     /// After the threads, so that they end before the streams are deleted.
     streams: Option<Streams<'a>>,
@@ -84,8 +89,11 @@ enum Waited {
 }
 
 impl Coordinator<'_> {
-    fn measure(mut self, server_version: String) -> Result<Measurement, LoadError> {
+    fn measure(mut self, server_version: String, marker: &str) -> Result<Measurement, LoadError> {
         let mut is_stopped = self.wait(Until::Connected, FOREVER)? == Waited::Stopped;
+        if !is_stopped {
+            propagation::wait(self.target, marker, propagation::WITHIN, self.stop)?;
+        }
         // Stored messages can be read only once, so none are left for a warm-up.
         if !is_stopped && self.scenario.warm_up_s > 0.0 && self.stored() == 0 {
             let length = Length::Seconds(self.scenario.warm_up_s);
@@ -305,6 +313,12 @@ fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), L
     if scenario.jetstream.is_some() && W::PROTOCOL != Protocol::Nats {
         return lacks("streams");
     }
+    let is_nats = |server: &Target| server.protocol == Protocol::Nats;
+    if !target.others.is_empty() && !target.servers().all(is_nats) {
+        return Err(LoadError::Settings(
+            "only NATS servers can be loaded as a cluster. Name one server".to_owned(),
+        ));
+    }
     match (scenario.exchange, scenario.sharing) {
         (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => lacks("requests"),
         (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => lacks("queue groups"),
@@ -315,20 +329,12 @@ fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), L
 /// Opens one connection, to find errors before the load begins.
 fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
     let mut poll = Poll::new().map_err(machine("make an epoll"))?;
-    let spec = Spec {
-        name: "trunkline-bench-greeting".to_owned(),
-        patterns: Arc::default(),
-        group: None,
-        source: None,
-    };
+    let spec = Spec::single("greeting", Arc::default());
     let never = AtomicBool::new(false);
     let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
     Ok(opened
         .and_then(|opened| opened.greeting)
-        .unwrap_or(Greeting {
-            version: String::new(),
-            payload_bytes_max: None,
-        }))
+        .unwrap_or_default())
 }
 
 fn check_payloads(
@@ -390,5 +396,7 @@ const DRAIN_NS: u64 = 2_000_000_000;
 /// The least time for overdue messages after the end of a phase.
 const GRACE_NS: u64 = 1_000_000_000;
 const PROGRESS_NS: u64 = 250_000_000;
+/// The servers of a cluster that is already running have their routes.
+const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(20);
 const SHORT_TICK: Duration = Duration::from_millis(1);

@@ -46,6 +46,8 @@ pub enum LoadError {
         asked: String,
         said: String,
     },
+    /// The servers of a cluster did not do in time what they should.
+    Overdue { what: &'static str, waited_s: u64 },
     /// The protocol lacks something that the scenario needs.
     Unsupported {
         protocol: Protocol,
@@ -139,6 +141,7 @@ impl fmt::Display for LoadError {
                 f,
                 "the JetStream request {asked} to the server at {address} failed: {said}"
             ),
+            LoadError::Overdue { what, waited_s } => write!(f, "after {waited_s} s, {what}"),
             LoadError::Unsupported { protocol, what } => {
                 write!(
                     f,

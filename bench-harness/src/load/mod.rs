@@ -12,6 +12,8 @@
 //! | `websocket` | frames of a WebSocket |
 //! | `socket` | the address of a server, and sockets of TCP and Unix |
 //! | `connect` | opens connections |
+//! | `single` | one connection outside of the load threads |
+//! | `propagation` | waits until the servers of a cluster know each other's subscriptions |
 //! | `frames` | rendered publish operations |
 //! | `jetstream` | streams: their answers, and what they have stored |
 //! | `counters` | the counters of a thread |
@@ -40,7 +42,9 @@ pub(crate) mod jetstream;
 mod pacing;
 mod pipe;
 mod plan;
+pub(crate) mod propagation;
 mod publisher;
+mod single;
 mod socket;
 mod subscriber;
 mod summary;
@@ -55,7 +59,9 @@ pub use cores::spare_cores;
 pub use error::LoadError;
 pub(crate) use pacing::{Clock, Timer};
 pub use pipe::Tls;
+pub(crate) use single::SingleClient;
 pub use socket::Address;
+pub(crate) use threads::tag;
 
 pub use crate::latency::Histograms;
 use crate::record::{GeneratorCost, Traffic, Verdict};
@@ -75,6 +81,34 @@ pub struct Target {
     pub tls: Option<Tls>,
     /// The protocol travels in a WebSocket.
     pub is_websocket: bool,
+    /// The other servers of its cluster. If there are any, only the publishers connect to this
+    /// server, so each message crosses a route.
+    pub others: Vec<Target>,
+}
+
+impl Target {
+    /// The target for a cluster of these servers. `None` without servers.
+    pub fn of_cluster(servers: impl IntoIterator<Item = Target>) -> Option<Target> {
+        let mut servers = servers.into_iter();
+        let first = servers.next()?;
+        Some(Target {
+            others: servers.collect(),
+            ..first
+        })
+    }
+
+    /// This server, then the others.
+    pub fn servers(&self) -> impl Iterator<Item = &Target> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// The server at this position of [`servers`](Self::servers).
+    fn server(&self, position: usize) -> &Target {
+        match position {
+            0 => self,
+            _ => &self.others[position - 1],
+        }
+    }
 }
 
 /// Settings of the generator, which depend on the machine and not on the scenario.

@@ -2,6 +2,9 @@
 //!
 //! Threads get connections in turn: first publishers, then subscribers, then idle connections. So
 //! with two threads, one publisher and one subscriber have a thread each.
+//!
+//! In a cluster, the publishers connect to the first server. The other servers get the other
+//! connections in turn.
 
 use super::connect::Spec;
 use super::socket::source_of;
@@ -143,15 +146,24 @@ impl Planner<'_> {
         group: Option<String>,
     ) {
         let thread = self.count as usize % self.plans.len();
+        let server = self.server_for(purpose);
         let plan = &mut self.plans[thread];
         plan.purposes.push(purpose);
         plan.specs.push(Spec {
             name: format!("trunkline-bench-{name}"),
             patterns,
             group,
-            source: source_of(self.count, &self.target.address),
+            source: source_of(self.count, &self.target.server(server).address),
+            server,
         });
         self.count += 1;
+    }
+
+    fn server_for(&self, purpose: Purpose) -> usize {
+        match (purpose, self.target.others.len()) {
+            (Purpose::Publish(_), _) | (_, 0) => 0,
+            (_, others) => 1 + (self.count - self.scenario.publishers) as usize % others,
+        }
     }
 }
 
@@ -188,6 +200,26 @@ mod tests {
         }
     }
 
+    fn target() -> Target {
+        Target {
+            address: Address::Unix("/server".into()),
+            protocol: crate::wire::Protocol::Nats,
+            credentials: crate::wire::Credentials::default(),
+            tls: None,
+            is_websocket: false,
+            others: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn only_publishers_connect_to_the_first_server_of_a_cluster() {
+        let scenario = scenario(3, 5);
+        let cluster = Target::of_cluster([target(), target(), target()]).unwrap();
+        let plans = threads(&scenario, &cluster, &Names::new(&scenario, "tag"), 1);
+        let servers: Vec<usize> = plans[0].specs.iter().map(|spec| spec.server).collect();
+        assert_eq!(servers, [0, 0, 0, 1, 2, 1, 2, 1]);
+    }
+
     #[test]
     fn connections_per_thread_make_the_threads() {
         let scenario = scenario(5, 4);
@@ -219,15 +251,8 @@ mod tests {
             churn_per_s: 1.0,
             ..scenario(2, 3)
         };
-        let target = Target {
-            address: Address::Unix("/server".into()),
-            protocol: crate::wire::Protocol::Nats,
-            credentials: crate::wire::Credentials::default(),
-            tls: None,
-            is_websocket: false,
-        };
         let names = Names::new(&scenario, "tag");
-        let plans = threads(&scenario, &target, &names, 2);
+        let plans = threads(&scenario, &target(), &names, 2);
         let purposes: Vec<Vec<Purpose>> = plans.iter().map(|plan| plan.purposes.clone()).collect();
         let expected = [
             vec![

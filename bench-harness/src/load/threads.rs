@@ -171,7 +171,7 @@ impl Drop for LoadThreads {
 
 /// Six random letters for the subjects of a run, so that simultaneous runs on one server have
 /// different subjects.
-pub(super) fn tag() -> String {
+pub(crate) fn tag() -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let nanoseconds = now.map_or(0, |now| u64::from(now.subsec_nanos()) ^ now.as_secs() << 30);
     let mut rng = Rng::new(nanoseconds ^ u64::from(std::process::id()) << 40);

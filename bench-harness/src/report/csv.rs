@@ -107,6 +107,9 @@ const COLUMNS: &[Column] = &[
         run.disk
             .map_or_else(String::new, |disk| disk.flush_ns.to_string())
     }),
+    ("cluster_size", |run| {
+        (1 + run.server.others.len()).to_string()
+    }),
 ];
 
 fn corrected(run: &Record, figure: fn(&Distribution) -> u64) -> String {

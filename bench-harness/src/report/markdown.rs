@@ -203,7 +203,7 @@ fn facts(part: &Part<'_>) -> String {
     }
     for server in &part.servers {
         let (name, version) = (escaped(&server.name), escaped(&server.version));
-        let _ = writeln!(list, "- Server {name}: {version}");
+        let _ = writeln!(list, "- Server {name}: {version}{}", server.cluster_note());
     }
     if !part.started.is_empty() {
         let _ = writeln!(list, "- Started: {}", escaped(&part.started.join(", ")));

@@ -1,11 +1,13 @@
-//! Servers for a run: their table ([`table`]), a running one ([`process`]), its port ([`port`]) and
-//! its TLS certificate ([`certificate`]).
+//! Servers for a run: their table ([`table`]), a running one ([`process`]), its port ([`port`]),
+//! its TLS certificate ([`certificate`]), and several of them ([`cluster`]).
 
 pub mod certificate;
+pub mod cluster;
 pub mod port;
 pub mod process;
 pub mod table;
 
+pub use cluster::Cluster;
 pub use port::free_port;
 pub use process::{StartError, Started};
 pub use table::{Ability, Server, ServerTable, Wire};

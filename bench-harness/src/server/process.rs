@@ -9,7 +9,7 @@ use super::certificate;
 use super::port::free_port;
 use super::table::{Ready, Server};
 use crate::cost::process_listening_at;
-use crate::load::{Address, Tls};
+use crate::load::{Address, Credentials, LoadError, Protocol, Target, Tls};
 use crate::scenario::file::FileError;
 use crate::scenario::quantity::{Seconds, Written};
 use crate::temporary::TemporaryDirectory;
@@ -50,6 +50,7 @@ pub struct Started {
     /// How to speak TLS with it, if it does.
     pub tls: Option<Tls>,
     pub is_websocket: bool,
+    protocol: Protocol,
     child: Child,
     /// The process that listens. If the command is a script, this is another process than the
     /// child.
@@ -80,6 +81,18 @@ impl Started {
         match &self.socket {
             Some(path) => Address::Unix(path.clone()),
             None => Address::Port(self.address),
+        }
+    }
+
+    /// How clients reach the server.
+    pub fn target(&self, credentials: &Credentials) -> Target {
+        Target {
+            address: self.listens_at(),
+            protocol: self.protocol,
+            credentials: credentials.clone(),
+            tls: self.tls.clone(),
+            is_websocket: self.is_websocket,
+            others: Vec::new(),
         }
     }
 
@@ -223,6 +236,7 @@ fn try_start(server: &Server, program: &Path, cores: &[usize]) -> Result<Started
         serving: child.id(),
         address,
         is_websocket: server.websocket,
+        protocol: server.wire(),
         socket: server.unix.then(|| directory.path().join(SOCKET)),
         tls,
         command,
@@ -370,6 +384,12 @@ pub enum StartError {
         within_s: f64,
         log: String,
     },
+    /// The servers run, but messages do not get from one to the other.
+    NoCluster {
+        name: String,
+        error: Box<LoadError>,
+        log: String,
+    },
 }
 
 impl fmt::Display for StartError {
@@ -391,6 +411,11 @@ impl fmt::Display for StartError {
             } => write!(
                 formatter,
                 "{name} was started, but did not accept clients within {within_s} s. Its output:\n{}",
+                quoted(log)
+            ),
+            StartError::NoCluster { name, error, log } => write!(
+                formatter,
+                "the cluster of {name} did not start: {error}\nThe output of its servers:\n{}",
                 quoted(log)
             ),
         }

@@ -41,6 +41,9 @@ pub struct Server {
     /// Arguments that are added for scenarios with JetStream.
     #[serde(default)]
     pub jetstream: Vec<String>,
+    /// Arguments that are added in a cluster. `{route_port}` and `{seed_port}` are replaced.
+    #[serde(default)]
+    pub cluster: Vec<String>,
     /// The text of the configuration file `{config}`.
     #[serde(default)]
     pub config: String,
@@ -166,11 +169,12 @@ fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError
 }
 
 impl Server {
-    const NAMES: [&str; 14] = [
+    const NAMES: [&str; 15] = [
         "about",
         "protocol",
         "command",
         "jetstream",
+        "cluster",
         "config",
         "tls",
         "unix",
@@ -242,6 +246,28 @@ impl Server {
     pub fn with_jetstream(&self) -> Server {
         let mut server = self.clone();
         server.command.extend(self.jetstream.iter().cloned());
+        server
+    }
+
+    /// Fails if so many of this server cannot be started as one cluster.
+    pub fn check(&self, cluster_size: u16) -> Result<(), FileError> {
+        if cluster_size > 1 && self.cluster.is_empty() {
+            return Err(FileError::new(format!(
+                "{} cannot be started as a cluster: its table has no `cluster` arguments",
+                self.name
+            )));
+        }
+        self.program().map(drop)
+    }
+
+    /// This server with the arguments for its routes.
+    pub(super) fn with_routes(&self, route_port: u16, seed_port: u16) -> Server {
+        let mut server = self.clone();
+        server.command.extend(self.cluster.iter().map(|argument| {
+            argument
+                .replace("{route_port}", &route_port.to_string())
+                .replace("{seed_port}", &seed_port.to_string())
+        }));
         server
     }
 

@@ -129,11 +129,13 @@ pub enum Handshake {
 }
 
 /// What the server says about itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Greeting {
     /// Name and version, such as `nats-server 2.15.1`.
     pub version: String,
     pub payload_bytes_max: Option<u64>,
+    /// Where the servers of its cluster accept clients, such as `10.0.0.2:4222`.
+    pub connect_urls: Vec<String>,
 }
 
 /// The first frame of the received bytes.

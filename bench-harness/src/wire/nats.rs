@@ -6,6 +6,7 @@
 //! - It sends no headers. In received headers, it only looks for "no responders".
 
 use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal};
+use serde::Deserialize;
 use serde_json::Value;
 use std::ops::Range;
 
@@ -189,6 +190,7 @@ impl Nats {
         self.greeting = Some(Greeting {
             version: version(&info),
             payload_bytes_max: info["max_payload"].as_u64(),
+            connect_urls: Vec::deserialize(&info["connect_urls"]).unwrap_or_default(),
         });
         Handshake::More
     }

@@ -34,6 +34,7 @@ pub(crate) fn target(protocol: Protocol, address: SocketAddr) -> Target {
         credentials: Credentials::default(),
         tls: None,
         is_websocket: false,
+        others: Vec::new(),
     }
 }
 

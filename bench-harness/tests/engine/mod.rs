@@ -43,6 +43,7 @@ pub(crate) fn target(address: SocketAddr) -> Target {
         credentials: Credentials::default(),
         tls: None,
         is_websocket: false,
+        others: Vec::new(),
     }
 }
 

@@ -1,27 +1,15 @@
 //! One connection for requests to the JetStream API, before and after a load. Its calls wait for
 //! the answer.
 
-use crate::load::connect::{self, Spec, machine};
-use crate::load::connection::{Connection, Listener};
-use crate::load::counters::Counters;
-use crate::load::{Clock, LoadError, Target};
+use crate::load::{Address, LoadError, SingleClient, Target, tag};
+use crate::wire::Message;
 use crate::wire::nats::Nats;
-use crate::wire::{Message, Wire};
-use mio::{Events, Poll};
 use serde_json::Value;
-use std::io;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 pub(crate) struct Api {
-    target: Target,
-    poll: Poll,
-    events: Events,
-    connection: Connection<Nats>,
-    clock: Clock,
-    counters: Counters,
-    buffer: Vec<u8>,
+    address: Address,
+    client: SingleClient,
     /// The beginning of the reply subjects.
     inbox: String,
     asked: u64,
@@ -29,25 +17,10 @@ pub(crate) struct Api {
 
 impl Api {
     pub(crate) fn open(target: &Target) -> Result<Api, LoadError> {
-        let inbox = format!("_INBOX.{}.api.", crate::load::threads::tag());
-        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
-        let spec = Spec {
-            name: "trunkline-bench-api".to_owned(),
-            patterns: Arc::new(vec![format!("{inbox}*")]),
-            group: None,
-            source: None,
-        };
-        let never = AtomicBool::new(false);
-        let opened = connect::open_all::<Nats>(&mut poll, target, &[spec], &never)?;
-        let connection = opened.and_then(|mut opened| opened.connections.pop());
+        let inbox = format!("_INBOX.{}.api.", tag());
         Ok(Api {
-            target: target.clone(),
-            poll,
-            events: Events::with_capacity(8),
-            connection: connection.expect("opening was not stopped, and one was wanted"),
-            clock: Clock::start(),
-            counters: Counters::new(false),
-            buffer: vec![0; BUFFER_BYTES],
+            address: target.address.clone(),
+            client: SingleClient::open(target, "api", vec![format!("{inbox}*")])?,
             inbox,
             asked: 0,
         })
@@ -94,9 +67,7 @@ impl Api {
 
     /// Publishes with the next [`turn`](Self::turn).
     pub(crate) fn publish(&mut self, subject: &[u8], reply: &str, payload: &[u8]) {
-        let Connection { wire, out, .. } = &mut self.connection;
-        let reply = Some(reply.as_bytes());
-        wire.publish(&mut out.bytes, subject, reply, payload);
+        self.client.publish(subject, Some(reply), payload);
     }
 
     /// Publishes a message with an id and a number. [`turn_numbered`](Self::turn_numbered) has the
@@ -109,7 +80,7 @@ impl Api {
         payload: &[u8],
     ) {
         let reply = format!("{}{NUMBERED}{number}", self.inbox);
-        let out = &mut self.connection.out.bytes;
+        let out = self.client.outbox();
         Nats::publish_with_id(out, subject, reply.as_bytes(), id, payload);
     }
 
@@ -132,48 +103,15 @@ impl Api {
 
     /// Sends what waits, and reads once. Waits some time if there is nothing to read.
     pub(crate) fn turn(&mut self, each: &mut dyn FnMut(&Message<'_>)) -> Result<(), LoadError> {
-        self.connection.send()?;
-        if !self.connection.is_readable {
-            match self.poll.poll(&mut self.events, Some(TICK)) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                other => other.map_err(machine("wait for events"))?,
-            }
-            for event in &self.events {
-                self.connection.is_readable |= event.is_readable() || event.is_read_closed();
-                self.connection.is_ending |= event.is_read_closed();
-            }
-        }
-        if self.connection.is_readable {
-            let (buffer, clock) = (&mut self.buffer, &self.clock);
-            let counters = &mut self.counters;
-            self.connection
-                .receive(buffer, clock, counters, &mut Each(each))?;
-        }
-        Ok(())
+        self.client.turn(TICK, each)
     }
 
     pub(crate) fn refused(&self, what: &str, said: &str) -> LoadError {
         LoadError::JetStream {
-            address: self.target.address.clone(),
+            address: self.address.clone(),
             asked: what.to_owned(),
             said: said.to_owned(),
         }
-    }
-}
-
-/// Calls a function for each message.
-struct Each<'a>(&'a mut dyn FnMut(&Message<'_>));
-
-impl<W> Listener<W> for Each<'_> {
-    fn message(
-        &mut self,
-        message: &Message<'_>,
-        _now_ns: u64,
-        _counters: &mut Counters,
-        _wire: &W,
-        _out: &mut Vec<u8>,
-    ) {
-        (self.0)(message);
     }
 }
 
@@ -182,4 +120,3 @@ const NUMBERED: &str = "m";
 /// Deleting a large stream can take some seconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(50);
-const BUFFER_BYTES: usize = 256 << 10;

@@ -400,7 +400,7 @@ fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
     }
 }
 
-/// Each run starts its server on another port, and in another directory.
+/// Each run starts its server on other ports, and in another directory.
 fn is_same_but_for_place(one: &ServerIdentity, other: &ServerIdentity) -> bool {
     if one.command.is_empty() || other.command.is_empty() {
         return one == other;
@@ -410,12 +410,18 @@ fn is_same_but_for_place(one: &ServerIdentity, other: &ServerIdentity) -> bool {
         let is_ours = |part: &str| part.starts_with(DIRECTORY_PREFIX);
         let plain = |part: &str| if is_ours(part) { "DIRECTORY" } else { part }.to_owned();
         let words = server.command.iter().map(|word| {
+            // The ports for routes are not in the record.
+            let word = match word.rsplit_once(':') {
+                Some((host, _)) if host.starts_with("nats://") => host,
+                _ => word,
+            };
             let parts: Vec<String> = word.split('/').map(plain).collect();
             parts.join("/").replace(port, "PORT")
         });
         words.collect()
     };
-    (&one.name, &one.version, command(one)) == (&other.name, &other.version, command(other))
+    one.others.len() == other.others.len()
+        && (&one.name, &one.version, command(one)) == (&other.name, &other.version, command(other))
 }
 
 /// A sentence without its figures.

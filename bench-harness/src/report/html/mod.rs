@@ -162,9 +162,10 @@ fn method(part: &Part<'_>) -> String {
         };
         let _ = writeln!(
             text,
-            "<div><dt>{}</dt><dd>{}<br><code>{}</code></dd></div>",
+            "<div><dt>{}</dt><dd>{}{}<br><code>{}</code></dd></div>",
             Text(&server.name),
             Text(&server.version),
+            server.cluster_note(),
             Text(&command)
         );
     }

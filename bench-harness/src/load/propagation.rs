@@ -1,0 +1,76 @@
+//! Waits until the servers of a cluster know each other's subscriptions.
+//!
+//! A PONG only shows that the client's own server has a subscription. But a server announces its
+//! subscriptions in order. So if another server delivers to a new subscription, that server knows
+//! the older ones too.
+
+use super::{LoadError, SingleClient, Target};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// Long enough for millions of subscriptions on a busy machine.
+pub(crate) const WITHIN: Duration = Duration::from_secs(120);
+
+/// Returns once each server has delivered to a new subscription on each other server, or `stop` is
+/// set. The subjects of these subscriptions begin with `marker`.
+pub(crate) fn wait(
+    target: &Target,
+    marker: &str,
+    within: Duration,
+    stop: &AtomicBool,
+) -> Result<(), LoadError> {
+    if target.others.is_empty() {
+        return Ok(());
+    }
+    let subject = |server: usize| format!("{marker}.{server}");
+    let open = |(index, server)| SingleClient::open(server, "marker", vec![subject(index)]);
+    let clients = target.servers().enumerate().map(open);
+    let mut clients = clients.collect::<Result<Vec<_>, _>>()?;
+    let count = clients.len();
+    let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
+    let mut missing: BTreeSet<(usize, usize)> = pairs.filter(|(from, to)| from != to).collect();
+    let overdue = "messages do not get from each server to each other one. Are they one cluster?";
+    repeat(overdue, within, stop, || {
+        for &(from, to) in &missing {
+            clients[from].publish(subject(to).as_bytes(), None, &from.to_le_bytes());
+        }
+        for (to, client) in clients.iter_mut().enumerate() {
+            client.turn(Duration::ZERO, &mut |message| {
+                if let Ok(from) = message.payload.try_into() {
+                    missing.remove(&(usize::from_le_bytes(from), to));
+                }
+            })?;
+        }
+        Ok(missing.is_empty())
+    })
+}
+
+/// Calls `is_reached` until it returns true, or `stop` is set. `overdue` says what is wrong if this
+/// takes longer than `within`.
+///
+/// The pauses are a hundredth of the time so far. So a short wait is measured exactly, and a long
+/// one costs the servers little.
+pub(crate) fn repeat(
+    overdue: &'static str,
+    within: Duration,
+    stop: &AtomicBool,
+    mut is_reached: impl FnMut() -> Result<bool, LoadError>,
+) -> Result<(), LoadError> {
+    let begun = Instant::now();
+    while !stop.load(Relaxed) && !is_reached()? {
+        let waited = begun.elapsed();
+        if waited > within {
+            return Err(LoadError::Overdue {
+                what: overdue,
+                waited_s: within.as_secs(),
+            });
+        }
+        thread::sleep((waited / 100).clamp(PAUSE_MIN, PAUSE_MAX));
+    }
+    Ok(())
+}
+
+const PAUSE_MIN: Duration = Duration::from_micros(50);
+const PAUSE_MAX: Duration = Duration::from_millis(5);

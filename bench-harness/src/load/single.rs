@@ -1,0 +1,102 @@
+//! One NATS connection outside of the load threads. Its caller decides when it sends and reads.
+
+use super::connect::{self, Spec, machine};
+use super::connection::{Connection, Listener};
+use super::counters::Counters;
+use super::{Clock, LoadError, Target};
+use crate::wire::nats::Nats;
+use crate::wire::{Greeting, Message, Wire};
+use mio::{Events, Poll};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+pub(crate) struct SingleClient {
+    pub(crate) greeting: Greeting,
+    poll: Poll,
+    events: Events,
+    connection: Connection<Nats>,
+    clock: Clock,
+    counters: Counters,
+    buffer: Vec<u8>,
+}
+
+impl SingleClient {
+    /// Returns once this server has the subscriptions. Other servers may not have them yet.
+    pub(crate) fn open(
+        target: &Target,
+        name: &str,
+        patterns: impl Into<Arc<Vec<String>>>,
+    ) -> Result<SingleClient, LoadError> {
+        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+        let spec = Spec::single(name, patterns.into());
+        let never = AtomicBool::new(false);
+        let opened = connect::open_all::<Nats>(&mut poll, target, &[spec], &never)?;
+        let mut opened = opened.expect("opening was not stopped");
+        Ok(SingleClient {
+            greeting: opened.greeting.unwrap_or_default(),
+            poll,
+            events: Events::with_capacity(8),
+            connection: opened.connections.pop().expect("one connection was wanted"),
+            clock: Clock::start(),
+            counters: Counters::new(false),
+            buffer: vec![0; BUFFER_BYTES],
+        })
+    }
+
+    /// Publishes with the next [`turn`](Self::turn).
+    pub(crate) fn publish(&mut self, subject: &[u8], reply: Option<&str>, payload: &[u8]) {
+        let Connection { wire, out, .. } = &mut self.connection;
+        wire.publish(&mut out.bytes, subject, reply.map(str::as_bytes), payload);
+    }
+
+    /// The bytes that the next [`turn`](Self::turn) sends.
+    pub(super) fn outbox(&mut self) -> &mut Vec<u8> {
+        &mut self.connection.out.bytes
+    }
+
+    /// Sends what waits, and reads once. Waits at most `wait` if there is nothing to read.
+    pub(crate) fn turn(
+        &mut self,
+        wait: Duration,
+        each: &mut dyn FnMut(&Message<'_>),
+    ) -> Result<(), LoadError> {
+        self.connection.send()?;
+        if !self.connection.is_readable {
+            match self.poll.poll(&mut self.events, Some(wait)) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                other => other.map_err(machine("wait for events"))?,
+            }
+            for event in &self.events {
+                self.connection.is_readable |= event.is_readable() || event.is_read_closed();
+                self.connection.is_ending |= event.is_read_closed();
+            }
+        }
+        if self.connection.is_readable {
+            let (buffer, clock) = (&mut self.buffer, &self.clock);
+            let counters = &mut self.counters;
+            self.connection
+                .receive(buffer, clock, counters, &mut Each(each))?;
+        }
+        Ok(())
+    }
+}
+
+/// Calls a function for each message.
+struct Each<'a>(&'a mut dyn FnMut(&Message<'_>));
+
+impl<W> Listener<W> for Each<'_> {
+    fn message(
+        &mut self,
+        message: &Message<'_>,
+        _now_ns: u64,
+        _counters: &mut Counters,
+        _wire: &W,
+        _out: &mut Vec<u8>,
+    ) {
+        (self.0)(message);
+    }
+}
+
+const BUFFER_BYTES: usize = 256 << 10;

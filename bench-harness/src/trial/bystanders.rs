@@ -1,0 +1,64 @@
+//! A publisher and a subscriber on one server, whose latency shows what an event costs the other
+//! clients. They are an ordinary load at a low rate, which is stopped when the event is over.
+
+use crate::load::{self, Observer, Progress, Settings, Target};
+use crate::scenario::{Length, Rate, Scenario};
+use std::error::Error;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::mpsc::{self, Sender};
+use std::thread;
+use std::time::Duration;
+
+/// Calls `event` during the load. Returns its result, and the 99th percentile of the corrected
+/// latency in nanoseconds.
+pub(super) fn during<T>(
+    server: &Target,
+    event: impl FnOnce() -> Result<T, Box<dyn Error>>,
+) -> Result<(T, f64), Box<dyn Error>> {
+    let scenario = Scenario {
+        rate: Rate::PerSecond(RATE_PER_S),
+        length: Length::Seconds(LONGER_THAN_ANY_EVENT_S),
+        warm_up_s: 0.0,
+        ..Scenario::default()
+    };
+    let is_over = AtomicBool::new(false);
+    let (sender, begun) = mpsc::channel();
+    thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let settings = Settings::default();
+            load::run(&scenario, server, &settings, &mut Signal(sender), &is_over)
+        });
+        // Fails if the load has ended. Its result says why.
+        let _ = begun.recv();
+        let result = event();
+        thread::sleep(AFTERMATH);
+        is_over.store(true, Relaxed);
+        let measurement = load.join().unwrap_or_else(|panic| resume_unwind(panic));
+        let (result, measurement) = (result?, measurement?);
+        if !measurement.verdict.is_clean() {
+            return Err(format!("messages of the bystanders: {}", measurement.verdict).into());
+        }
+        let histograms = measurement.latency.ok_or("the bystanders got no message")?;
+        Ok((result, histograms.latency().corrected.p99_ns as f64))
+    })
+}
+
+/// Reports that the load has begun.
+struct Signal(Sender<()>);
+
+impl Observer for Signal {
+    fn measuring_begins(&mut self) {
+        let _ = self.0.send(());
+    }
+
+    fn progress(&mut self, _progress: Progress) {}
+
+    fn measuring_ends(&mut self) {}
+}
+
+const RATE_PER_S: f64 = 1000.0;
+const LONGER_THAN_ANY_EVENT_S: f64 = 3600.0;
+/// Messages that the event has delayed must arrive to be counted. And a short event needs enough
+/// messages for a percentile.
+const AFTERMATH: Duration = Duration::from_millis(500);

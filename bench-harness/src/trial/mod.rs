@@ -1,0 +1,202 @@
+//! Trials: one event in a new cluster, and how long the cluster needs for it. Several kinds of
+//! servers take turns, as in a comparison.
+//!
+//! | module | what is in it |
+//! |---|---|
+//! | `storm` | many subscriptions come and go |
+//! | `failover` | a server is killed, and its client connects to another one |
+//! | `probes` | messages that show whether a server knows a subscription |
+//! | `bystanders` | the latency of other clients meanwhile |
+//! | `table` | the result as text |
+//!
+//! For each figure, less is better. If a trial fails, there is no result.
+
+mod bystanders;
+mod failover;
+mod probes;
+mod storm;
+mod table;
+
+use crate::compare::schedule::turns;
+use crate::load::Credentials;
+use crate::record::{Machine, SCHEMA, Spread, Trials};
+use crate::run::now;
+use crate::server::{Cluster, Server};
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+
+pub use failover::Failover;
+pub use storm::Storm;
+pub use table::text;
+
+/// One kind of trial.
+pub trait Trial {
+    /// What the trial does, as a sentence.
+    fn about(&self) -> String;
+    /// All figures that the trial may have, in the order of the output.
+    fn figures(&self) -> &'static [Figure];
+    /// If `stop` is set, the values are wrong.
+    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>>;
+}
+
+/// What a trial works with.
+#[derive(Debug)]
+pub struct Stage<'a> {
+    pub cluster: Cluster,
+    /// The kind of the cluster's servers, and their cores.
+    pub server: &'a Server,
+    pub cores: &'a [usize],
+    pub stop: &'a AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Figure {
+    /// The name in JSON, which ends with the unit: `_ns` or `_bytes`.
+    key: &'static str,
+    title: &'static str,
+}
+
+/// The figures that were measured.
+pub type Values = Vec<(Figure, f64)>;
+
+/// The settings of all rounds.
+#[derive(Debug)]
+pub struct Plan {
+    /// The first server is compared with the others.
+    pub servers: Vec<Server>,
+    pub cluster_size: u16,
+    /// The cores of all servers. Empty: all.
+    pub cores: Vec<usize>,
+    pub rounds: usize,
+}
+
+/// Why there is no result, with the name and the output of the server.
+#[derive(Debug)]
+pub struct TrialError(String);
+
+impl fmt::Display for TrialError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl Error for TrialError {}
+
+/// By the name of the server and of the figure.
+type Round = BTreeMap<String, BTreeMap<String, f64>>;
+
+/// Runs the plan. If `stop` is set, returns the complete rounds so far.
+pub fn run(trial: &dyn Trial, plan: &Plan, stop: &AtomicBool) -> Result<Trials, TrialError> {
+    let started = now();
+    let all: Vec<usize> = (0..plan.servers.len()).collect();
+    let mut rounds = Vec::new();
+    'rounds: for number in 0..plan.rounds {
+        let mut round = Round::new();
+        for index in turns(number, &all) {
+            let server = &plan.servers[index];
+            let values = once(trial, plan, server, stop);
+            if stop.load(Relaxed) {
+                break 'rounds;
+            }
+            let named = |(figure, value): (Figure, f64)| (figure.key.to_owned(), value);
+            round.insert(
+                server.name.clone(),
+                values?.into_iter().map(named).collect(),
+            );
+        }
+        rounds.push(round);
+    }
+    let servers: Vec<String> = plan
+        .servers
+        .iter()
+        .map(|server| server.name.clone())
+        .collect();
+    let against = |other: &String| {
+        let ratios = ratios(trial.figures(), &rounds, &servers[0], other);
+        (other.clone(), ratios)
+    };
+    Ok(Trials {
+        schema: SCHEMA,
+        started,
+        machine: Machine::here(),
+        about: trial.about(),
+        cluster_size: plan.cluster_size,
+        ratios: servers.iter().skip(1).map(against).collect(),
+        servers,
+        rounds,
+    })
+}
+
+fn once(
+    trial: &dyn Trial,
+    plan: &Plan,
+    server: &Server,
+    stop: &AtomicBool,
+) -> Result<Values, TrialError> {
+    let (cores, credentials) = (&plan.cores, Credentials::default());
+    let cluster = Cluster::start(server, plan.cluster_size, cores, &credentials, stop)
+        .map_err(|error| TrialError(error.to_string()))?;
+    let mut stage = Stage {
+        cluster,
+        server,
+        cores,
+        stop,
+    };
+    trial.measure(&mut stage).map_err(|error| {
+        let (name, log) = (&server.name, stage.cluster.log());
+        TrialError(format!("{name}: {error}\nOutput of the servers:\n{log}"))
+    })
+}
+
+/// Each ratio is computed within a round. A figure of zero has none.
+fn ratios(
+    figures: &[Figure],
+    rounds: &[Round],
+    first: &str,
+    other: &str,
+) -> BTreeMap<String, Spread> {
+    let spread = |figure: &Figure| {
+        let ratio = |round| {
+            let (above, below) = (figure.of(round, other)?, figure.of(round, first)?);
+            (above > 0.0 && below > 0.0).then(|| above / below)
+        };
+        let each: Vec<f64> = rounds.iter().filter_map(ratio).collect();
+        Some((figure.key.to_owned(), Spread::of(&each)?))
+    };
+    figures.iter().filter_map(spread).collect()
+}
+
+impl Figure {
+    const fn new(key: &'static str, title: &'static str) -> Figure {
+        Figure { key, title }
+    }
+
+    fn of(&self, round: &Round, server: &str) -> Option<f64> {
+        round.get(server)?.get(self.key).copied()
+    }
+}
+
+fn ns_between(earlier: Instant, later: Instant) -> f64 {
+    later.duration_since(earlier).as_secs_f64() * 1e9
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_above_1_means_that_the_first_server_is_better() {
+        let round = |first: f64, other: f64| -> Round {
+            let side = |name: &str, value| (name.to_owned(), [("a_ns".to_owned(), value)].into());
+            [side("first", first), side("other", other)].into()
+        };
+        let rounds = [round(1.0, 2.0), round(0.0, 9.0), round(10.0, 40.0)];
+        let figures = [Figure::new("a_ns", "a"), Figure::new("b_ns", "b")];
+        let spread = Spread::of(&[2.0, 4.0]).unwrap();
+        let expected = [("a_ns".to_owned(), spread)].into();
+        assert_eq!(ratios(&figures, &rounds, "first", "other"), expected);
+    }
+}

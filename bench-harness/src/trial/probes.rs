@@ -1,0 +1,114 @@
+//! Messages that show whether a server knows the subscriptions of another server.
+//!
+//! - A subscription is known if a message to it is delivered. It is gone if a request to it gets
+//!   the answer "no responders".
+//! - The probes begin with one subject, and use more only after success. nats-server caches each
+//!   subject, and compares each changed wildcard with its whole cache. So many subjects at once
+//!   would slow it down.
+
+use crate::load::propagation::{WITHIN, repeat};
+use crate::load::{LoadError, SingleClient, Target, tag};
+use crate::wire::Message;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+/// A client that sends probes.
+pub(super) struct Prober<'a> {
+    client: SingleClient,
+    /// The beginning of the reply subjects.
+    inbox: String,
+    stop: &'a AtomicBool,
+}
+
+impl<'a> Prober<'a> {
+    pub(super) fn open(target: &Target, stop: &'a AtomicBool) -> Result<Prober<'a>, LoadError> {
+        let inbox = format!("{}.", tag());
+        Ok(Prober {
+            client: SingleClient::open(target, "prober", vec![format!("{inbox}*")])?,
+            inbox,
+            stop,
+        })
+    }
+
+    /// Returns once the subscriber has got a message for each pattern. The patterns end with `*`.
+    pub(super) fn wait_until_delivered(
+        &mut self,
+        patterns: &[&str],
+        subscriber: &mut SingleClient,
+    ) -> Result<(), LoadError> {
+        let mut answers = Answers::new(patterns.len());
+        let overdue = "a server does not deliver to a subscription on another server";
+        repeat(overdue, WITHIN, self.stop, || {
+            for index in answers.wanted() {
+                self.client.publish(&subject(patterns, index), None, b"");
+            }
+            self.client.turn(Duration::ZERO, &mut |_| {})?;
+            subscriber.turn(Duration::ZERO, &mut |message| answers.note(message))?;
+            Ok(answers.wanted().next().is_none())
+        })
+    }
+
+    /// Returns once the prober's server has no responders for each pattern.
+    pub(super) fn wait_until_gone(&mut self, patterns: &[&str]) -> Result<(), LoadError> {
+        let mut answers = Answers::new(patterns.len());
+        let overdue = "a server still has subscriptions that are gone on another server";
+        repeat(overdue, WITHIN, self.stop, || {
+            for index in answers.wanted() {
+                let reply = format!("{}{index}", self.inbox);
+                let subject = subject(patterns, index);
+                self.client.publish(&subject, Some(&reply), b"");
+            }
+            self.client.turn(Duration::ZERO, &mut |message| {
+                if message.is_no_responders {
+                    answers.note(message);
+                }
+            })?;
+            Ok(answers.wanted().next().is_none())
+        })
+    }
+}
+
+/// A subject that matches the pattern. Its last token is the index.
+fn subject(patterns: &[&str], index: usize) -> Vec<u8> {
+    format!("{}{index}", patterns[index].trim_end_matches('*')).into_bytes()
+}
+
+/// Which probes have had success, by index.
+struct Answers(Vec<bool>);
+
+impl Answers {
+    fn new(count: usize) -> Answers {
+        Answers(vec![false; count])
+    }
+
+    /// The probes to send now: at most one more than have had success in a row.
+    fn wanted(&self) -> impl Iterator<Item = usize> {
+        let first = self.0.iter().take_while(|is_done| **is_done).count();
+        (first..self.0.len().min(2 * first + 1)).filter(|index| !self.0[*index])
+    }
+
+    fn note(&mut self, message: &Message<'_>) {
+        let subject = String::from_utf8_lossy(message.subject);
+        let index = subject
+            .rsplit('.')
+            .next()
+            .and_then(|last| last.parse().ok());
+        if let Some(is_done) = index.and_then(|index: usize| self.0.get_mut(index)) {
+            *is_done = true;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_probes_are_sent_only_after_success() {
+        let wanted = |done: &[bool]| Answers(done.to_vec()).wanted().collect::<Vec<_>>();
+        assert_eq!(wanted(&[false, false, false]), [0]);
+        assert_eq!(wanted(&[true, false, false, false]), [1, 2]);
+        assert_eq!(wanted(&[true, true, false, true, false, false]), [2, 4]);
+        assert!(wanted(&[true, true]).is_empty());
+    }
+}

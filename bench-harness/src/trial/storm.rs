@@ -1,0 +1,180 @@
+//! An interest storm: one client makes many subscriptions on the first server, and they go away
+//! again. The second server, the remote one, must follow.
+//!
+//! - A server announces new subscriptions in order, so the last one shows when all are there.
+//! - A server has no such order for a new route, or when subscriptions go away. Then [`SAMPLES`]
+//!   subscriptions are probed, so the time is too short by less than 1 % on average.
+
+use super::probes::Prober;
+use super::{Figure, Stage, Trial, Values, bystanders, ns_between};
+use crate::cost::Watch;
+use crate::load::{SingleClient, Target};
+use crate::record::ServerCost;
+use crate::report::quantity::counted;
+use crate::rng::Rng;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Instant;
+
+const KNOWN: Figure = Figure::new("known_ns", "until the remote server delivers");
+const CPU: Figure = Figure::new("cpu_ns", "CPU per subscription, all servers");
+const REMOTE_CPU: Figure = Figure::new("remote_cpu_ns", "CPU per subscription, remote server");
+const REMOTE_MEMORY: Figure = Figure::new("remote_memory_bytes", "memory per remote subscription");
+const GONE: Figure = Figure::new("gone_ns", "until they are gone there");
+const P99_QUIET: Figure = Figure::new("p99_quiet_ns", "p99 of bystanders, before");
+const P99_COMING: Figure = Figure::new("p99_coming_ns", "p99 of bystanders, while they come");
+const P99_GOING: Figure = Figure::new("p99_going_ns", "p99 of bystanders, while they go");
+
+const SAMPLES: usize = 128;
+/// The positions of the two servers in the cluster.
+const HOME: usize = 0;
+const REMOTE: usize = 1;
+
+#[derive(Debug)]
+pub struct Storm {
+    patterns: Arc<Vec<String>>,
+    /// The remote server starts after the subscriptions were made, and they go away because their
+    /// server is killed.
+    is_joining: bool,
+    has_bystanders: bool,
+}
+
+impl Storm {
+    /// `subscriptions` is at least 1.
+    pub fn new(subscriptions: u32, is_joining: bool, has_bystanders: bool) -> Storm {
+        let mut rng = Rng::new(1);
+        Storm {
+            patterns: Arc::new((0..subscriptions).map(|_| inbox(&mut rng)).collect()),
+            is_joining,
+            has_bystanders,
+        }
+    }
+}
+
+impl Trial for Storm {
+    fn about(&self) -> String {
+        let subscriptions = counted(self.patterns.len(), "subscription");
+        match self.is_joining {
+            true => format!("A server joins one with {subscriptions}, which is then killed."),
+            false => format!("A client makes {subscriptions}, and then closes its connection."),
+        }
+    }
+
+    fn figures(&self) -> &'static [Figure] {
+        &[
+            KNOWN,
+            CPU,
+            REMOTE_CPU,
+            REMOTE_MEMORY,
+            GONE,
+            P99_QUIET,
+            P99_COMING,
+            P99_GOING,
+        ]
+    }
+
+    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+        let remote = stage.cluster.target.others[REMOTE - 1].clone();
+        let mut values = Values::new();
+        self.observed(&remote, P99_QUIET, &mut values, |_| Ok(()))?;
+        let subscriber = self.come(stage, &remote, &mut values)?;
+        let mut prober = Prober::open(&remote, stage.stop)?;
+        self.observed(&remote, P99_GOING, &mut values, |values| {
+            let begun = Instant::now();
+            if self.is_joining {
+                stage.cluster.servers[HOME].kill();
+            }
+            drop(subscriber);
+            prober.wait_until_gone(&self.samples(SAMPLES))?;
+            values.push((GONE, ns_between(begun, Instant::now())));
+            Ok(())
+        })?;
+        Ok(values)
+    }
+}
+
+impl Storm {
+    /// Returns the client with the subscriptions, once the remote server knows them.
+    fn come(
+        &self,
+        stage: &mut Stage<'_>,
+        remote: &Target,
+        values: &mut Values,
+    ) -> Result<SingleClient, Box<dyn Error>> {
+        let (cluster, stop) = (&mut stage.cluster, stage.stop);
+        let subscribe = || SingleClient::open(&cluster.target, "storm", self.patterns.clone());
+        let idle_bytes = Watch::new(cluster.servers[REMOTE].pid())?.memory_before_bytes();
+        let mut subscriber = None;
+        if self.is_joining {
+            cluster.servers[REMOTE].kill();
+            subscriber = Some(subscribe()?);
+            cluster.servers[REMOTE].spawn_again(stage.cores)?;
+        }
+        let spawned = Instant::now();
+        let watches = cluster.pids().into_iter().map(Watch::new);
+        let mut watches = watches.collect::<Result<Vec<_>, _>>()?;
+        watches.iter_mut().for_each(Watch::measuring_begins);
+        cluster.servers[REMOTE].wait_until_ready(stage.server)?;
+        let mut prober = Prober::open(remote, stop)?;
+        let subscriber = self.observed(remote, P99_COMING, values, |values| {
+            let (begun, mut subscriber, samples) = match subscriber {
+                Some(subscriber) => (spawned, subscriber, SAMPLES),
+                None => (Instant::now(), subscribe()?, 1),
+            };
+            prober.wait_until_delivered(&self.samples(samples), &mut subscriber)?;
+            values.push((KNOWN, ns_between(begun, Instant::now())));
+            watches.iter_mut().for_each(Watch::measuring_ends);
+            Ok(subscriber)
+        })?;
+        values.extend(
+            self.costs(&watches, idle_bytes)
+                .ok_or("a server has ended")?,
+        );
+        Ok(subscriber)
+    }
+
+    /// `idle_bytes`: the memory of the remote server without the subscriptions.
+    fn costs(&self, watches: &[Watch], idle_bytes: u64) -> Option<[(Figure, f64); 3]> {
+        let count = self.patterns.len() as u64;
+        let cost = |watch: &Watch| watch.cost(count, None);
+        let all = ServerCost::sum(watches.iter().map(cost))?;
+        let remote = cost(&watches[REMOTE])?;
+        let grown_bytes = remote.memory_peak_bytes.saturating_sub(idle_bytes);
+        Some([
+            (CPU, all.ns_per_message),
+            (REMOTE_CPU, remote.ns_per_message),
+            (REMOTE_MEMORY, grown_bytes as f64 / count as f64),
+        ])
+    }
+
+    /// Calls `event`. With bystanders, adds their latency as `figure`.
+    fn observed<T>(
+        &self,
+        remote: &Target,
+        figure: Figure,
+        values: &mut Values,
+        event: impl FnOnce(&mut Values) -> Result<T, Box<dyn Error>>,
+    ) -> Result<T, Box<dyn Error>> {
+        if !self.has_bystanders {
+            return event(values);
+        }
+        let (result, p99_ns) = bystanders::during(remote, || event(values))?;
+        values.push((figure, p99_ns));
+        Ok(result)
+    }
+
+    /// At most `count` patterns at even distances, from the last one backwards.
+    fn samples(&self, count: usize) -> Vec<&str> {
+        let patterns = self.patterns.iter().rev();
+        let samples = patterns.step_by(self.patterns.len().div_ceil(count));
+        samples.map(String::as_str).collect()
+    }
+}
+
+/// The pattern with which a client library gets all its replies.
+fn inbox(rng: &mut Rng) -> String {
+    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digit = |_| char::from(DIGITS[rng.below(62) as usize]);
+    let id: String = (0..22).map(digit).collect();
+    format!("_INBOX.{id}.*")
+}

@@ -1,0 +1,59 @@
+//! Trials as text for a terminal: a line for each figure, with the medians of the rounds.
+
+use super::{Figure, Trial};
+use crate::columns::{Row, align};
+use crate::record::{Spread, Trials};
+use crate::report::difference::Difference;
+use crate::report::quantity::{ABSENT, bytes, counted, time};
+
+/// The whole result.
+pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
+    let mut head = vec![String::new()];
+    for (index, server) in trials.servers.iter().enumerate() {
+        head.push(server.clone());
+        if index > 0 {
+            head.extend([format!("{}'s is", trials.servers[0]), "(range)".to_owned()]);
+        }
+    }
+    let mut rows = vec![head];
+    rows.extend(
+        trial
+            .figures()
+            .iter()
+            .filter_map(|figure| row(figure, trials)),
+    );
+    format!(
+        "{}\nA cluster of {}, the median of {}\n\n{}",
+        trials.about,
+        trials.cluster_size,
+        counted(trials.rounds.len(), "round"),
+        align(&rows, "  ")
+    )
+}
+
+/// `None` if the figure was not measured.
+fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
+    let show = match figure.key.ends_with("_bytes") {
+        true => bytes,
+        false => time,
+    };
+    let mut row = vec![figure.title.to_owned()];
+    for server in &trials.servers {
+        let rounds = trials.rounds.iter();
+        let each: Vec<f64> = rounds
+            .filter_map(|round| figure.of(round, server))
+            .collect();
+        row.push(show(Spread::of(&each)?.median));
+        let Some(ratios) = trials.ratios.get(server) else {
+            continue;
+        };
+        row.extend(match ratios.get(figure.key) {
+            Some(ratio) => {
+                let difference = Difference::of(ratio, false);
+                [difference.words(), difference.range]
+            }
+            None => [ABSENT.to_owned(), ABSENT.to_owned()],
+        });
+    }
+    Some(row)
+}
