@@ -170,3 +170,30 @@ fn health_includes_the_mesh_on_request() {
         "{gauge:?}"
     );
 }
+
+#[test]
+fn the_dashboard_sums_the_links_of_each_server_and_names_what_is_missing() {
+    let mut mesh = Mesh::new(&[NatsServer, Trunkline(2), Trunkline(1)], Config::default());
+    let monitor = mesh.servers[1].monitor();
+    let get = |path| http::get(monitor, path).expect("the monitor answers");
+    assert!(get("/dashboard").text().contains(r#"id="cluster">"#));
+    let _subscriber = mesh.subscriber(2, QUIET, &["a"]);
+    mesh.settle(QUIET);
+    let payload = vec![b'x'; 500_000];
+    let mut publisher = mesh.servers[1].join(QUIET);
+    publisher.publish("a", &payload);
+    let servers = || get("/dashboard/cluster").json()["servers"].take();
+    assert!(poll(|| servers()[1]["out_bytes"].as_u64() >= Some(500_000)));
+    let shown = servers();
+    let column = |key: &str| json!([shown[0][key], shown[1][key], shown[2][key]]);
+    assert_eq!(column("name"), json!(["s0", "s2", null]));
+    assert_eq!(column("links"), json!([4, 4, null]));
+    assert!(shown[0]["out_bytes"].as_u64() < Some(500_000));
+    assert!(shown[1]["in_bytes"].as_u64() < Some(500_000));
+    let port = mesh.remove(0).route_port().port();
+    assert!(poll(|| {
+        let page = get("/dashboard/cluster").json();
+        page["unreachable"] == json!([format!("localhost:{port}")])
+            && page["servers"][0]["name"] == "s2"
+    }));
+}

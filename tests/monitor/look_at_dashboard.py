@@ -1,6 +1,7 @@
 """Opens the dashboard of a broker at work in a browser and says what is wrong with it; see scripts/dashboard-check."""
 
 import asyncio
+import contextlib
 import json
 import os
 import pathlib
@@ -181,6 +182,7 @@ async def look(browser, url, name, width, height, scheme):
         check(what in slow, f"{name}: {what} is not among the slow consumers: {slow}")
     check(not re.search(r"replies\.\d", slow), f"{name}: one of many subjects is named as if it were most: {slow}")
     check(await page.is_hidden("#banner"), f"{name}: a banner without a reason")
+    check(await page.is_hidden("#cluster"), f"{name}: a server without a cluster shows one")
     await as_varz_has_it(page, url, name)
     await accessible(page, name)
     if width >= 1440:
@@ -461,6 +463,68 @@ async def look_at_others(browser):
             stop(broker)
 
 
+async def pose_as_server(port, name, version):
+    """A server with one link, which subscribes to `stuck` and reads nothing."""
+    _, writer = await asyncio.open_connection("127.0.0.1", port, limit=1024)
+    writer.transport.pause_reading()
+    server_id = f"POSING{random.getrandbits(64)}"
+    connect = {"name": server_id, "cluster": "C", "verbose": False}
+    info = {"server_id": server_id, "server_name": name, "version": version, "cluster": "C", "proto": 2, "host": "127.0.0.1", "port": 1}
+    writer.write(f"CONNECT {json.dumps(connect)}\r\nINFO {json.dumps(info)}\r\nRS+ $G stuck\r\n".encode())
+    return writer
+
+
+async def look_at_a_cluster(browser):
+    """A server alone, then with a real one and with some that have hostile names and do not read."""
+    config = 'cluster { name: C, listen: "127.0.0.1:-1", routes: ["nats://127.0.0.1:%d"], max_pending: 1MB, write_deadline: "1h", ping_max: 1000 }'
+    rows = "[...document.querySelectorAll('#cluster_rows tr')].map(row => [...row.cells].map(cell => cell.textContent))"
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as brokers:
+        broker, clients, url = await start(folder, config % 1, ["-m", "-1"])
+        brokers.callback(stop, broker)
+        port = int(json.loads(next(pathlib.Path(folder).glob("*.ports")).read_text())["cluster"][0].rsplit(":", 1)[1])
+        context = await browser.new_context(viewport={"width": 1440, "height": 900})
+        page = await opened(context, url, "cluster")
+        await page.locator("#cluster").scroll_into_view_if_needed()
+        await wait(page, "!document.querySelector('#no_servers').hidden")
+        await wait(page, "document.querySelector('#cluster_lacks').innerText == 'No server answers at 127.0.0.1:1.'")
+        other, other_clients, _ = await start(folder, config % port, ["-m", "-1"], name="east")
+        brokers.callback(stop, other)
+        posing = [await pose_as_server(port, name, "<b>2</b>\u202e") for name in ["<img/src=x/onerror=alert(1)>", "long-" * 40, "\u202ereversed"]]
+        publisher, subscriber = [await nats.connect(one, allow_reconnect=False) for one in [clients, other_clients]]
+        await subscriber.subscribe("orders")
+
+        async def publish():
+            while True:
+                await publisher.publish("orders", b"x" * 100)
+                await publisher.publish("stuck", b"x" * 200_000)
+                await asyncio.sleep(0.1)
+
+        busy = asyncio.create_task(publish())
+        # Four links, a round trip, messages out, and none dropped.
+        await wait(page, f"{rows}.some(row => row[0] == 'east' && row[3] == '4' && /s$/.test(row[4]) && parseInt(row[7]) > 0 && row[10] == '0')")
+        await wait(page, f"{rows}.filter(row => /[KM]iB/.test(row[5]) && parseInt(row[10]) > 0).length == 3")
+        text = await page.inner_text("#cluster")
+        check("<img/src=x" in text and "<b>2</b>" in text, f"cluster: names are not shown as they are: {text}")
+        check("\u202e" not in text, "cluster: a name turns the text around it")
+        check(await page.locator("#cluster b, #cluster img").count() == 0, "cluster: a server wrote into the page")
+        await uses_its_width(page, "cluster")
+        for name, width, scheme in [("cluster-desk", 1440, "light"), ("cluster-phone", 390, "dark")]:
+            await page.set_viewport_size({"width": width, "height": 900})
+            await page.emulate_media(color_scheme=scheme)
+            await page.locator("#cluster").scroll_into_view_if_needed()
+            check(not await page.evaluate("document.documentElement.scrollWidth > innerWidth"), f"{name}: wider than the screen")
+            await accessible(page, name)
+            await page.screenshot(path=f"{FOLDER}/{name}.png")
+        busy.cancel()
+        for client in [publisher, subscriber]:
+            await client.close()
+        stop(other)
+        await wait(page, f"{rows}.length == 3")
+        for writer in posing:
+            writer.close()
+        await context.close()
+
+
 async def fill_up(url):
     """Somebody else who watches."""
     place, path = url.removeprefix("https://").split("/", 1)
@@ -492,7 +556,7 @@ async def main():
                         await look(browser, monitor, f"{screen}-{scheme}", width, height, scheme)
 
                 screens = [in_turn(*screen) for screen in SCREENS]
-                await asyncio.gather(*screens, look_at_others(browser))
+                await asyncio.gather(*screens, look_at_others(browser), look_at_a_cluster(browser))
                 check(not busy.done(), "the clients have failed")
                 busy.cancel()
                 await look_at_the_end(browser, monitor, broker, folder)

@@ -5,11 +5,13 @@
 //!
 //! | file | what |
 //! |---|---|
+//! | `cluster` | the other servers of a cluster |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | subjects, accounts, slow consumers |
 //! | `streams` | streams and consumers of JetStream |
 //! | `page.html`, `style.css`, `*.js` | the files of the page |
 
+mod cluster;
 mod feed;
 mod lists;
 mod streams;
@@ -18,6 +20,7 @@ use super::index::{ICON, escaped, heading};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply};
 
+pub(super) use cluster::cluster;
 pub(super) use feed::events;
 pub(super) use lists::{accounts, newest_slow_consumers, slow, subjects};
 pub(super) use streams::streams;
@@ -33,6 +36,11 @@ const FILES: &[(&str, &str, &str)] = &[
         "/dashboard/chart.js",
         JAVASCRIPT,
         include_str!("dashboard/chart.js"),
+    ),
+    (
+        "/dashboard/cluster.js",
+        JAVASCRIPT,
+        include_str!("dashboard/cluster.js"),
     ),
     (
         "/dashboard/connections.js",
@@ -89,7 +97,9 @@ const FILES: &[(&str, &str, &str)] = &[
 
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let has_jetstream = context.server_state.options.jetstream.is_some();
+    let has_cluster = context.server_state.options.cluster.is_some();
     let page = include_str!("dashboard/page.html")
+        .replace("{cluster}", if has_cluster { "" } else { " hidden" })
         .replace("{streams}", if has_jetstream { "" } else { " hidden" })
         .replace("{name}", &escaped(&heading(&context.server_state.info)))
         .replace("{base}", &escaped(&context.link("")))

@@ -54,6 +54,9 @@ const PAGES: &[(&str, Page)] = &[
     ("/dashboard/connections", |context, query| {
         Box::pin(connz::search(context, query))
     }),
+    ("/dashboard/cluster", |context, _| {
+        Box::pin(dashboard::cluster(context))
+    }),
     ("/dashboard/events", |context, _| {
         done(dashboard::events(context))
     }),

@@ -1,6 +1,7 @@
 // Starts the parts of the page. A part that is not on the screen sends no requests.
 
 import { accounts } from "./accounts.js";
+import { cluster } from "./cluster.js";
 import { connections, limits, slowConsumers } from "./connections.js";
 import { details } from "./details.js";
 import { at } from "./figures.js";
@@ -76,6 +77,7 @@ document.addEventListener("visibilitychange", () => {
 });
 
 stream.open();
+whileSeen("cluster", 2, cluster);
 whileSeen("connections", 3, connections);
 whileSeen("accounts", 2, accounts);
 whileSeen("streams", 2, streams);
