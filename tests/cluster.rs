@@ -6,6 +6,8 @@
 
 #[path = "cluster/dialogues.rs"]
 mod dialogues;
+#[path = "cluster/examples.rs"]
+mod examples;
 #[path = "cluster/hostile.rs"]
 mod hostile;
 #[path = "cluster/membership.rs"]
