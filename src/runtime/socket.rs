@@ -33,6 +33,8 @@ pub(super) struct Transport {
     pub(super) stages: Option<Box<Stages>>,
     /// The acceptor has counted the connection, and has to learn when it is gone.
     pub(super) is_counted: bool,
+    /// The other end is a server of the cluster.
+    pub(super) is_link: bool,
     /// The peer has closed its direction, or the connection is broken: no more bytes come.
     pub(super) has_ended: bool,
     /// Nothing that is sent can arrive any more.
@@ -236,6 +238,7 @@ impl Transport {
             descriptor,
             stages: None,
             is_counted: true,
+            is_link: false,
             has_ended: false,
             is_broken: false,
         }
@@ -244,6 +247,12 @@ impl Transport {
     /// Takes the descriptor to close it.
     pub(super) fn into_descriptor(self) -> OwnedFd {
         self.descriptor
+    }
+
+    /// Makes the kernel drop its unsent bytes when the socket is closed, and send a reset.
+    pub(super) fn reset_on_close(&self) {
+        // An error means that the connection is gone already.
+        let _ = rustix::net::sockopt::set_socket_linger(&self.descriptor, Some(Duration::ZERO));
     }
 
     /// Ends the connection in both directions. An armed receive ends, too.

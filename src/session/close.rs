@@ -97,6 +97,11 @@ impl CloseReason {
         )
     }
 
+    /// Whether the other end has stopped answering or reading.
+    pub fn is_silence(self) -> bool {
+        self == CloseReason::StaleConnection || self.is_slowness()
+    }
+
     /// Whether the rest of the outbox cannot be sent any more. A client that has only closed its
     /// own direction still reads.
     pub fn is_beyond_sending(self) -> bool {

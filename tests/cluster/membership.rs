@@ -270,6 +270,22 @@ fn a_paused_server_is_given_up_and_comes_back() {
     }
 }
 
+/// After an orderly close, the kernel would deliver old messages when the network is back.
+#[test]
+fn a_silent_link_ends_with_a_reset() {
+    use crate::peer::{connect_line, info_line};
+    use std::io::Write;
+
+    let config = Config::cluster("ping_interval: \"100ms\", ping_max: 1");
+    let server = Trunkline(1).start("s0", config, &[]);
+    let mut peer = std::net::TcpStream::connect(server.route_port()).expect("the port is open");
+    let handshake = [connect_line("P"), info_line("P", "")].concat();
+    peer.write_all(handshake.as_bytes())
+        .expect("the server reads");
+    assert!(poll(|| server.log().contains("closed: Stale Connection")));
+    assert!(poll(|| peer.take_error().expect("a socket").is_some()));
+}
+
 #[test]
 fn a_reload_adds_and_removes_routes() {
     for [first, second] in PAIRS {

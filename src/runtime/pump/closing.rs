@@ -44,6 +44,11 @@ impl ShardIo {
             if let Some(stages) = &mut socket.transport.stages {
                 stages.part(reason.websocket_status(), &reason.to_string());
             }
+            // The kernel would go on sending the old messages of a silent link. nats-server may
+            // still read them when the network is back, after newer ones from the next link.
+            if socket.transport.is_link && reason.is_silence() {
+                socket.transport.reset_on_close();
+            }
             let owed = self.shard.pending(id);
             socket.closing = Some(CloseDeadline::new(self.now, owed));
             self.closing.connections.push_back(id);

@@ -233,6 +233,7 @@ impl ShardIo {
         let id = Routes::of(&mut self.shard).adopt(link.facts);
         let mut transport = Transport::new(link.socket);
         transport.stages = link.stages;
+        transport.is_link = true;
         self.begin_uncounted(id, transport);
         if !link.opened.is_empty() {
             self.read_next(id, Part::Opened(Kept::new(link.opened)));

@@ -106,7 +106,7 @@ impl Role for Route {
         let remote = &self.facts.server_name;
         let text = format!("Router connection closed: {reason} - Remote: {remote}");
         self.log(Level::Info, &text, context);
-        let was_silent = reason == CloseReason::StaleConnection || reason.is_slowness();
+        let was_silent = reason.is_silence();
         self.report(LinkNews::Ended { was_silent }, context);
         self.end_subscriptions(context)
     }
