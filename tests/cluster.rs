@@ -8,6 +8,8 @@
 mod claims;
 #[path = "cluster/dialogues.rs"]
 mod dialogues;
+#[path = "cluster/examples.rs"]
+mod examples;
 #[path = "cluster/hostile.rs"]
 mod hostile;
 #[path = "cluster/latency.rs"]

@@ -92,6 +92,14 @@ pub enum Dismissal {
     Renamed,
 }
 
+impl LinkFacts {
+    /// What the remote runs, for people.
+    pub fn program(&self) -> String {
+        let name = if self.is_trunkline { "Trunkline" } else { "nats-server" };
+        format!("{name} {}", self.version)
+    }
+}
+
 impl Share {
     /// One link for all accounts.
     pub fn everything() -> Share {

@@ -135,10 +135,7 @@ impl<'a> RouteEntry<'a> {
             compression: facts.compression.name(),
             shard,
             dropped_msgs: record.dropped,
-            remote_version: match facts.is_trunkline {
-                true => format!("Trunkline {}", facts.version),
-                false => format!("nats-server {}", facts.version),
-            },
+            remote_version: facts.program(),
         }
     }
 }

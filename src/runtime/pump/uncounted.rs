@@ -24,6 +24,7 @@ pub(super) fn link(io: &mut ShardIo, link: NewLink) {
     let id = Routes::of(&mut io.shard).adopt(link.facts);
     let mut transport = Transport::new(link.socket);
     transport.stages = link.stages;
+    transport.is_link = true;
     begin(io, id, transport);
     if !link.opened.is_empty() {
         io.read_next(id, Part::Opened(Kept::new(link.opened)));
