@@ -174,6 +174,8 @@ struct SystemService {
     is_busy: [bool; 3],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
+    /// Events that may go before the next changes of accounts.
+    events_before_changes: u32,
     refusals: u64,
     refusals_logged_at: Now,
 }
@@ -223,6 +225,7 @@ impl SystemService {
             is_busy: [false; 3],
             answers,
             answered,
+            events_before_changes: 0,
             refusals: 0,
             refusals_logged_at: Now::ZERO,
         }
@@ -273,6 +276,12 @@ impl SystemService {
                 }
                 Event::Due => self.publish_due_events(&mut conversation).await?,
                 Event::AccountsChanged => {
+                    // In a cluster every login is an event. A storm of them must not keep the
+                    // service from its requests.
+                    let options = &self.handler.context.server_state().options;
+                    if options.cluster.is_some() {
+                        self.events_before_changes = EVENTS_AT_ONCE;
+                    }
                     let changes = self.account_changes.take();
                     self.publish_changes(&changes, &mut conversation).await?;
                 }
@@ -305,6 +314,8 @@ impl SystemService {
         conversation: &mut Conversation,
     ) -> Event {
         let due_in = self.due_in();
+        let changes_wait = self.events_before_changes > 0;
+        self.events_before_changes = self.events_before_changes.saturating_sub(1);
         let departing = async { Event::Departing(announcements.recv().await) };
         let due = async {
             sleep(due_in).await;
@@ -331,11 +342,11 @@ impl SystemService {
             Event::Outdated
         };
         let heard = async { Event::Heard(conversation.hear().await) };
-        or(
-            or(departing, due),
-            or(or(changed, outdated), or(answered, heard)),
-        )
-        .await
+        let (urgent, usual) = (or(or(departing, due), outdated), or(answered, heard));
+        match changes_wait {
+            true => or(urgent, or(usual, changed)).await,
+            false => or(urgent, or(changed, usual)).await,
+        }
     }
 
     /// Takes over the newest state of the server. If its labels have changed, the statistics are

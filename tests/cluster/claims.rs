@@ -54,10 +54,12 @@ fn a_cache_gets_tokens_and_updates_from_another_server() {
             "$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE answer",
             account.public_key()
         );
-        let is_refused = poll(|| {
-            admin.publish(&subject, token_of(&account, 0, 2).as_bytes());
-            try_join(cache, &account).is_none()
-        });
-        assert!(is_refused, "{kinds:?}");
+        admin.subscribe("answer");
+        admin.publish(&subject, token_of(&account, 0, 2).as_bytes());
+        for _ in &mesh.servers {
+            let answer = admin.message().expect("an answer of each server").body;
+            assert!(String::from_utf8_lossy(&answer).contains("jwt updated"));
+        }
+        assert!(try_join(cache, &account).is_none(), "{kinds:?}");
     }
 }
