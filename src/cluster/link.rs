@@ -95,7 +95,11 @@ pub enum Dismissal {
 impl LinkFacts {
     /// What the remote runs, for people.
     pub fn program(&self) -> String {
-        let name = if self.is_trunkline { "Trunkline" } else { "nats-server" };
+        let name = if self.is_trunkline {
+            "Trunkline"
+        } else {
+            "nats-server"
+        };
         format!("{name} {}", self.version)
     }
 }

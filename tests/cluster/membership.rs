@@ -274,7 +274,7 @@ fn a_paused_server_is_given_up_and_comes_back() {
 /// After an orderly close, the kernel would deliver old messages when the network is back.
 #[test]
 fn a_silent_link_ends_with_a_reset() {
-    use crate::peer::{connect_line, info_line};
+    use crate::support::peer::{connect_line, info_line};
     use std::io::Write;
 
     let config = Config::cluster("ping_interval: \"100ms\", ping_max: 1");

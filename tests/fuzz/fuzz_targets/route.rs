@@ -34,7 +34,20 @@ enum Part<'a> {
 const VERBS: [&str; 7] = ["RS+", "RS-", "LS+", "LS-", "PING", "PONG", "INFO {}"];
 const MESSAGES: [&str; 3] = ["RMSG", "HMSG", "LMSG"];
 const WORDS: [&str; 14] = [
-    "$G", "$SYS", "X", "a", "a.b", "a.*", ">", "a..b", "q", "+", "|", "0", "1", "4294967295",
+    "$G",
+    "$SYS",
+    "X",
+    "a",
+    "a.b",
+    "a.*",
+    ">",
+    "a..b",
+    "q",
+    "+",
+    "|",
+    "0",
+    "1",
+    "4294967295",
 ];
 const CLIENT: &str = "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB a 1\r\nSUB a.* q 2\r\n";
 const PUBLISHES: &str = "PUB a 1\r\nx\r\nHPUB a.b a 12 12\r\nNATS/1.0\r\n\r\n\r\n";
@@ -101,14 +114,21 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
 fn link(shard: &mut Shard, slot: RouteSlot) -> ConnectionId {
     let is_pooled = slot == RouteSlot::Pooled(0);
     Routes::of(shard).adopt(LinkFacts {
-        link: Link { number: ClientNumber(u64::from(is_pooled)), home: ShardId(0) },
+        link: Link {
+            number: ClientNumber(u64::from(is_pooled)),
+            home: ShardId(0),
+        },
         address: ([127, 0, 0, 1], 1).into(),
         server_id: "OTHER".to_owned(),
         server_name: "other".to_owned(),
         is_trunkline: is_pooled,
         version: String::new(),
-        share: Share { slot, ..Share::everything() },
+        share: Share {
+            slot,
+            ..Share::everything()
+        },
         has_headers: is_pooled,
+        has_traces: true,
         is_dialled: false,
         is_configured: false,
         compression: Compression::Off,
@@ -120,7 +140,10 @@ fn link(shard: &mut Shard, slot: RouteSlot) -> ConnectionId {
 
 fn bytes_of(part: &Part<'_>) -> Vec<u8> {
     let line = |verbs: &[&str], verb: &u8, words: &[u8]| {
-        let words = words.iter().take(8).map(|word| WORDS[usize::from(*word) % WORDS.len()]);
+        let words = words
+            .iter()
+            .take(8)
+            .map(|word| WORDS[usize::from(*word) % WORDS.len()]);
         let verb = verbs[usize::from(*verb) % verbs.len()];
         words.fold(verb.to_owned(), |line, word| line + " " + word)
     };
@@ -128,7 +151,11 @@ fn bytes_of(part: &Part<'_>) -> Vec<u8> {
         Part::Line(verb, words) => (line(&VERBS, verb, words) + "\r\n").into_bytes(),
         Part::Message(verb, words, headers, body) => {
             let headers = headers.map(|len| format!(" {len}")).unwrap_or_default();
-            let head = format!("{}{headers} {}\r\n", line(&MESSAGES, verb, words), body.len());
+            let head = format!(
+                "{}{headers} {}\r\n",
+                line(&MESSAGES, verb, words),
+                body.len()
+            );
             [head.as_bytes(), body, b"\r\n"].concat()
         }
         Part::Other(bytes) => bytes.to_vec(),
@@ -139,13 +166,17 @@ fn bytes_of(part: &Part<'_>) -> Vec<u8> {
 fn through_s2(bytes: &[u8], cut: usize) {
     let open = |framed: &[u8]| {
         let (mut s2, mut plain) = (S2::new(true), Plain::default());
-        framed.chunks(cut).any(|piece| s2.open(piece, &mut plain).end.is_some());
+        framed
+            .chunks(cut)
+            .any(|piece| s2.open(piece, &mut plain).end.is_some());
         plain.0
     };
     let mut framed = Vec::new();
     S2::new(true).wrap(std::iter::once(bytes), &mut framed);
     assert_eq!(open(&framed), bytes);
     open(bytes);
-    let len = u32::try_from(bytes.len() + 4).expect("a short input").to_le_bytes();
+    let len = u32::try_from(bytes.len() + 4)
+        .expect("a short input")
+        .to_le_bytes();
     open(&[&[0], &len[..3], &[0; 4], bytes].concat());
 }
