@@ -116,6 +116,7 @@ impl Network {
                 version: String::new(),
                 share: cable.share.clone(),
                 has_headers: true,
+                has_traces: true,
                 is_trunkline: true,
                 is_dialled: false,
                 is_configured: false,
