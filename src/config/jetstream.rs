@@ -17,6 +17,8 @@ pub struct Jetstream {
     pub max_memory_store: Option<u64>,
     /// Bytes for the file streams of all accounts. `None` is a share of the free space.
     pub max_file_store: Option<u64>,
+    /// Bytes for messages of file streams in memory. `None` is a share of the machine's memory.
+    pub max_cache: Option<u64>,
     /// Those shares, as the server has found them at its start.
     pub found: FoundStores,
     /// Empty: none.
@@ -37,6 +39,7 @@ pub struct Jetstream {
 pub struct FoundStores {
     pub memory: u64,
     pub files: u64,
+    pub cache: u64,
 }
 
 impl Default for FoundStores {
@@ -44,6 +47,7 @@ impl Default for FoundStores {
         FoundStores {
             memory: u64::MAX,
             files: u64::MAX,
+            cache: u64::MAX,
         }
     }
 }
@@ -81,6 +85,11 @@ impl Jetstream {
         self.max_file_store.unwrap_or(self.found.files)
     }
 
+    /// Bytes for messages of file streams in memory, of all accounts.
+    pub fn cache(&self) -> u64 {
+        self.max_cache.unwrap_or(self.found.cache)
+    }
+
     /// Why the accounts of the options cannot have what their limits promise.
     pub fn refusal_of(&self, accounts: &[Account]) -> Option<&'static str> {
         let limits = accounts.iter().filter_map(|account| account.jetstream);
@@ -102,6 +111,7 @@ impl Jetstream {
             format!("  Strict:          {}", self.strict),
             format!("  Max Memory:      {}", friendly_bytes(self.memory_store())),
             format!("  Max Storage:     {}", friendly_bytes(self.file_store())),
+            format!("  Max Cache:       {}", friendly_bytes(self.cache())),
             format!("  Store Directory: {:?}", self.shown_directory()),
         ];
         if !self.domain.is_empty() {
@@ -164,6 +174,7 @@ impl Default for Jetstream {
             store_dir: None,
             max_memory_store: None,
             max_file_store: None,
+            max_cache: None,
             found: FoundStores::default(),
             domain: String::new(),
             sync_interval: SyncInterval::Always,
@@ -206,6 +217,7 @@ mod tests {
             found: FoundStores {
                 memory: 2048,
                 files: 4096,
+                cache: 512,
             },
             domain: "hub".to_owned(),
             ..Jetstream::default()
@@ -214,6 +226,7 @@ mod tests {
         for part in [
             "2.00 KB",
             "1.00 KB",
+            "512 B",
             "\"/tmp/trunkline/jetstream\"",
             "hub",
             "before each",

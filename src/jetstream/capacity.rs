@@ -5,8 +5,12 @@
 //! shared number twice, however many messages it stores.
 //!
 //! Invariant: leases and stored bytes never exceed the limit, unless the limit was lowered.
+//!
+//! The cache of files is counted the other way round, because a home can always free it: the home
+//! says afterwards what it holds, and learns how much it must free.
 
 use super::config::Storage;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What the server may store in memory and in files.
@@ -14,6 +18,23 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub struct Capacity {
     pub memory: Pool,
     pub storage: Pool,
+    pub cache: CachePool,
+}
+
+/// The memory for records of files.
+#[derive(Debug)]
+pub struct CachePool {
+    max: AtomicU64,
+    used: AtomicU64,
+    /// Homes that hold some of it.
+    holders: AtomicU64,
+}
+
+/// What one home holds of the cache.
+#[derive(Debug)]
+pub struct CacheShare {
+    capacity: Arc<Capacity>,
+    bytes: u64,
 }
 
 /// The bytes of one kind of storage.
@@ -31,11 +52,19 @@ const LEASE: u64 = 64 << 10;
 /// Below this, a home gets only what it needs: another one may need the rest.
 const PLENTY: u64 = 64 << 20;
 
+/// This part of the cache is for homes that hold less than the others.
+const CACHE_RESERVE_PART: u64 = 8;
+
 impl Capacity {
     pub fn new(memory: u64, storage: u64) -> Capacity {
         Capacity {
             memory: Pool::new(memory),
             storage: Pool::new(storage),
+            cache: CachePool {
+                max: AtomicU64::new(u64::MAX),
+                used: AtomicU64::new(0),
+                holders: AtomicU64::new(0),
+            },
         }
     }
 
@@ -121,6 +150,66 @@ impl Pool {
     }
 }
 
+impl CachePool {
+    pub fn set_max(&self, max: u64) {
+        self.max.store(max, Relaxed);
+    }
+
+    /// What all homes hold.
+    pub fn used(&self) -> u64 {
+        self.used.load(Relaxed)
+    }
+}
+
+impl CacheShare {
+    pub fn new(capacity: Arc<Capacity>) -> CacheShare {
+        CacheShare { capacity, bytes: 0 }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Says what the home holds now.
+    pub fn set_bytes(&mut self, bytes: u64) {
+        let pool = &self.capacity.cache;
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        // The sums wrap around, so that adding can subtract.
+        if bytes != before {
+            pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
+        }
+        let holders = u64::from(bytes > 0).wrapping_sub(u64::from(before > 0));
+        if holders != 0 {
+            pool.holders.fetch_add(holders, Relaxed);
+        }
+    }
+
+    /// What no home holds.
+    pub fn room(&self) -> u64 {
+        let pool = &self.capacity.cache;
+        pool.max.load(Relaxed).saturating_sub(pool.used())
+    }
+
+    /// What the home must free. Above the limit, every home frees. When only the reserve is left,
+    /// those homes free that hold more than an equal part. So one account can use nearly all of the
+    /// cache, but it cannot keep another account from its part.
+    pub fn excess(&self) -> u64 {
+        let pool = &self.capacity.cache;
+        let (max, used) = (pool.max.load(Relaxed), pool.used());
+        let for_all = max - max / CACHE_RESERVE_PART;
+        let equal_part = for_all / pool.holders.load(Relaxed).max(1);
+        let unfair = self.bytes.saturating_sub(equal_part);
+        let in_reserve = used.saturating_sub(for_all).min(unfair);
+        used.saturating_sub(max).max(in_reserve).min(self.bytes)
+    }
+}
+
+impl Drop for CacheShare {
+    fn drop(&mut self) {
+        self.set_bytes(0);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,6 +229,27 @@ mod tests {
         assert_eq!(pool.lease(1), 0);
         pool.settle(PLENTY + LEASE, 99);
         assert_eq!(pool.lease(5), 1);
+    }
+
+    #[test]
+    fn the_home_with_more_than_its_part_frees_its_cache_first() {
+        let capacity = Arc::new(Capacity::default());
+        capacity.cache.set_max(800);
+        let [mut large, mut small] = [1, 2].map(|_| CacheShare::new(Arc::clone(&capacity)));
+        large.set_bytes(700);
+        assert_eq!((large.excess(), large.room()), (0, 100));
+        large.set_bytes(701);
+        assert_eq!((large.excess(), small.excess()), (1, 0));
+        small.set_bytes(99);
+        assert_eq!((large.excess(), small.excess()), (100, 0));
+        small.set_bytes(100);
+        assert_eq!((small.excess(), small.room()), (1, 0), "above the limit");
+        large.set_bytes(350);
+        small.set_bytes(360);
+        assert_eq!((large.excess(), small.excess()), (0, 10));
+        drop(large);
+        small.set_bytes(700);
+        assert_eq!((small.excess(), capacity.cache.used()), (0, 700));
     }
 
     #[test]

@@ -203,6 +203,7 @@ impl Settings {
         if let Some(jetstream) = &options.jetstream {
             capacity.memory.set_max(jetstream.memory_store());
             capacity.storage.set_max(jetstream.file_store());
+            capacity.cache.set_max(jetstream.cache());
         }
         let limited = |value: usize| (value > 0).then_some(value);
         let accounts = match options.no_system_account {

@@ -8,6 +8,10 @@ use crate::runtime::machine::capacity;
 /// If the machine does not tell its size. These are nats-server's.
 const MEMORY_DEFAULT: u64 = 256 << 20;
 const DISK_DEFAULT: u64 = 1 << 40;
+const CACHE_DEFAULT: u64 = 64 << 20;
+
+/// The cache of files gets this part of the machine's memory.
+const CACHE_PART: u64 = 32;
 
 /// Finds what the machine has for JetStream: three quarters of what is free. What its files take
 /// already is added, so that a restart does not lower the limit.
@@ -26,6 +30,7 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
     jetstream.found = FoundStores {
         memory,
         files: disk,
+        cache: capacity::memory_bytes().map_or(CACHE_DEFAULT, |bytes| bytes / CACHE_PART),
     };
     let refusal = jetstream.refusal_of(&options.accounts);
     refusal.map_or(Ok(()), |why| {

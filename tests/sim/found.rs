@@ -183,7 +183,7 @@ fn a_message_for_a_group_without_members_counts_as_one_parcel() {
 /// Seed 48 of the simulator of streams.
 #[test]
 fn an_ack_is_answered_though_its_consumer_is_deleted_at_once() {
-    let mut room = Room::of(1, &settings_with_streams());
+    let mut room = Room::of(1, &settings_with_streams(u64::MAX));
     room.work(0);
     let client = room.join(0, true);
     let put = |subject: &str, reply: &str, body: &str| {

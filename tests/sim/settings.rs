@@ -24,9 +24,12 @@ pub(crate) fn settings_of(options: &Options) -> Settings {
 }
 
 /// The same with JetStream.
-pub(crate) fn settings_with_streams() -> Settings {
+pub(crate) fn settings_with_streams(max_cache: u64) -> Settings {
     let mut options = Options {
-        jetstream: Some(Jetstream::default()),
+        jetstream: Some(Jetstream {
+            max_cache: Some(max_cache),
+            ..Jetstream::default()
+        }),
         ..Options::default()
     };
     options.accounts[AccountId::GLOBAL.index()].jetstream = Some(JetstreamLimits::default());

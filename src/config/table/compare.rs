@@ -93,6 +93,10 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
         };
         return Err(format!("config reload not supported for {what}"));
     }
+    if old.max_cache != new.max_cache {
+        let size = friendly_bytes(new.cache());
+        lines.push(format!("Reloaded: JetStream max_cache = {size}"));
+    }
     if old.domain != new.domain {
         return refuse("JetStreamDomain", &old.domain, &new.domain);
     }

@@ -1,6 +1,7 @@
 //! One stream in its home: when it works, when its log is written, and what it uses. *Hot path.*
 
 use super::StreamId;
+use super::cache::HomeCache;
 use crate::base::clock::Now;
 use crate::jetstream::capacity::Capacity;
 use crate::jetstream::config::{AccountLimits, Storage, StreamConfig};
@@ -25,6 +26,8 @@ pub(super) struct Held {
     retry_at: Now,
     /// The bytes that the home has counted.
     counted: u64,
+    /// The same for its cache.
+    pub(super) cached: u64,
 }
 
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
@@ -43,6 +46,7 @@ impl Held {
             flush_at: Now::NEVER,
             retry_at: Now::NEVER,
             counted: 0,
+            cached: 0,
         }
     }
 
@@ -113,6 +117,7 @@ impl Held {
 pub(super) struct Usage {
     memory: Use,
     storage: Use,
+    pub(super) cache: HomeCache,
     /// All accounts share it.
     capacity: Arc<Capacity>,
 }
@@ -138,6 +143,7 @@ impl Usage {
         let mut usage = Usage {
             memory: none(),
             storage: none(),
+            cache: HomeCache::new(Arc::clone(&capacity)),
             capacity,
         };
         usage.set_limits(limits);
@@ -210,7 +216,8 @@ impl Usage {
     }
 
     /// A stream is gone.
-    pub(super) fn forget(&mut self, held: &Held) {
+    pub(super) fn forget(&mut self, key: u32, held: &Held) {
+        self.cache.forget(key, held);
         self.of(held.stream.config().storage).bytes -= held.counted;
     }
 

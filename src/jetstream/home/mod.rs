@@ -26,6 +26,7 @@ mod advisories;
 mod agenda;
 mod asleep;
 mod audit;
+mod cache;
 mod clients;
 mod early;
 mod endings;
@@ -258,6 +259,7 @@ impl Home {
         self.endings.retry(time.now);
         self.endings.free_some();
         self.usage.settle();
+        self.usage.cache.run(&mut self.streams, time.now);
     }
 
     fn run_stream(&mut self, key: u32, clients: &mut dyn Interest) {
@@ -265,9 +267,11 @@ impl Home {
         let Some(held) = self.streams.get_mut(key) else {
             return;
         };
+        self.usage.cache.update(key, held);
         if held.run(time, clients) {
             self.agenda.busy.add(key);
         }
+        self.usage.cache.update(key, held);
         if held.is_ready_now() {
             self.early.stream_is_ready();
         }
@@ -296,6 +300,7 @@ impl Home {
             .first()
             .map_or(Now::NEVER, |(wake, _)| *wake);
         wake.min(self.endings.next_time())
+            .min(self.usage.cache.next_time())
     }
 
     /// The next message for clients of the account.
@@ -346,6 +351,7 @@ impl Home {
                     held.wake = held.wake.min(later);
                     self.agenda.wakes.insert((held.wake, key));
                 }
+                self.usage.cache.update(key, held);
                 held.id
             } else {
                 self.endings.take_orders(&mut orders)?

@@ -115,7 +115,7 @@ impl Home {
             line.remove(key);
         }
         self.interests.set_subjects(key, &[]);
-        self.usage.forget(&held);
+        self.usage.forget(key, &held);
         if held.is_restoring() {
             self.early.stream_is_ready();
         }

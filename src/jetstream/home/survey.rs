@@ -16,6 +16,10 @@ pub struct StreamTotals {
     /// Requests to the API since the start.
     pub requests: u64,
     pub refused_requests: u64,
+    /// Memory that records of files take.
+    pub cache_bytes: u64,
+    /// Messages of files that were found there, since the start.
+    pub cache_hits: u64,
 }
 
 impl StreamTotals {
@@ -27,6 +31,8 @@ impl StreamTotals {
         self.reserved_storage = self.reserved_storage.saturating_add(other.reserved_storage);
         self.requests += other.requests;
         self.refused_requests += other.refused_requests;
+        self.cache_bytes += other.cache_bytes;
+        self.cache_hits += other.cache_hits;
     }
 }
 
@@ -43,6 +49,8 @@ impl Home {
             reserved_storage: reserved.storage,
             requests: self.api.total,
             refused_requests: self.api.errors,
+            cache_bytes: self.usage.cache.bytes(),
+            cache_hits: self.usage.cache.hits(),
         }
     }
 

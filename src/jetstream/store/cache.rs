@@ -1,8 +1,20 @@
-//! Which pieces of the files are in memory, so that their bytes stay below a limit. *Both paths.*
+//! Which pieces of a log's files are in memory, and which of them go next. *Both paths.*
 //!
-//! Pieces go in the order in which they came. One from which a record was read meanwhile gets
-//! another round.
+//! A log has no limit of its own. Its owner counts [`Log::cache_bytes`], and calls
+//! [`Log::free_cache`] when all logs together hold too much.
+//!
+//! This is CLOCK. A *lap* visits each piece once, in the order in which the pieces came. A piece
+//! that was used since the last visit stays for another lap. At the end of a lap, the tail of the
+//! open segment becomes a piece, so that it can go too.
+//!
+//! Invariants
+//! - A piece stays until it is durable.
+//! - A piece that was read for a client stays until the client has got it, or until a lap for
+//!   [`Shortage::None`]. So readers make progress with a cache of any size.
 
+use super::Log;
+use super::content::PIECE_BYTES;
+use super::files::Purpose;
 use super::orders::FileNumber;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,63 +23,169 @@ use std::ops::Range;
 pub(super) struct Cache {
     pieces: VecDeque<(FileNumber, Range<u32>)>,
     bytes: u64,
-    pub(super) bytes_max: u64,
+    /// Pieces that the present lap has not visited. 0: no lap has begun.
+    unvisited: usize,
+    /// What the next reads may take together, beyond the messages that are asked for.
+    pub(super) room: usize,
+    /// Reads that have ended, and whose messages were not looked up again.
+    misses: u64,
+    hits: u64,
 }
 
-/// Until the owner of the log sets a limit.
-const BYTES_MAX: u64 = 8 << 20;
+/// Why the owner of a log frees its cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// So many bytes are needed now.
+    Bytes(u64),
+    /// Some time has passed: all pieces go that were not used in it.
+    None,
+}
+
+/// What a piece takes beside its records: its entries in two lists, and the allocator's share.
+const PIECE_EXTRA_BYTES: u64 = 128;
+
+/// Pieces that one slice visits, and frees.
+const VISITS_A_SLICE: usize = 1024;
+const FREES_A_SLICE: usize = 64;
 
 impl Default for Cache {
     fn default() -> Cache {
         Cache {
             pieces: VecDeque::new(),
             bytes: 0,
-            bytes_max: BYTES_MAX,
+            unvisited: 0,
+            room: PIECE_BYTES,
+            misses: 0,
+            hits: 0,
         }
     }
 }
 
-impl Cache {
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
+fn bytes_of(piece: &Range<u32>) -> u64 {
+    u64::from(piece.end - piece.start) + PIECE_EXTRA_BYTES
+}
 
+impl Cache {
     /// Notes a piece that is in memory.
     pub(super) fn add(&mut self, file: FileNumber, range: Range<u32>) {
-        self.bytes += u64::from(range.end - range.start);
+        self.bytes += bytes_of(&range);
         self.pieces.push_back((file, range));
     }
 
-    /// Nothing of a file is in memory any more.
-    pub(super) fn forget(&mut self, file: FileNumber) {
-        let bytes = &mut self.bytes;
+    /// Nothing of these files is in memory any more.
+    pub(super) fn forget(&mut self, is_gone: impl Fn(FileNumber) -> bool) {
+        let (mut place, unvisited) = (0, self.unvisited);
         self.pieces.retain(|(number, range)| {
-            let stays = *number != file;
-            *bytes -= if stays {
-                0
-            } else {
-                u64::from(range.end - range.start)
-            };
+            let stays = !is_gone(*number);
+            if !stays {
+                self.bytes -= bytes_of(range);
+                self.unvisited -= usize::from(place < unvisited);
+            }
+            place += 1;
             stays
         });
     }
 
-    /// Frees pieces until the limit is kept. `free` frees one and returns `true`, or `false` if it
-    /// must stay for another round.
-    pub(super) fn shrink(&mut self, mut free: impl FnMut(FileNumber, &Range<u32>) -> bool) {
-        // After two rounds, what is left cannot go now.
-        let mut visits = self.pieces.len() * 2;
-        while self.bytes > self.bytes_max && visits > 0 {
+    /// A read has ended. Its client looks the message up again, which is no hit.
+    pub(super) fn note_miss(&mut self) {
+        self.misses += 1;
+    }
+
+    /// A message was looked up, and is in memory.
+    #[inline]
+    pub(super) fn note_found(&mut self) {
+        match self.misses {
+            0 => self.hits += 1,
+            _ => self.misses -= 1,
+        }
+    }
+
+    /// Goes on with the lap until `wanted` bytes are free. `free` frees one piece and returns
+    /// `true`, or `false` if the piece stays. Returns whether the lap is over.
+    fn visit(
+        &mut self,
+        wanted: u64,
+        mut free: impl FnMut(FileNumber, &Range<u32>) -> bool,
+    ) -> bool {
+        if self.unvisited == 0 {
+            self.unvisited = self.pieces.len();
+        }
+        let (goal, mut freed) = (self.bytes.checked_sub(wanted), 0);
+        for _ in 0..self.unvisited.min(VISITS_A_SLICE) {
+            if freed == FREES_A_SLICE || goal.is_some_and(|goal| self.bytes <= goal) {
+                break;
+            }
             let Some((file, range)) = self.pieces.pop_front() else {
-                return;
+                break;
             };
-            visits -= 1;
+            self.unvisited -= 1;
             if free(file, &range) {
-                self.bytes -= u64::from(range.end - range.start);
+                self.bytes -= bytes_of(&range);
+                freed += 1;
             } else {
                 self.pieces.push_back((file, range));
             }
         }
+        if self.pieces.is_empty() {
+            self.pieces = VecDeque::new();
+        }
+        self.unvisited == 0
+    }
+}
+
+/// The cache.
+impl Log {
+    /// The memory that records of its files take, with the reads that are out. 0 for a log in
+    /// memory.
+    pub fn cache_bytes(&self) -> u64 {
+        let (Some(files), Some(open)) = (&self.files, self.segments.back()) else {
+            return 0;
+        };
+        let reads = files.orders.purposes().map(|purpose| match purpose {
+            Purpose::Read(_, range) => bytes_of(range),
+            _ => 0,
+        });
+        files.cache.bytes + open.content.tail_bytes() as u64 + reads.sum::<u64>()
+    }
+
+    /// Says how much room the cache has. The log reads no further ahead.
+    pub fn set_cache_room(&mut self, bytes: u64) {
+        if let Some(files) = &mut self.files {
+            files.cache.room = usize::try_from(bytes).unwrap_or(usize::MAX);
+        }
+    }
+
+    /// How often a message was found in memory since the last call.
+    pub fn take_cache_hits(&mut self) -> u64 {
+        let files = self.files.as_mut();
+        files.map_or(0, |files| std::mem::take(&mut files.cache.hits))
+    }
+
+    /// Does a slice of a lap. Returns whether the lap is over.
+    pub fn free_cache(&mut self, shortage: Shortage) -> bool {
+        let (Some(files), segments) = (&mut self.files, &mut self.segments) else {
+            return true;
+        };
+        let wanted = match shortage {
+            Shortage::Bytes(bytes) => bytes,
+            Shortage::None => u64::MAX,
+        };
+        let is_over = files.cache.visit(wanted, |number, range| {
+            let index = segments.with_file(number);
+            let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
+                return true;
+            };
+            let durable = segment.file.as_ref().map_or(0, |file| file.durable);
+            range.end <= durable && segment.content.free(range.start, shortage)
+        });
+        if let Some(open) = segments.back_mut().filter(|_| is_over)
+            && let Some(file) = &open.file
+            && file.durable == open.content.end()
+            && let Some(closed) = open.content.close_early()
+        {
+            files.cache.add(file.number, closed);
+        }
+        is_over
     }
 }
 
@@ -75,25 +193,37 @@ impl Cache {
 mod tests {
     use super::*;
 
+    const PIECE: u64 = 10 + PIECE_EXTRA_BYTES;
+
+    fn with_pieces(count: u32) -> Cache {
+        let mut cache = Cache::default();
+        (1..=count).for_each(|file| cache.add(FileNumber(file), 0..10));
+        cache
+    }
+
     #[test]
-    fn the_oldest_unused_pieces_go_at_the_limit() {
-        let mut cache = Cache {
-            bytes_max: 20,
-            ..Cache::default()
-        };
-        for file in 1..=4 {
-            cache.add(FileNumber(file), 0..10);
-        }
+    fn the_oldest_unused_pieces_go() {
+        let mut cache = with_pieces(4);
         let mut gone = Vec::new();
-        cache.shrink(|file, _| {
+        let is_over = cache.visit(PIECE + 1, |file, _| {
             let goes = file.0 != 1;
             gone.extend(goes.then_some(file.0));
             goes
         });
-        assert_eq!((gone, cache.bytes()), (vec![2, 3], 20));
-        // Nothing can go: the search ends.
-        cache.bytes_max = 0;
-        cache.shrink(|_, _| false);
-        assert_eq!(cache.bytes(), 20);
+        assert_eq!((gone, cache.bytes, is_over), (vec![2, 3], 2 * PIECE, false));
+        // The lap goes on where it was, and does not count a piece that is gone.
+        cache.forget(|file| file.0 == 4);
+        assert_eq!((cache.unvisited, cache.bytes), (0, PIECE));
+        assert!(cache.visit(u64::MAX, |_, _| false));
+        assert_eq!(cache.bytes, PIECE);
+    }
+
+    #[test]
+    fn a_slice_is_limited() {
+        let mut cache = with_pieces(2000);
+        assert!(!cache.visit(u64::MAX, |_, _| false));
+        assert_eq!(cache.unvisited, 2000 - VISITS_A_SLICE);
+        assert!(!cache.visit(u64::MAX, |_, _| true));
+        assert_eq!(cache.pieces.len(), 2000 - FREES_A_SLICE);
     }
 }

@@ -312,7 +312,7 @@ impl Files {
                 present.stage = Stage::Replaced;
                 let copied = std::mem::take(&mut present.copied);
                 self.erasures.file_is_replaced(present.old, &copied);
-                self.cache.forget(present.old);
+                self.cache.forget(|number| number == present.old);
                 segments[index].is_replaced(&copied, present.to);
             }
             (Copying::SyncNames, Ok(_)) => {

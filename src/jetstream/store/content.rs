@@ -6,6 +6,7 @@
 //! A place is an offset in the segment. A piece keeps its first place for good, also when the
 //! records of removed messages are taken out of it.
 
+use super::cache::Shortage;
 use super::record::{self, Salt, length};
 use bytes::Bytes;
 use std::cell::Cell;
@@ -34,8 +35,17 @@ struct Piece {
     bytes: Bytes,
     /// Bytes of removed messages in it.
     removed: usize,
-    /// A record was read since the last look for pieces to free.
-    is_used: Cell<bool>,
+    need: Cell<Need>,
+}
+
+/// What has happened to a piece since the cache last looked at it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Unused,
+    /// It was written, or a record was read from it.
+    Used,
+    /// It has come from the file, for a reader that has not got its record yet.
+    Awaited,
 }
 
 impl Content {
@@ -83,7 +93,7 @@ impl Content {
             (self.tail_start, &self.tail[..])
         } else {
             let piece = self.pieces.get(self.piece_at(offset)?)?;
-            piece.is_used.set(true);
+            piece.need.set(Need::Used);
             (piece.start, &piece.bytes[..])
         };
         bytes.get((offset - start) as usize..)?.get(..size)
@@ -153,7 +163,9 @@ impl Content {
     pub(super) fn insert(&mut self, start: u32, bytes: Bytes) {
         let index = self.pieces.partition_point(|piece| piece.start < start);
         let end = start + length(bytes.len());
-        self.pieces.insert(index, Piece::new(start..end, bytes, 0));
+        let piece = Piece::new(start..end, bytes, 0);
+        piece.need.set(Need::Awaited);
+        self.pieces.insert(index, piece);
     }
 
     /// The place of the first record at or after `offset` that is in memory.
@@ -169,18 +181,27 @@ impl Content {
         self.piece_at(offset.saturating_sub(1)).is_some()
     }
 
-    /// Frees the piece that begins at `start`, unless a record was read from it since the last
-    /// call. Returns whether it is gone.
-    pub(super) fn free(&mut self, start: u32) -> bool {
+    /// Frees the piece that begins at `start`, unless it was needed since the last call. Returns
+    /// whether it is gone.
+    pub(super) fn free(&mut self, start: u32, shortage: Shortage) -> bool {
         let index = self.piece_at(start);
         let Some(index) = index.filter(|index| self.pieces[*index].start == start) else {
             return true;
         };
-        let is_used = self.pieces[index].is_used.replace(false);
-        if !is_used {
-            self.pieces.remove(index);
+        let need = &self.pieces[index].need;
+        match (need.get(), shortage) {
+            (Need::Awaited, Shortage::Bytes(_)) => {}
+            (Need::Awaited, Shortage::None) => need.set(Need::Used),
+            (Need::Used, _) => need.set(Need::Unused),
+            (Need::Unused, _) => {
+                self.pieces.remove(index);
+                if self.pieces.is_empty() {
+                    self.pieces = Vec::new();
+                }
+                return true;
+            }
         }
-        !is_used
+        false
     }
 
     /// Makes a piece of the tail, if there is one.
@@ -194,6 +215,23 @@ impl Content {
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
         self.tail_start = range.end;
         Some(range)
+    }
+
+    /// The same for a tail that is not full. The piece takes no more memory than its records.
+    pub(super) fn close_early(&mut self) -> Option<Range<u32>> {
+        self.tail = self.tail.to_vec();
+        let range = self.close()?;
+        self.pieces.last()?.need.set(Need::Unused);
+        Some(range)
+    }
+
+    /// The memory of the tail.
+    pub(super) fn tail_bytes(&self) -> usize {
+        self.tail.capacity()
+    }
+
+    pub(super) fn pieces(&self) -> impl Iterator<Item = Range<u32>> {
+        self.pieces.iter().map(|piece| piece.start..piece.end)
     }
 
     fn piece_at(&self, offset: u32) -> Option<usize> {
@@ -210,7 +248,7 @@ impl Piece {
             end: range.end,
             bytes,
             removed,
-            is_used: Cell::new(false),
+            need: Cell::new(Need::Used),
         }
     }
 }

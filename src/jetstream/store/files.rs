@@ -3,7 +3,8 @@
 //! | file | what it does |
 //! |---|---|
 //! | `waves.rs` | writes what has happened to the log |
-//! | `reading.rs` | reads messages, and keeps some of them in memory |
+//! | `reading.rs` | reads messages |
+//! | `cache.rs` | keeps some of them in memory |
 //! | `emptied.rs` | removes files without messages |
 //! | `compaction.rs` | copies what is left of others |
 //! | `erasing.rs` | overwrites deleted messages |
@@ -194,7 +195,6 @@ impl Log {
             self.remove_empty_files();
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
-                files.free_memory(&mut self.segments);
             }
         }
         if let Some(files) = &mut self.files {
@@ -220,6 +220,7 @@ impl Log {
                 files.has_read(&mut self.segments, file, range, result);
             }
             (Purpose::Remove(removed), None) => {
+                files.cache.forget(|number| removed.contains(&number));
                 self.segments
                     .retain(|segment| !removed.contains(&segment.number()));
             }

@@ -166,6 +166,15 @@ impl Log {
     // Reading
 
     pub fn get(&mut self, sequence: Sequence) -> Lookup<'_> {
+        self.look_up(sequence, true)
+    }
+
+    /// The same for a message that was looked up just before. It is no further hit of the cache.
+    pub fn get_again(&mut self, sequence: Sequence) -> Lookup<'_> {
+        self.look_up(sequence, false)
+    }
+
+    fn look_up(&mut self, sequence: Sequence, is_counted: bool) -> Lookup<'_> {
         let Some(segment) = self
             .segments
             .index_of(sequence)
@@ -177,6 +186,10 @@ impl Log {
             return Lookup::Gone;
         };
         match (segment.read(entry), &mut self.files) {
+            (Some(message), Some(files)) if is_counted => {
+                files.cache.note_found();
+                Lookup::Ready(message)
+            }
             (Some(message), _) => Lookup::Ready(message),
             (None, Some(files)) => files.read(segment, sequence, entry.offset),
             (None, None) => Lookup::Gone,

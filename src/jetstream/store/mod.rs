@@ -17,6 +17,7 @@
 //! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
 //!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
 //!   [`Opening`] makes a log of the files that are there.
+//! - Records of files stay in memory until [`Log::free_cache`] frees them.
 //!
 //! Where this differs from the design of JetStream
 //! - A commit record ends each wave, and its absence makes the wave invalid. See `waves.rs`.
@@ -54,6 +55,7 @@ mod states;
 mod subjects;
 mod waves;
 
+pub use cache::Shortage;
 pub use checkpoint::Checkpoint;
 pub use filter::Filter;
 pub use log::Log;

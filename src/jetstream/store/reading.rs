@@ -1,4 +1,4 @@
-//! Reads records from the files, and frees the memory of others. *Hot path.*
+//! Reads records from the files. *Hot path.*
 
 use super::content::PIECE_BYTES;
 use super::files::{Files, Purpose};
@@ -6,7 +6,7 @@ use super::orders::{FileNumber, FileResult, Work};
 use super::record;
 use super::segment::Segment;
 use super::segments::Segments;
-use super::{Log, Lookup, Sequence};
+use super::{Lookup, Sequence};
 use std::ops::Range;
 
 /// Reads that fail one after the other before a message counts as damaged.
@@ -24,7 +24,7 @@ impl Files {
         let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
         let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
         match is_near || segment.content.has_piece_before(offset) {
-            true => PIECE_BYTES,
+            true => self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
             false => RANDOM_READ_BYTES,
         }
     }
@@ -60,6 +60,7 @@ impl Files {
             offset: range.start,
             bytes: range.end - range.start,
         };
+        self.cache.room = self.cache.room.saturating_sub(range.len());
         self.last_read = Some((number, range.end));
         let purpose = Purpose::Read(number, range);
         self.orders.add(purpose, vec![(number, work)]);
@@ -106,31 +107,6 @@ impl Files {
         }
         segment.content.insert(range.start, bytes.into());
         self.cache.add(number, range);
-    }
-
-    /// Frees durable records, until the cache keeps its limit.
-    pub(super) fn free_memory(&mut self, segments: &mut Segments) {
-        self.cache.shrink(|number, range| {
-            let index = segments.with_file(number);
-            let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
-                return true;
-            };
-            let durable = segment.file.as_ref().map_or(0, |file| file.durable);
-            range.end <= durable && segment.content.free(range.start)
-        });
-    }
-}
-
-impl Log {
-    /// Limits the bytes of records in memory that are durable.
-    pub fn set_cache_bytes_max(&mut self, bytes: u64) {
-        if let Some(files) = &mut self.files {
-            files.cache.bytes_max = bytes;
-        }
-    }
-
-    /// Bytes of closed pieces in memory.
-    pub fn cache_bytes(&self) -> u64 {
-        self.files.as_ref().map_or(0, |files| files.cache.bytes())
+        self.cache.note_miss();
     }
 }

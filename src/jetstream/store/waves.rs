@@ -306,6 +306,15 @@ impl Log {
         }
         files.orders.add(Purpose::CutOff(wave.file), works);
         self.segments.push_back(segment);
+        files.cache.forget(|number| number >= wave.file);
+        for segment in self.segments.range_mut(index..) {
+            if segment.number() == wave.file {
+                segment.content.close_early();
+            }
+            let number = segment.number();
+            let pieces = segment.content.pieces();
+            pieces.for_each(|piece| files.cache.add(number, piece));
+        }
         self.segments.note_removed(&removed);
     }
 

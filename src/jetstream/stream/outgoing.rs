@@ -52,7 +52,7 @@ impl Stream {
         }
         while let Some(next) = self.draft.next.take().or_else(|| self.next_output()) {
             if let Action::Deliver(delivery) = &next.output.action {
-                let is_there = match self.log.get(delivery.numbers.stream_sequence) {
+                let is_there = match self.log.get_again(delivery.numbers.stream_sequence) {
                     Lookup::Ready(_) => true,
                     Lookup::Reading => {
                         self.draft.next = Some(next);
@@ -108,7 +108,8 @@ impl Stream {
         let next = last.insert(next);
         match &next.output.action {
             Action::Deliver(delivery) => {
-                let Lookup::Ready(stored) = self.log.get(delivery.numbers.stream_sequence) else {
+                let Lookup::Ready(stored) = self.log.get_again(delivery.numbers.stream_sequence)
+                else {
                     return None;
                 };
                 delivery

@@ -21,6 +21,7 @@ use super::jsz::{InVarz, Jsz, Wanted};
 use super::subsz::Subsz;
 use super::totals::Totals;
 use super::varz::Varz;
+use crate::config::Jetstream;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::exposition::OPEN_METRICS;
 use crate::monitor::reply::{Refusal, Reply};
@@ -68,6 +69,10 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     if let Some(store) = &context.server_state.store {
         let server_id = &context.server_state.info.server_id;
         own::add_store(&mut families, server_id, &store.get());
+        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        let options = context.server_state.options.jetstream.as_ref();
+        let max = options.map_or(0, Jetstream::cache);
+        own::add_cache(&mut families, server_id, &totals, max);
     }
     for one in &slow {
         own::add_slow_consumer(&mut families, context.account_name(one.account), one);

@@ -197,11 +197,9 @@ impl Disks {
                 left_out.push(format!("{:?} has lost its configuration", stream.directory));
                 continue;
             }
-            // So small that a run has many files, and often reads.
+            // So small that a run has many files.
             let segment = range(&mut self.rng, 1_000, 30_000);
             opened.log.set_segment_bytes_max(segment as usize);
-            let cache = range(&mut self.rng, 0, 20_000);
-            opened.log.set_cache_bytes_max(cache.into());
             let files = stream.disk.list();
             let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
             let resting = Resting::read(&checkpoint.state, &checkpoint.states());

@@ -38,6 +38,8 @@ pub(super) struct Plan {
     pub(super) disk_speed: u32,
     /// Whether the clients' watches and the server's jump.
     pub(super) has_clock_steps: bool,
+    /// The server's `max_cache`. Most are so small that a run often reads.
+    pub(super) cache_bytes_max: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +107,7 @@ impl Plan {
             moves: *pick(rng, &[0, 0, 2]),
             disk_speed: *pick(rng, &[2, 10, 30]),
             has_clock_steps: chance(rng, 20),
+            cache_bytes_max: *pick(rng, &[0, 2_000, 20_000, 1 << 30]),
         };
         let plan = Plan {
             // A memory stream does not outlive the server.

@@ -34,6 +34,8 @@ pub(super) enum Rule {
     Answers,
     /// Damage is reported, and costs what it hits.
     Damage,
+    /// The cache keeps its limit, and becomes empty when no client uses it.
+    Memory,
 }
 
 #[derive(Debug)]

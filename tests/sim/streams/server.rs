@@ -66,13 +66,13 @@ const CONNECT: &str =
     "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\n";
 
 impl Server {
-    pub(super) fn new(seed: u64, mutant: Mutant) -> Server {
+    pub(super) fn new(seed: u64, mutant: Mutant, cache_bytes_max: u64) -> Server {
         Server {
             shards: Vec::new(),
             sockets: Vec::new(),
             mailboxes: Vec::new(),
             disks: Disks::new(seed, mutant),
-            settings: settings_with_streams(),
+            settings: settings_with_streams(cache_bytes_max),
             connections: 0,
             moves: 0,
         }
@@ -170,6 +170,14 @@ impl Server {
         if let Some((shard, done)) = self.disks.work() {
             self.mailboxes[shard].push_back(Mail::Files(done));
         }
+    }
+
+    pub(super) fn has_chores(&self) -> bool {
+        self.shards.iter().any(Shard::has_chores)
+    }
+
+    pub(super) fn cache_bytes(&self) -> u64 {
+        self.settings.capacity.cache.used()
     }
 
     /// Whether nothing is on its way. Only the time may bring something new.

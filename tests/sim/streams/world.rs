@@ -59,7 +59,7 @@ impl World {
         let mut rngs = Rngs::new(seed);
         let plan = Plan::new(&mut rngs.faults, mutant);
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
-        let mut server = Server::new(rngs.faults.next_u64(), mutant);
+        let mut server = Server::new(rngs.faults.next_u64(), mutant, plan.cache_bytes_max);
         server.disks.may_fail = plan.failures > 0;
         World {
             mutant,
@@ -115,6 +115,7 @@ impl World {
             self.damage()?;
         } else {
             self.drain()?;
+            self.check_cache()?;
         }
         self.work.add_all(&self.ledger);
         self.work.moves = self.server.moves;
@@ -286,6 +287,25 @@ impl World {
             Rule::Delivered,
             format!("messages stay pending: {consumers:?}"),
         )
+    }
+
+    /// A piece that was read for a client that is gone stays for two rounds of the cache.
+    fn check_cache(&mut self) -> Checked {
+        let max = self.plan().cache_bytes_max;
+        for (seconds, max) in [(1, u64::MAX), (1, max), (10, max), (10, max), (10, max), (10, 0)] {
+            self.wait(Duration::from_secs(seconds));
+            for _ in 0..REST_STEPS_MAX {
+                if !self.server.is_due(self.ledger.now) && !self.server.has_chores() {
+                    break;
+                }
+                self.server.all_turns(self.ledger.now, &mut self.rngs);
+            }
+            let bytes = self.server.cache_bytes();
+            if bytes > max && !self.ledger.is_damaged {
+                return broken(Rule::Memory, format!("{bytes} bytes in the cache, not {max}"));
+            }
+        }
+        Ok(())
     }
 
     fn check_delivered(&self) -> Checked {

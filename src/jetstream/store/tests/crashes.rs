@@ -23,6 +23,7 @@ pub(super) struct Run {
     pub(super) report: Report,
     /// How messages are removed.
     pub(super) how: Removal,
+    pub(super) cache_bytes_max: u64,
     /// Every message that was ever stored.
     pub(super) stored: BTreeMap<Sequence, Vec<Rc<Message>>>,
 }
@@ -37,6 +38,7 @@ impl Run {
             history: VecDeque::new(),
             report: Report::default(),
             how: [Removal::Plain, Removal::Erase][(seed % 2) as usize],
+            cache_bytes_max: 0,
             stored: BTreeMap::new(),
         };
         run.configure();
@@ -46,8 +48,7 @@ impl Run {
     fn configure(&mut self) {
         self.log
             .set_segment_bytes_max(1000 + self.rng.below(20_000) as usize);
-        self.log
-            .set_cache_bytes_max(u64::from(self.rng.below(10_000)));
+        self.cache_bytes_max = u64::from(self.rng.below(10_000));
         self.remember();
     }
 
@@ -122,6 +123,13 @@ impl Run {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
         self.disk.submit(orders);
+        for _ in 0..3 {
+            let excess = self.log.cache_bytes().saturating_sub(self.cache_bytes_max);
+            if excess > 0 {
+                self.log.free_cache(Shortage::Bytes(excess));
+            }
+        }
+        self.log.set_cache_room(u64::MAX);
     }
 
     fn one_result(&mut self) -> bool {

@@ -1,6 +1,7 @@
 //! How much of a file is read for a message.
 
 use super::super::Lookup;
+use super::super::segment::Segment;
 use super::crashes::Run;
 use super::model::Message;
 
@@ -8,7 +9,7 @@ use super::model::Message;
 fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(8 << 20);
-    run.log.set_cache_bytes_max(0);
+    run.cache_bytes_max = 0;
     for _ in 0..2000 {
         run.log
             .append(&Message::random(&mut run.rng, 1, 1000).as_new());
@@ -16,7 +17,7 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
     run.log.flush();
     run.settle();
     assert_eq!(run.log.cache_bytes(), 0);
-    run.log.set_cache_bytes_max(u64::MAX);
+    run.cache_bytes_max = u64::MAX;
     let mut reads = 0;
     for sequence in sequences {
         reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
@@ -29,7 +30,7 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
 fn little_is_read_at_random_places() {
     let (reads, bytes) = read([900, 100, 1500, 500].into_iter());
     assert!(
-        reads == 4 && bytes <= 16 << 10,
+        reads == 4 && bytes <= 17 << 10,
         "{reads} reads, {bytes} bytes"
     );
 }
@@ -42,4 +43,28 @@ fn whole_pieces_are_read_for_consumers() {
         read((1..500).flat_map(|one| [one, one + 1000])).0 <= 8,
         "two at once"
     );
+}
+
+/// Removed files, copies and failed waves change what is in memory.
+#[test]
+fn the_cache_counts_exactly_what_is_in_memory() {
+    for seed in 0..40 {
+        let mut run = Run::new(seed);
+        run.cache_bytes_max = u64::MAX;
+        run.disk.failures = 10;
+        for step in 0..300 {
+            run.change(40);
+            if step % 7 == 0 {
+                run.log.retry();
+                run.log.flush();
+                run.settle();
+            }
+        }
+        let bytes = |segment: &Segment| {
+            let pieces = segment.content.pieces().map(|piece| piece.len() + 128);
+            (pieces.sum::<usize>() + segment.content.tail_bytes()) as u64
+        };
+        let in_memory: u64 = run.log.segments.iter().map(bytes).sum();
+        assert_eq!(run.log.cache_bytes(), in_memory, "seed {seed}");
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::family::{Families, Labels, Value, classes, figure};
 use crate::base::histogram::Histogram;
+use crate::jetstream::home::StreamTotals;
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::{Figures, WAVE_STEPS};
@@ -102,6 +103,30 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     ] {
         let name = format!("trunkline_store_{name}");
         families.add(&name, help, labels(), Value::Count(count));
+    }
+}
+
+/// Adds the metrics of the cache of these files.
+pub(super) fn add_cache(families: &mut Families, server_id: &str, totals: &StreamTotals, max: u64) {
+    for (name, help, value) in [
+        (
+            "bytes",
+            "Memory that messages of file streams take now",
+            Value::Gauge(figure(totals.cache_bytes)),
+        ),
+        (
+            "max_bytes",
+            "The limit of this memory",
+            Value::Gauge(figure(max)),
+        ),
+        (
+            "hits",
+            "Messages of file streams that were found in memory",
+            Value::Count(totals.cache_hits),
+        ),
+    ] {
+        let name = format!("trunkline_store_cache_{name}");
+        families.add(&name, help, vec![("server_id", server_id.to_owned())], value);
     }
 }
 
