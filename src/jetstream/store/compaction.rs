@@ -391,9 +391,13 @@ impl Compaction {
                     }
                     false
                 }
-                Record::PutState { name, .. }
-                | Record::ChangeState { name, .. }
-                | Record::RemoveState { name } => {
+                // The log can forget a removed state between two slices. If its value were copied
+                // before that, the copy would lack the removal, and bring the state back.
+                Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
+                    let latest = states.latest(name).filter(|_| !states.is_removed(name));
+                    latest.is_some_and(|latest| latest <= self.old)
+                }
+                Record::RemoveState { name } => {
                     states.latest(name).is_some_and(|latest| latest <= self.old)
                 }
                 Record::Commit(commit) => {

@@ -21,6 +21,10 @@ impl Emptied {
         self.0.entry(file).or_default();
     }
 
+    pub(super) fn among(&self, files: Range<FileNumber>) -> impl Iterator<Item = FileNumber> {
+        self.0.range(files).map(|(file, _)| *file)
+    }
+
     /// The newest one before `file`.
     pub(super) fn newest_before(&self, file: FileNumber) -> Option<FileNumber> {
         self.0.range(..file).next_back().map(|(file, _)| *file)

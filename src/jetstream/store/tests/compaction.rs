@@ -46,3 +46,51 @@ fn overwritten_messages_give_their_space_back() {
         run.recover_and_compare();
     }
 }
+
+#[test]
+fn states_that_fill_several_files_are_not_written_without_end() {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(1000);
+    let put = |run: &mut Run, name: &[u8]| {
+        run.log.put_state(name, &[0; 400]);
+        run.log.flush();
+        run.settle();
+    };
+    for name in 0..10 {
+        put(&mut run, &[name]);
+    }
+    for _ in 0..100 {
+        put(&mut run, &[0]);
+        let mut written = 0;
+        while let Some(name) = run.log.outdated_state() {
+            put(&mut run, &name);
+            written += 1;
+            assert!(written <= 10, "each state once is enough");
+        }
+    }
+    // Without any rewriting, there would be more than 50 files.
+    let files = run.disk.list().len();
+    assert!(files <= 25, "{files} files");
+}
+
+/// The copy may lose the record of its removal, and then a deleted consumer would come back.
+#[test]
+fn a_copy_has_no_value_of_a_removed_state() {
+    const VALUE: &[u8] = b"the configuration of a consumer";
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(20_000);
+    run.log.put_state(b"gone", VALUE);
+    run.log.remove_state(b"gone");
+    for _ in 0..600 {
+        let message = Message::random(&mut run.rng, 1, 100);
+        run.store(message);
+        run.write_wave(&mut [0; 3]);
+    }
+    assert!(run.disk.has(VALUE));
+    // Each file keeps some messages.
+    for sequence in (1..=600).filter(|sequence| sequence % 40 != 1) {
+        run.remove(sequence);
+        run.write_wave(&mut [0; 3]);
+    }
+    assert!(!run.disk.has(VALUE));
+}
