@@ -5,7 +5,7 @@
 
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
-use super::search::Matches;
+use super::search::{Matches, Verdicts};
 use super::segment::{self, Entry, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
@@ -241,9 +241,15 @@ impl Log {
         for (sequence, entry) in self.segments.after(count.next) {
             if matches.is_over() {
                 count.next = sequence;
+                count
+                    .verdicts
+                    .get_or_insert_with(|| Verdicts::before(self.next));
                 return None;
             }
-            count.found += u64::from(matches.includes(entry.subject()));
+            count.found += u64::from(match &mut count.verdicts {
+                Some(verdicts) => verdicts.include(sequence, entry.subject(), &mut matches),
+                None => matches.includes(entry.subject()),
+            });
         }
         count.next = self.next;
         Some(count.found)

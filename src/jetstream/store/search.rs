@@ -7,12 +7,60 @@ use super::{Filter, Sequence, SubjectId};
 ///
 /// Messages that are appended meanwhile are counted too. For those that are removed meanwhile, the
 /// caller must call [`Count::removed`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct Count {
     pub(super) from: Sequence,
     /// Up to here all messages are counted.
     pub(super) next: Sequence,
     pub(super) found: u64,
+    /// `None` in the first slice: most counts need no other.
+    pub(super) verdicts: Option<Box<Verdicts>>,
+}
+
+/// Which subjects match the filter of a long count. So each name is compared once, and not for
+/// each message.
+#[derive(Debug)]
+pub(super) struct Verdicts {
+    /// They hold for messages before this sequence. A later message may have a new subject with the
+    /// number of one that is gone.
+    end: Sequence,
+    /// Two bits for each subject: whether it was compared, and whether it matches.
+    bits: Vec<u8>,
+}
+
+/// Verdicts take 64 KiB at most. Subjects with higher numbers are compared each time.
+const VERDICTS_MAX: usize = 1 << 18;
+
+impl Verdicts {
+    /// `end` is the sequence of the log's next message.
+    pub(super) fn before(end: Sequence) -> Box<Verdicts> {
+        let bits = Vec::new();
+        Box::new(Verdicts { end, bits })
+    }
+
+    /// Whether the subject of a message matches.
+    #[inline]
+    pub(super) fn include(
+        &mut self,
+        sequence: Sequence,
+        id: SubjectId,
+        matches: &mut Matches<'_>,
+    ) -> bool {
+        let number = id.0 as usize;
+        if sequence >= self.end || number >= VERDICTS_MAX {
+            return matches.includes(id);
+        }
+        let (index, shift) = (number / 4, number % 4 * 2);
+        if index >= self.bits.len() {
+            self.bits.resize((index + 1).next_power_of_two(), 0);
+        }
+        let bits = &mut self.bits[index];
+        if *bits >> shift & 1 == 0 {
+            *bits |= (1 | u8::from(matches.includes(id)) << 1) << shift;
+        }
+        matches.work += 1;
+        *bits >> shift & 2 != 0
+    }
 }
 
 impl Count {
@@ -22,6 +70,7 @@ impl Count {
             from,
             next: from,
             found: 0,
+            verdicts: None,
         }
     }
 

@@ -106,3 +106,57 @@ fn a_log_in_memory_behaves_like_a_list() {
         assert_eq!(messages.next(), None);
     }
 }
+
+fn store_at(log: &mut Log, subject: &str) {
+    log.append(&NewMessage {
+        subject: Subject::new(subject.as_bytes()).expect("a subject"),
+        headers: b"",
+        payload: b"",
+        time: 1,
+    });
+}
+
+/// The result of a count, and its slices.
+fn count_to_the_end(log: &Log, count: &mut Count, filter: &Filter) -> (u64, usize) {
+    let mut slices = (1..).map(|slice| Some((log.count(count, filter)?, slice)));
+    slices.find_map(|end| end).expect("it ends")
+}
+
+#[test]
+fn a_long_count_compares_each_subject_once() {
+    let filter = Filter::new(crate::subject::Pattern::new(b"a.*"));
+    let mut log = Log::in_memory(1, 1);
+    for number in 0..200_000 {
+        let first = if number % 10 == 0 { "a" } else { "b" };
+        store_at(&mut log, &format!("{first}.{}", number % 1000));
+    }
+    // Names alone would take 100 slices.
+    let (found, slices) = count_to_the_end(&log, &mut Count::new(2), &filter);
+    assert!(found == 19_999 && slices <= 6, "{found} in {slices} slices");
+
+    // A subject goes while the count runs, and one that does not match gets its number.
+    let mut count = Count::new(2);
+    assert_eq!([(); 2].map(|()| log.count(&mut count, &filter)), [None; 2]);
+    let (gone, _) = log.subject(b"a.10").expect("it has messages");
+    for sequence in (11..200_000).step_by(1000) {
+        log.remove(sequence, Removal::Plain);
+        count.removed(sequence);
+    }
+    // The next removal frees the number.
+    log.remove(2, Removal::Plain);
+    store_at(&mut log, "b.new");
+    assert_eq!(log.subject(b"b.new").map(|(id, _)| id), Some(gone));
+    assert_eq!(count_to_the_end(&log, &mut count, &filter).0, 19_799);
+}
+
+/// Subjects beyond the limit of what a count remembers.
+#[test]
+fn a_count_of_very_many_subjects_is_exact() {
+    let filter = Filter::new(crate::subject::Pattern::new(b"a.*"));
+    let mut log = Log::in_memory(1, 1);
+    for number in 0..270_000 {
+        store_at(&mut log, &format!("{}.{number}", ["a", "b"][number % 2]));
+    }
+    let (found, _) = count_to_the_end(&log, &mut Count::new(2), &filter);
+    assert_eq!(found, 134_999);
+}
