@@ -8,7 +8,7 @@
 //! promises.
 
 use super::ranges::SequenceSet;
-use crate::jetstream::store::Sequence;
+use crate::jetstream::store::{LogState, Sequence};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -81,9 +81,13 @@ impl ConsumerState {
         Ok(state)
     }
 
-    /// Whether nothing is left to do for a consumer whose stream ends at `last`.
-    pub fn is_done(&self, last: Sequence) -> bool {
-        self.pending.is_empty() && self.marks.next > last
+    /// How many messages are left to deliver, if the state of the log says that, and the consumer
+    /// waits for no ack.
+    pub fn left_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
+        let next = self.marks.next.max(log.first);
+        let sequences = (log.last + 1).saturating_sub(next);
+        let are_all_left = !has_filter && log.deleted() == 0 && self.marks.lasts_end <= next;
+        (self.pending.is_empty() && (sequences == 0 || are_all_left)).then_some(sequences)
     }
 
     /// Applies a later change.

@@ -86,7 +86,7 @@ impl Asleep {
         Opening::new(Arc::clone(directory), files, 1, seed).of_durable_files()
     }
 
-    /// The stream, but for its messages. Its consumers need none of them.
+    /// The stream, but for its messages. So its consumers have none left.
     fn without_messages(&self, server: &Rc<Server>, time: Moment) -> Option<Stream> {
         // No key of a client comes into these tables.
         let seed = 0;
@@ -292,11 +292,16 @@ impl Home {
         let key = self.sleepers.named(stream);
         let asleep = key.and_then(|key| self.sleepers.streams.get(&key));
         let stream = asleep.and_then(|asleep| asleep.without_messages(&self.server, time));
-        let Some(stream) = stream else {
+        let Some((stream, Asleep { checkpoint, .. })) = stream.zip(asleep) else {
             return Vec::new();
         };
+        let states = checkpoint.states();
         let names = stream.consumers().names_after(after).take(max);
-        let infos = names.filter_map(|name| stream.consumer_info_at(name, time));
+        let infos = names.filter_map(|name| {
+            let mut info = stream.consumer_info_at(name, time)?;
+            info.num_pending = Resting::left_for(name, &checkpoint.state, &states)?;
+            Some(info)
+        });
         infos.collect()
     }
 }

@@ -352,6 +352,37 @@ fn a_resting_stream_wakes_when_it_is_used() {
     assert!(world.info().contains(r#""messages":2,"#));
 }
 
+#[test]
+fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
+    let begin = |fields: &str| {
+        let mut world = World::new(AccountLimits::default());
+        world.create_stream(r#","max_msgs":3"#);
+        world.create_consumer(fields);
+        for subject in ["a.1", "a.2", "a.1", "a.2"] {
+            world.ask(subject, "x");
+        }
+        world.wait(1000);
+        world
+    };
+    let mut world = begin("");
+    let before = world.home.consumers_after("S", "", 9, world.time);
+    world.restart_unread();
+    let resting = world.home.consumers_after("S", "", 9, world.time);
+    assert_eq!((before[0].num_pending, resting[0].num_pending), (3, 3));
+    assert_eq!(world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "3").len(), 3);
+
+    let mut with_hole = begin("");
+    with_hole.ask("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":3}"#);
+    let with_filter = begin(r#","filter_subject":"a.1""#);
+    // The first one waits for acks now.
+    world.wait(1000);
+    world.wait(1000);
+    for mut world in [world, with_hole, with_filter] {
+        let (_, opened) = world.disk.open().expect("a stream");
+        assert!(Resting::read(&opened.log.state(), &opened.states).is_none());
+    }
+}
+
 /// Clients create it anew with another start.
 #[test]
 fn a_restart_ends_consumers_in_memory() {
@@ -624,4 +655,97 @@ fn reports_that_wait_have_a_limit() {
         2,
         "there is room again"
     );
+}
+
+/// An account with a stream of 4 MB, on a server with this cache.
+fn with_large_stream(capacity: &Arc<Capacity>, mut after_each: impl FnMut()) -> World {
+    let mut world = World::on(Arc::clone(capacity), AccountLimits::default());
+    world.create_stream(r#","allow_direct":true"#);
+    for number in 1..=400 {
+        world.ask("a.1", &format!("{number:010000}"));
+        after_each();
+    }
+    world
+}
+
+fn with_cache(bytes_max: u64) -> Arc<Capacity> {
+    let capacity = Arc::new(Capacity::default());
+    capacity.cache.set_max(bytes_max);
+    capacity
+}
+
+#[test]
+fn accounts_share_one_cache_with_a_limit() {
+    const MAX: u64 = 3 << 20;
+    let capacity = with_cache(MAX);
+    let keeps_limit = || assert!(capacity.cache.used() <= MAX);
+    let mut first = with_large_stream(&capacity, keeps_limit);
+    let held = |world: &World| world.home.totals().cache_bytes;
+    assert!(held(&first) > MAX * 3 / 4, "one account uses nearly all");
+    let mut second = with_large_stream(&capacity, keeps_limit);
+    assert_eq!(held(&first) + held(&second), capacity.cache.used());
+    // Both go on, and get about the same.
+    for _ in 0..400 {
+        for world in [&mut first, &mut second] {
+            world.ask("a.1", &"x".repeat(10_000));
+            keeps_limit();
+        }
+    }
+    assert!(held(&first).min(held(&second)) > MAX / 4);
+    first.ask("$JS.API.STREAM.DELETE.S", "");
+    assert_eq!(held(&second), capacity.cache.used());
+}
+
+#[test]
+fn an_idle_account_gives_its_cache_back() {
+    let capacity = with_cache(u64::MAX);
+    let mut world = with_large_stream(&capacity, || {});
+    assert!(capacity.cache.used() > 4_000_000);
+    // A client goes on to use one message.
+    for _ in 0..3 {
+        world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":1}"#);
+        world.wait(10_000);
+    }
+    assert!((10_000..300_000).contains(&capacity.cache.used()));
+    assert_eq!(world.home.totals().cache_hits, 3);
+    world.wait(10_000);
+    assert_eq!(capacity.cache.used(), 0);
+    assert_eq!(world.home.next_time(), Now::NEVER);
+    let answer = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":400}"#);
+    assert!(answer.concat().ends_with("0400"));
+    assert_eq!(world.home.totals().cache_hits, 3, "it was read");
+}
+
+#[test]
+fn readers_get_their_messages_without_any_cache() {
+    let capacity = with_cache(0);
+    let mut world = with_large_stream(&capacity, || assert_eq!(capacity.cache.used(), 0));
+    // More requests wait than a slice looks at.
+    for sequence in 1..=20 {
+        let body = format!(r#"{{"seq":{}}}"#, sequence * 20);
+        world.send("$JS.API.DIRECT.GET.S", "", &body);
+    }
+    assert_eq!(world.heard().len(), 20);
+    world.create_consumer("");
+    assert_eq!(world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "400").len(), 400);
+    // The progress of the consumer is noted, and then written.
+    world.wait(1000);
+    world.wait(1000);
+    assert_eq!(capacity.cache.used(), 0);
+}
+
+#[test]
+fn what_is_not_durable_stays_in_a_full_cache() {
+    let capacity = with_cache(0);
+    let mut world = World::on(Arc::clone(&capacity), AccountLimits::default());
+    world.create_stream("");
+    world.is_disk_idle = true;
+    for _ in 0..100 {
+        assert!(world.ask("a.1", &"x".repeat(10_000)).is_empty());
+    }
+    world.wait(10_000);
+    assert!(capacity.cache.used() > 1_000_000);
+    world.is_disk_idle = false;
+    assert_eq!(world.heard().len(), 100);
+    assert_eq!(capacity.cache.used(), 0);
 }

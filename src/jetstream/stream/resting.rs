@@ -1,6 +1,6 @@
 //! Which streams may stay unread after a start. *At the start.*
 
-use super::saved::{Created, STREAM, progress, read};
+use super::saved::{Created, STREAM, config_of, progress, read};
 use crate::jetstream::config::StreamConfig;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::json::Time;
@@ -17,8 +17,8 @@ pub struct Resting {
 
 impl Resting {
     /// Looks at a stream as its log has it. `None` if messages may end or be due, or if a consumer
-    /// has something to do: it has messages to deliver, waits for acks, pushes, or ends when no
-    /// client uses it.
+    /// has something to do: it waits for acks, pushes, or ends when no client uses it. Or if only
+    /// the messages can tell how many a consumer has left.
     pub fn read(state: &LogState, states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Resting> {
         let Created { config, created } = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
         let is_empty = state.messages == 0;
@@ -34,10 +34,10 @@ impl Resting {
                     consumers += 1;
                     let own = read::<Created<ConsumerConfig>>(saved)?.config;
                     let has_timer = own.inactive_threshold.0 > 0 || own.pause_until.is_some();
-                    let has_begun = is_empty || states.contains_key(consumer);
-                    !own.is_push() && !has_timer && has_begun
+                    let is_counted = left(state, &own, states.get(consumer)).is_some();
+                    !own.is_push() && !has_timer && is_counted
                 }
-                None => progress(saved)?.is_done(state.last),
+                None => true,
             };
             if !rests {
                 return None;
@@ -48,5 +48,23 @@ impl Resting {
             created,
             consumers,
         })
+    }
+
+    /// The messages that a consumer of such a stream has left.
+    pub fn left_for(
+        consumer: &str,
+        state: &LogState,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+    ) -> Option<u64> {
+        let own = read::<Created<ConsumerConfig>>(states.get(&config_of(consumer)[..])?)?;
+        left(state, &own.config, states.get(consumer.as_bytes()))
+    }
+}
+
+/// `saved` is the progress of the consumer.
+fn left(state: &LogState, config: &ConsumerConfig, saved: Option<&SavedState>) -> Option<u64> {
+    match saved {
+        Some(saved) => progress(saved)?.left_in(state, config.filters().next().is_some()),
+        None => (state.messages == 0).then_some(0),
     }
 }
