@@ -1,7 +1,7 @@
 //! The server says what is wrong with the store directory of JetStream, and writes into no
 //! directory that another server uses. A full disk costs publishes to streams, and nothing else.
 
-use crate::support::{Folder, Launch, RawClient, wait_until};
+use crate::support::{Folder, Launch, RawClient, http, wait_until};
 use std::fmt::Write;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -77,9 +77,15 @@ fn a_directory_without_rights_is_named() {
 fn a_full_disk_costs_publishes_only(shards: u32) {
     let store = Folder::create().expect("a folder");
     let launch = launch(shards, &store).small_disk(store.path(), 8 << 20);
-    let server = launch.start().expect("the server starts");
+    let server = launch.flags(["-m", "-1"]).start();
+    let server = server.expect("the server starts");
+    let failures = || {
+        let page = http::get(server.monitor(), "/dashboard/streams").expect("the server replies");
+        page.json()["store"]["failures"].as_u64()
+    };
     let mut client = server.join(OPTIONS);
     create_stream(&mut client, "FULL");
+    assert_eq!(failures(), Some(0));
     let body = "x".repeat(100_000);
     // The acknowledgement of the message that fills the disk waits for space.
     client.patience(Duration::from_secs(3));
@@ -87,6 +93,7 @@ fn a_full_disk_costs_publishes_only(shards: u32) {
     let refused = acks.find(|ack| ack.as_ref().is_some_and(|ack| !ack["error"].is_null()));
     let refused = refused.flatten().expect("the disk is full");
     assert_eq!(refused["error"]["err_code"], 10023, "{refused}");
+    assert!(failures() > Some(0));
     client.patience(Duration::from_secs(20));
 
     // Streams can be read, and core messages go on.

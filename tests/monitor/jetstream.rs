@@ -197,3 +197,60 @@ fn a_reload_changes_the_limits_of_an_account() {
         assert!(wait_until(TEST_TIMEOUT, || shows("\"max_streams\":2,")));
     }
 }
+
+#[test]
+fn the_cache_keeps_its_limit_and_shows_it() {
+    let store = Folder::create().expect("a folder");
+    let config = |size: &str| {
+        let path = store.path();
+        format!("jetstream {{ store_dir: {path:?}, max_cache: {size} }}")
+    };
+    let launch = Launch::trunkline(2).flags(["-m", "-1"]);
+    let server = launch.config_line(&config("4MB")).start();
+    let server = server.unwrap_or_else(|error| panic!("{error}"));
+    let mut client = server.join(r#"{"verbose":false,"headers":true}"#);
+    client.send(b"SUB reply 1\r\n").expect("the server reads");
+    let metric = |name: &str| {
+        let name = format!("trunkline_store_{name}{{");
+        let mut samples = samples(&server).into_iter();
+        let sample = samples.find(|(sample, _)| sample.starts_with(&name));
+        sample.expect("the metric is there").1
+    };
+    // Each stream alone would fit.
+    let payload = "x".repeat(100_000);
+    for name in ["A", "B", "C", "D"] {
+        let body = format!(r#"{{"name":"{name}","allow_direct":true}}"#);
+        request(&mut client, &format!("$JS.API.STREAM.CREATE.{name}"), &body);
+        for _ in 0..30 {
+            assert!(!request(&mut client, name, &payload).contains("error"));
+        }
+    }
+    let max = f64::from(4 << 20);
+    assert_eq!(metric("cache_max_bytes"), max);
+    assert!((max / 2.0..=max).contains(&metric("cache_bytes")));
+    assert!(metric("write_seconds_count") >= 120.0 && metric("write_seconds_sum") > 0.0);
+    assert!(metric("write_bytes_sum") > 12e6);
+
+    let mut get_message = |stream: &str, sequence: u32| {
+        let subject = format!("$JS.API.DIRECT.GET.{stream}");
+        let answer = request(&mut client, &subject, &format!(r#"{{"seq":{sequence}}}"#));
+        assert!(answer.ends_with(&payload));
+        (metric("cache_hits_total"), metric("reads_total"))
+    };
+    assert_eq!(get_message("D", 30), (1.0, 0.0), "the newest is in memory");
+    assert_eq!(get_message("A", 1), (1.0, 1.0), "the oldest is read");
+    assert_eq!(get_message("A", 1), (2.0, 1.0));
+
+    let page = get(server.monitor(), "/dashboard/streams").expect("the server replies");
+    let shown = &page.json()["store"];
+    assert_eq!(shown["cache_bytes"].as_f64(), Some(metric("cache_bytes")));
+    assert_eq!(
+        shown["writes"].as_f64(),
+        Some(metric("write_seconds_count"))
+    );
+    assert_eq!(shown["failures"], 0);
+
+    assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
+    let is_lower = || metric("cache_bytes").max(metric("cache_max_bytes")) <= f64::from(1 << 20);
+    assert!(wait_until(TEST_TIMEOUT, is_lower));
+}

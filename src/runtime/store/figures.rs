@@ -28,6 +28,8 @@ pub struct Figures {
     pub read_bytes: u64,
     /// What was copied to free the space of removed messages.
     pub copied_bytes: u64,
+    /// Pieces of work that the file system has refused.
+    pub failures: u64,
 }
 
 /// The upper ends of the classes of sizes.
@@ -63,6 +65,10 @@ impl StoreFigures {
     /// A wave waits for a thread.
     pub(super) fn waits(&self, bytes: u64) {
         self.with(|figures| figures.waiting_bytes += bytes);
+    }
+
+    pub(super) fn has_failed(&self) {
+        self.with(|figures| figures.failures += 1);
     }
 
     /// A piece of work is done.

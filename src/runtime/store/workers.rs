@@ -144,6 +144,9 @@ impl StoreWorkers {
                         let ((kind, bytes), begun) = (job.size(), Instant::now());
                         let (shard, results) = job.perform(&store, syncs, &logger);
                         figures.is_done(kind, bytes, begun.elapsed());
+                        if results.iter().any(|done| done.result.is_err()) {
+                            figures.has_failed();
+                        }
                         done(shard, results);
                         if can_wait {
                             // This thread looks for more work itself, so it needs to wake no other.

@@ -1,12 +1,24 @@
-// The largest streams, and the consumers that are behind.
+// The largest streams, the consumers that are behind, and the store.
 
-import { at, bytes, count, fill, Rates, rateText, row } from "./figures.js";
+import { at, bytes, count, fill, Rates, rateText, row, span } from "./figures.js";
 import { ask } from "./questions.js";
 
 const rates = new Rates("key", 10);
 
 // Deliveries that were repeated are marked: a client fails, or is too slow.
 const marked = number => [count(number), number ? "bad" : ""];
+
+let before = { writes: 0, write_seconds: 0 };
+
+// The time of a flush is the mean since the last answer.
+function showStore(store) {
+  const writes = store.writes - before.writes;
+  const flush = writes > 0 ? `A flush takes ${span((store.write_seconds - before.write_seconds) / writes)}.` : "Nothing is written.";
+  before = store;
+  at("store_state").textContent =
+    `${flush} Not on the disk yet: ${bytes(store.waiting_bytes)}. Cache: ${bytes(store.cache_bytes)} of ${bytes(store.cache_max_bytes)}.`;
+  at("store_failures").textContent = store.failures ? `Errors of the disk: ${count(store.failures)}. See the log.` : "";
+}
 
 export async function streams() {
   const page = await ask("streams", "/dashboard/streams");
@@ -23,4 +35,5 @@ export async function streams() {
   at("streams_shown").textContent = shown(page.streams, page.total, "largest");
   at("consumers_shown").textContent = shown(page.consumers, page.consumers_total, "last");
   at("no_streams").hidden = page.total > 0;
+  if (page.store) showStore(page.store);
 }

@@ -1,5 +1,6 @@
-//! `/dashboard/streams`: the largest streams, and their consumers that are behind.
+//! `/dashboard/streams`: the largest streams, their consumers that are behind, and the store.
 
+use crate::config::Jetstream;
 use crate::jetstream::api::ConsumerInfo;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, pretty};
@@ -42,12 +43,24 @@ pub(in crate::monitor::pages) async fn streams(context: &MonitorContext) -> Resu
         last_seq: stream.state.last_seq,
         consumers: stream.state.consumer_count,
     });
+    let cache_bytes = scan.stream_totals().await?.cache_bytes;
+    let state = &context.server_state;
+    let store = state.store.as_ref().map(|store| store.get());
+    let store = store.map(|figures| Store {
+        writes: figures.waves.counts().iter().sum(),
+        write_seconds: figures.waves.sum().as_secs_f64(),
+        waiting_bytes: figures.waiting_bytes,
+        failures: figures.failures,
+        cache_bytes,
+        cache_max_bytes: state.options.jetstream.as_ref().map_or(0, Jetstream::cache),
+    });
     let page = Streams {
         now: Time(context.now()),
         total,
         streams: streams.collect(),
         consumers_total,
         consumers,
+        store,
     };
     Ok(Reply::page(JSON, pretty(&page)))
 }
@@ -60,6 +73,18 @@ struct Streams<'a> {
     /// Of the streams in the list.
     consumers_total: usize,
     consumers: Vec<Consumer<'a>>,
+    store: Option<Store>,
+}
+
+/// The files of all streams. Writes and failures count from the start.
+#[derive(Debug, Serialize)]
+struct Store {
+    writes: u64,
+    write_seconds: f64,
+    waiting_bytes: u64,
+    failures: u64,
+    cache_bytes: u64,
+    cache_max_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]

@@ -100,6 +100,11 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
             "Bytes that were copied to free the space of removed messages",
             figures.copied_bytes,
         ),
+        (
+            "failures",
+            "Work on files that the file system has refused",
+            figures.failures,
+        ),
     ] {
         let name = format!("trunkline_store_{name}");
         families.add(&name, help, labels(), Value::Count(count));
@@ -126,7 +131,12 @@ pub(super) fn add_cache(families: &mut Families, server_id: &str, totals: &Strea
         ),
     ] {
         let name = format!("trunkline_store_cache_{name}");
-        families.add(&name, help, vec![("server_id", server_id.to_owned())], value);
+        families.add(
+            &name,
+            help,
+            vec![("server_id", server_id.to_owned())],
+            value,
+        );
     }
 }
 
