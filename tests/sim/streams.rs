@@ -2,7 +2,8 @@
 //! any moment. One seed is one run.
 //!
 //! - `cargo test --test sim -- streams` runs some seeds, and the mutants.
-//! - `SIM_SEED=n` runs that seed alone. With `SIM_TRACE=1` it shows what clients say and hear.
+//! - `SIM_SEED=n` runs that seed alone. With `SIM_TRACE=1` it shows what clients say and hear,
+//!   and what the disks do.
 //! - `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b` those between. `SIM_SECONDS=n` ends
 //!   the run earlier.
 //!
@@ -65,13 +66,19 @@ fn streams_keep_their_promises() {
     let seconds = text("SIM_SECONDS").parse().map(Duration::from_secs).ok();
     let began = Instant::now();
     let mut all = Work::default();
+    // A long run goes on after a failure, to find the others too.
+    let mut failed = Vec::new();
     for seed in seeds(&text("SIM_SEEDS")) {
-        all.add(&run_or_panic(seed));
+        match catch_unwind(|| run_or_panic(seed)) {
+            Ok(work) => all.add(&work),
+            Err(_) => failed.push(seed),
+        }
         if seconds.is_some_and(|most| began.elapsed() >= most) {
             break;
         }
     }
     println!("{all:#?}");
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     if text("SIM_SEEDS").is_empty() {
         all.assert_all_seen();
     }

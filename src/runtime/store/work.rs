@@ -75,7 +75,8 @@ struct Chain<'a> {
     store: &'a StoreDirectory,
     syncs: Syncs<'a>,
     stream: PathBuf,
-    /// The last file that was used.
+    /// The last file that was used. A write and its sync need the same descriptor: then the sync
+    /// fails also if the sync of another chain has met the error first.
     open: Option<(FileNumber, File)>,
 }
 

@@ -52,6 +52,8 @@ pub(super) enum Request {
         stream: usize,
         exists: bool,
     },
+    /// A message for another stream, which has just been created.
+    Probe(usize),
     /// For a picture of the stream.
     Look(super::picture::Part),
 }
@@ -128,7 +130,8 @@ impl World {
         }
         let is_waiting = self.clients[client].requests.len() >= REQUESTS_MAX;
         match range(&mut self.rngs.workload, 0, 100) {
-            0..55 if !is_waiting => {
+            0..5 if !is_waiting => self.publish_batch(client),
+            5..55 if !is_waiting => {
                 for _ in 0..range(&mut self.rngs.workload, 1, 8) {
                     self.publish(client, None);
                 }
@@ -182,6 +185,7 @@ impl World {
             payload: Ledger::payload(number, length as usize),
             has_id,
             is_rollup,
+            batch: 0..0,
             client,
             step: self.ledger.step,
             sent: self.ledger.now,
@@ -192,6 +196,50 @@ impl World {
         });
         let expected = expected.map(|(_, last)| last);
         self.send(client, number, (!is_silent).then_some(expected));
+    }
+
+    /// Publishes an atomic batch. Only its last message gets an answer.
+    fn publish_batch(&mut self, client: usize) {
+        let first = self.ledger.messages.len();
+        let batch = first..first + range(&mut self.rngs.workload, 2, 6) as usize;
+        // The server does not know the mutant's headers, and stores each message by itself.
+        let name = match self.mutant {
+            Mutant::HalfBatch => "Nats-Other",
+            _ => "Nats-Batch",
+        };
+        for number in batch.clone() {
+            let (place, is_last) = (number - first + 1, number + 1 == batch.end);
+            let mut headers = format!("{name}-Id: {first}\r\n{name}-Sequence: {place}\r\n");
+            if is_last {
+                headers += &format!("{name}-Commit: 1\r\n");
+            }
+            let length = self.rngs.workload.below(self.ledger.plan.payload_max);
+            self.ledger.messages.push(Message {
+                subject: self.rngs.workload.below(SUBJECTS),
+                headers: format!("NATS/1.0\r\n{headers}\r\n"),
+                payload: Ledger::payload(number, length as usize),
+                has_id: false,
+                is_rollup: false,
+                batch: batch.clone(),
+                client,
+                step: self.ledger.step,
+                sent: self.ledger.now,
+                life: self.ledger.life.number,
+                attempts: 0,
+                is_refused: false,
+                stored: None,
+            });
+            self.send(client, number, is_last.then_some(None));
+        }
+    }
+
+    /// The next client publishes to another stream. The stream refuses the message, and stays
+    /// empty.
+    fn probe(&mut self, client: usize, stream: usize) {
+        let client = (client + 1) % self.clients.len();
+        let reply = self.await_answer(client, Request::Probe(stream));
+        let headers = "NATS/1.0\r\nNats-Expected-Stream: none\r\n\r\n";
+        self.put(client, &format!("T{stream}"), &reply, headers, b"");
     }
 
     /// Sends a message. `awaited`: the client wants an answer, and perhaps expects a last message.
@@ -276,6 +324,9 @@ impl World {
                 };
                 let subject = format!("STREAM.{action}.T{stream}");
                 self.ask(client, &subject, &body, Request::Other { stream, exists });
+                if self.mutant == Mutant::AnswerBeforeSubjects && exists {
+                    self.probe(client, stream);
+                }
             }
         }
     }
@@ -443,6 +494,7 @@ impl World {
         }
         let message = self.ledger.read(sequence, subject, &payload)?;
         let ledger = &mut self.ledger;
+        ledger.deliveries += 1;
         if !ledger.is_damaged {
             let numbers = Numbers { times, sequence };
             let message = &ledger.messages[message];
@@ -495,11 +547,11 @@ impl World {
                 reply = format!("pull.{client}");
             }
             80..85 => {
-                consumer.nak(*sequence, now);
+                consumer.nak(*sequence, life, now);
                 body = b"-NAK";
             }
             85..88 => {
-                consumer.nak(*sequence, now);
+                consumer.nak(*sequence, life, now);
                 body = br#"-NAK {"delay":3000000}"#;
             }
             88..91 => body = b"+WPI",
@@ -587,6 +639,15 @@ impl World {
                     self.described_at_least = self.described_at_least.max(description);
                 }
             }
+            // No client deletes the stream before the probe has its answer.
+            Request::Other {
+                stream,
+                exists: true,
+            } if !has_failed => self.probe(client, stream),
+            Request::Probe(stream) if has_responder => self.others[stream].answered(Some(true)),
+            Request::Probe(stream) => {
+                return broken(Rule::Ready, format!("T{stream} does not get its messages"));
+            }
             Request::Other { stream, exists } => {
                 self.others[stream].answered((!has_failed).then_some(exists));
             }
@@ -606,6 +667,7 @@ impl World {
                     self.send(client, message, Some(expected));
                 }
                 Request::Other { stream, .. } => self.others[stream].answered(None),
+                Request::Probe(stream) => self.others[stream].answered(Some(true)),
                 Request::Describe(_) => self.is_describing = false,
                 _ => {}
             }

@@ -18,6 +18,9 @@ pub(super) struct Consumer {
     pub(super) is_refused: bool,
     pub(super) deletion: Deletion,
     delivered: BTreeMap<u64, Delivered>,
+    /// Naks for deliveries of an earlier life: how many, and since when. The server may take them
+    /// for a delivery that is on its way.
+    late_naks: BTreeMap<u64, (u32, Now)>,
     /// By client, the last message that it got for the first time.
     lasts: BTreeMap<usize, u64>,
     /// Messages of which a client has said that they are done.
@@ -92,6 +95,7 @@ impl Consumer {
             is_refused: false,
             deletion: Deletion::No,
             delivered: BTreeMap::new(),
+            late_naks: BTreeMap::new(),
             lasts: BTreeMap::new(),
             acked: Acks::default(),
             heard: Acks::default(),
@@ -180,7 +184,10 @@ impl Consumer {
         let before = before.filter(|before| before.life == life.number);
         // The first delivery was not before the publish.
         let (earliest, asked_for) = match before {
-            None => (life.began.max(message.sent), (0, Now::ZERO)),
+            None => {
+                let asked_for = self.late_naks.remove(&sequence).unwrap_or_default();
+                (life.began.max(message.sent), asked_for)
+            }
             Some(before) => match before.asked_for {
                 _ if now >= before.not_before => (before.not_before, before.asked_for),
                 (0, _) => {
@@ -233,10 +240,13 @@ impl Consumer {
     }
 
     /// A client wants a message again.
-    pub(super) fn nak(&mut self, sequence: u64, now: Now) {
-        if let Some(delivered) = self.delivered.get_mut(&sequence) {
-            delivered.asked_for = (delivered.asked_for.0 + 1, now);
-        }
+    pub(super) fn nak(&mut self, sequence: u64, life: u32, now: Now) {
+        let delivered = self.delivered.get_mut(&sequence);
+        let asked_for = match delivered.filter(|delivered| delivered.life == life) {
+            Some(delivered) => &mut delivered.asked_for,
+            None => self.late_naks.entry(sequence).or_default(),
+        };
+        *asked_for = (asked_for.0 + 1, now);
     }
 
     /// The server has confirmed an ack.
@@ -254,5 +264,6 @@ impl Consumer {
         self.heard = Acks::default();
         self.settled.append(&mut self.confirmed);
         self.lasts.clear();
+        self.late_naks.clear();
     }
 }

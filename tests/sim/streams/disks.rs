@@ -29,6 +29,7 @@ pub(super) struct Disks {
     /// What the last start has found to be damaged.
     reports: Vec<Report>,
     mutant: Mutant,
+    is_traced: bool,
 }
 
 #[derive(Debug)]
@@ -70,6 +71,7 @@ impl Disks {
             flips: None,
             reports: Vec::new(),
             mutant,
+            is_traced: std::env::var("SIM_TRACE").is_ok(),
         }
     }
 
@@ -77,6 +79,10 @@ impl Disks {
         let FileWork {
             home, mut order, ..
         } = work;
+        if self.is_traced {
+            let (stream, file) = (&order.directory.stream, order.file.name());
+            println!("disk: {stream} {file} {:.300}", format!("{:?}", order.work));
+        }
         let seed = self.rng.next_u64();
         let directory = Arc::clone(&order.directory);
         let stream = self
@@ -136,7 +142,7 @@ impl Disks {
         self.flip();
     }
 
-    /// Lets some bits of a stream change.
+    /// Lets some bits of a stream change, or a block of one file land in another one.
     pub(super) fn flip_at_next_end(&mut self, name: &'static str, bits: u32) {
         self.flips = Some((name, bits));
     }
@@ -150,6 +156,10 @@ impl Disks {
         let Some(stream) = stream else {
             return;
         };
+        let ignores_salt = self.mutant == Mutant::IgnoreSalt;
+        if ignores_salt || (self.mutant == Mutant::None && chance(&mut self.rng, 30)) {
+            return stream.disk.misdirect(ignores_salt);
+        }
         for _ in 0..bits {
             if let Some((file, at)) = stream.disk.flip_used()
                 && self.mutant == Mutant::CutAtDamage
@@ -194,7 +204,11 @@ impl Disks {
                 !stream.disk.quarantine.is_empty() || opened.report != Report::default();
             self.reports.push(opened.report.clone());
             if opened.states.is_empty() && is_damaged {
-                left_out.push(format!("{:?} has lost its configuration", stream.directory));
+                // The first wave of another stream may be torn. If its creation was answered, the
+                // list of streams shows the loss.
+                if stream.directory.stream == "S" {
+                    left_out.push(format!("{:?} has lost its configuration", stream.directory));
+                }
                 continue;
             }
             // So small that a run has many files.

@@ -9,6 +9,7 @@ use super::consumer::Consumer;
 use super::plan::{Plan, Policy, Retention};
 use super::rules::{Checked, Rule, broken};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use trunkline::base::clock::Now;
 
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub(super) struct Ledger {
     /// Grows with each step of the run.
     pub(super) step: u64,
     pub(super) life: Life,
+    /// Messages that consumers have brought to clients.
+    pub(super) deliveries: u64,
     pub(super) messages: Vec<Message>,
     /// What clients have seen at each sequence.
     pub(super) seen: BTreeMap<u64, Seen>,
@@ -45,6 +48,8 @@ pub(super) struct Message {
     pub(super) has_id: bool,
     /// Earlier messages of the subject go.
     pub(super) is_rollup: bool,
+    /// The numbers of all messages of its atomic batch. Empty: it has none.
+    pub(super) batch: Range<usize>,
     pub(super) client: usize,
     /// When it was sent for the first time.
     pub(super) step: u64,
@@ -91,6 +96,9 @@ pub(super) enum Removed {
 /// What the server counts beside the content of a message.
 const EXTRA_BYTES: usize = 30;
 
+/// All subjects have one digit.
+const SUBJECT_BYTES: usize = "s.0".len();
+
 impl Message {
     pub(super) fn subject(&self) -> String {
         format!("s.{}", self.subject)
@@ -102,7 +110,7 @@ impl Message {
             0 => 0,
             length => length + 4,
         };
-        (EXTRA_BYTES + self.subject().len() + headers + self.payload.len()) as u64
+        (EXTRA_BYTES + SUBJECT_BYTES + headers + self.payload.len()) as u64
     }
 }
 
@@ -116,6 +124,7 @@ impl Ledger {
                 number: 0,
                 began: Now::ZERO,
             },
+            deliveries: 0,
             messages: Vec::new(),
             seen: BTreeMap::new(),
             removals: Vec::new(),
@@ -128,9 +137,9 @@ impl Ledger {
     /// A payload that no other message has. It begins with the message's number.
     pub(super) fn payload(number: usize, length: usize) -> Vec<u8> {
         let start = format!("{number}:").into_bytes();
-        let letters = (b'a'..=b'z').cycle().skip(number % 26);
+        let letters = b"abcdefghijklmnopqrstuvwxyz".repeat(length / 26 + 2);
         let rest = length.saturating_sub(start.len());
-        start.into_iter().chain(letters.take(rest)).collect()
+        [&start, &letters[number % 26..][..rest]].concat()
     }
 
     /// A client has read a message. Returns its number.
@@ -151,8 +160,19 @@ impl Ledger {
         }
     }
 
-    /// A client has learned that a message has this sequence.
+    /// A client has learned that a message has this sequence. The others of its batch stand beside
+    /// it then.
     pub(super) fn see(&mut self, sequence: u64, number: usize, is_answer: bool) -> Checked {
+        self.see_one(sequence, number, is_answer)?;
+        let batch = self.messages[number].batch.clone();
+        for other in batch.filter(|_| !self.is_damaged).collect::<Vec<_>>() {
+            let place = (sequence + other as u64).saturating_sub(number as u64);
+            self.see_one(place, other, false)?;
+        }
+        Ok(())
+    }
+
+    fn see_one(&mut self, sequence: u64, number: usize, is_answer: bool) -> Checked {
         let step = self.step;
         let seen = self.seen.entry(sequence).or_insert(Seen {
             message: number,
@@ -164,7 +184,11 @@ impl Ledger {
                 "sequence {sequence} has the messages {} and {number}",
                 seen.message
             );
-            return broken(Rule::Order, text);
+            let rule = match self.messages[seen.message].batch.is_empty() {
+                true => Rule::Order,
+                false => Rule::Atomic,
+            };
+            return broken(rule, text);
         }
         seen.is_acknowledged |= is_answer;
         let message = &self.messages[number];
@@ -221,6 +245,10 @@ impl Ledger {
     }
 
     fn is_beyond_limits(&self, sequence: u64, message: &Message, last: u64) -> bool {
+        let plan = &self.plan;
+        if (plan.max_messages, plan.max_bytes, plan.max_per_subject) == (None, None, None) {
+            return false;
+        }
         let (mut known, mut same, mut bytes) = (0, 0, message.bytes());
         for seen in self.seen.range(sequence + 1..).map(|(_, seen)| seen) {
             let later = &self.messages[seen.message];
@@ -230,8 +258,10 @@ impl Ledger {
         }
         // No client has seen the others.
         let unknown = last.saturating_sub(sequence).saturating_sub(known);
-        let largest = self.messages.iter().map(Message::bytes).max();
-        bytes += unknown * largest.unwrap_or(0);
+        if unknown > 0 && plan.max_bytes.is_some() {
+            let largest = self.messages.iter().map(Message::bytes).max();
+            bytes += unknown * largest.unwrap_or(0);
+        }
         let is_reached = |limit: Option<u64>, count| limit.is_some_and(|limit| count >= limit);
         is_reached(self.plan.max_per_subject, same + unknown)
             || (!self.plan.discards_new

@@ -26,6 +26,12 @@ pub(super) enum Mutant {
     ForgetIds,
     /// A message that no client has acknowledged counts as done.
     FloorPastPending,
+    /// Records that were written to the wrong file are valid there.
+    IgnoreSalt,
+    /// The creation of a stream is answered before all shards know its subjects.
+    AnswerBeforeSubjects,
+    /// The messages of an atomic batch are stored one by one.
+    HalfBatch,
 }
 
 impl Mutant {
@@ -46,10 +52,14 @@ impl Mutant {
         match self {
             Mutant::AnswerBeforeSync => plan.lies = 1,
             Mutant::DeliverBeforeSync => (plan.lies, plan.silent) = (1, 100),
-            Mutant::CutAtDamage => plan.flips = 1,
+            Mutant::CutAtDamage | Mutant::IgnoreSalt => plan.flips = 1,
+            Mutant::HalfBatch => (plan.clients, plan.crashes) = (1, 10),
             _ => {}
         }
-        if matches!(self, Mutant::ForgetPurge | Mutant::ForgetRemoval) {
+        if matches!(
+            self,
+            Mutant::ForgetPurge | Mutant::ForgetRemoval | Mutant::AnswerBeforeSubjects
+        ) {
             plan.changes = 15;
         } else {
             plan.changes = 0;
@@ -150,4 +160,19 @@ fn forgotten_ids_are_caught() {
 #[test]
 fn a_message_that_is_done_too_early_is_caught() {
     assert_caught(Mutant::FloorPastPending, &[Rule::Delivered]);
+}
+
+#[test]
+fn records_of_another_file_are_caught() {
+    assert_caught(Mutant::IgnoreSalt, &[Rule::Damage]);
+}
+
+#[test]
+fn an_answer_before_the_subjects_are_known_is_caught() {
+    assert_caught(Mutant::AnswerBeforeSubjects, &[Rule::Ready]);
+}
+
+#[test]
+fn half_a_batch_is_caught() {
+    assert_caught(Mutant::HalfBatch, &[Rule::Atomic]);
 }

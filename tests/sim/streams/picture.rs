@@ -140,8 +140,11 @@ impl Picture {
                     return broken(Rule::Removed, format!("{sequence} is still there: {why}"));
                 }
             } else if !ledger.may_be_gone(*sequence, info.last) {
+                let batch = &ledger.messages[seen.message].batch;
+                let is_half = self.messages.values().any(|other| batch.contains(other));
                 let rule = match seen.is_acknowledged {
                     true => Rule::Durable,
+                    false if is_half => Rule::Atomic,
                     false => Rule::SeenIsDurable,
                 };
                 return broken(rule, format!("{sequence} is gone: {seen:?}"));
@@ -284,6 +287,23 @@ impl World {
     /// the picture would be of different moments.
     pub(super) fn look(&mut self) -> Checked {
         self.come_to_rest()?;
+        // A wait for an ack can end while the picture is taken. Then it is out of date.
+        loop {
+            let deliveries = self.ledger.deliveries;
+            self.take_picture()?;
+            if self.ledger.is_damaged {
+                return Ok(());
+            }
+            if self.ledger.deliveries == deliveries {
+                break;
+            }
+        }
+        self.distort_picture();
+        self.picture.check(&self.ledger)?;
+        self.picture.check_changes(self)
+    }
+
+    fn take_picture(&mut self) -> Checked {
         self.picture = Picture::default();
         self.ask_for(Part::Info, "STREAM.INFO.S", "");
         let all = r#"{"seq":1,"batch":1000000}"#;
@@ -293,13 +313,7 @@ impl World {
             let subject = format!("CONSUMER.INFO.S.{}", self.ledger.consumers[index].name);
             self.ask_for(Part::Consumer(index), &subject, "");
         }
-        self.come_to_rest()?;
-        if self.ledger.is_damaged {
-            return Ok(());
-        }
-        self.distort_picture();
-        self.picture.check(&self.ledger)?;
-        self.picture.check_changes(self)
+        self.come_to_rest()
     }
 
     fn ask_for(&mut self, part: Part, subject: &str, body: &str) {

@@ -161,7 +161,7 @@ impl Plan {
             r#"{{"name":"S","subjects":["s.*"],"storage":"{storage}","retention":"{retention}",
             "max_msgs":{messages},"max_bytes":{bytes},"max_msgs_per_subject":{per_subject},
             "discard":"{discard}","duplicate_window":86400000000000,"allow_direct":true,
-            "allow_rollup_hdrs":true,"description":"{description}"}}"#
+            "allow_rollup_hdrs":true,"allow_atomic":true,"description":"{description}"}}"#
         )
     }
 }

@@ -36,6 +36,10 @@ pub(super) enum Rule {
     Damage,
     /// The cache keeps its limit, and becomes empty when no client uses it.
     Memory,
+    /// An atomic batch is whole or absent, also after a crash.
+    Atomic,
+    /// After the answer to its creation, a stream gets the messages of all clients.
+    Ready,
 }
 
 #[derive(Debug)]

@@ -287,8 +287,7 @@ impl Server {
             true => count - 1,
             false => rngs.kernel.below(count),
         };
-        let bytes: Vec<u8> = to_server.iter().take(some as usize).copied().collect();
-        let taken = shard.receive(*id, &bytes);
+        let taken = shard.receive(*id, &to_server.make_contiguous()[..some as usize]);
         to_server.drain(..taken);
         let index = self.sockets[client].shard;
         while let Some(heavy) = self.shards[index].sends().next_heavy() {
@@ -340,7 +339,9 @@ impl Server {
         if !shard.sends().holds_back(id)
             && let Some(batch) = shard.sends().take_batch(id)
         {
-            socket.to_client.extend(batch.slices(0).flatten());
+            for slice in batch.slices(0) {
+                socket.to_client.extend_from_slice(slice);
+            }
             shard.sends().batch_progressed(id, batch.len());
             shard.sends().batch_finished(id, batch);
         }

@@ -9,6 +9,8 @@ pub(super) struct Work {
     pub(super) refused: u64,
     pub(super) repeated: u64,
     pub(super) winners: u64,
+    /// Atomic batches that were acknowledged.
+    pub(super) batches: u64,
     pub(super) removals: u64,
     pub(super) consumers: u64,
     pub(super) redeliveries: u64,
@@ -27,6 +29,8 @@ impl Work {
         self.refused = count(messages.iter().filter(|one| one.is_refused).count());
         self.repeated = count(messages.iter().filter(|one| one.attempts > 1).count());
         self.winners = count(ledger.winners.len());
+        let batched = messages.iter().filter(|one| !one.batch.is_empty());
+        self.batches = count(batched.filter(|one| one.stored.is_some()).count());
         self.removals = count(ledger.removals.len());
         self.consumers = count(ledger.consumers.len());
         let redeliveries = ledger.consumers.iter().map(|one| one.redeliveries());
@@ -39,6 +43,7 @@ impl Work {
         self.refused += other.refused;
         self.repeated += other.repeated;
         self.winners += other.winners;
+        self.batches += other.batches;
         self.removals += other.removals;
         self.consumers += other.consumers;
         self.redeliveries += other.redeliveries;
@@ -54,6 +59,7 @@ impl Work {
             self.refused,
             self.repeated,
             self.winners,
+            self.batches,
             self.removals,
             self.consumers,
             self.redeliveries,

@@ -195,7 +195,9 @@ impl World {
             self.listen(client)?;
         }
         self.ledger.restarted();
-        if how == End::PowerCut && self.plan().lies > 0 && self.mutant == Mutant::None {
+        // With crashes, the power may also go while the server begins.
+        let may_lose_power = how == End::PowerCut || self.plan().crashes > 0;
+        if may_lose_power && self.plan().lies > 0 && self.mutant == Mutant::None {
             self.ledger.is_damaged = true;
         }
         self.begin_server()?;
@@ -292,7 +294,14 @@ impl World {
     /// A piece that was read for a client that is gone stays for two rounds of the cache.
     fn check_cache(&mut self) -> Checked {
         let max = self.plan().cache_bytes_max;
-        for (seconds, max) in [(1, u64::MAX), (1, max), (10, max), (10, max), (10, max), (10, 0)] {
+        for (seconds, max) in [
+            (1, u64::MAX),
+            (1, max),
+            (10, max),
+            (10, max),
+            (10, max),
+            (10, 0),
+        ] {
             self.wait(Duration::from_secs(seconds));
             for _ in 0..REST_STEPS_MAX {
                 if !self.server.is_due(self.ledger.now) && !self.server.has_chores() {
@@ -302,7 +311,10 @@ impl World {
             }
             let bytes = self.server.cache_bytes();
             if bytes > max && !self.ledger.is_damaged {
-                return broken(Rule::Memory, format!("{bytes} bytes in the cache, not {max}"));
+                return broken(
+                    Rule::Memory,
+                    format!("{bytes} bytes in the cache, not {max}"),
+                );
             }
         }
         Ok(())

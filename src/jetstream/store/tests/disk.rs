@@ -9,6 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const SECTOR: usize = 512;
 
+/// Takes the place of work that must fail.
+const FAILS: Work = Work::Read {
+    offset: u32::MAX,
+    bytes: 0,
+};
+
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) rng: Rng,
@@ -88,10 +94,7 @@ impl Disk {
         if result.is_err() {
             // The owner hears of the others as failed orders, too.
             for order in &mut self.chains[index] {
-                order.work = Work::Read {
-                    offset: u32::MAX,
-                    bytes: 0,
-                };
+                order.work = FAILS;
             }
         }
         if self.chains[index].is_empty() {
@@ -122,6 +125,16 @@ impl Disk {
                 for sector in dirty {
                     if self.rng.below(2) == 0 {
                         file.keep(sector);
+                    }
+                }
+                // The pages may be those of another chain. Linux reports the error to each
+                // descriptor that was open, and a chain writes and syncs through one descriptor.
+                let is_its_sync = |other: &FileOrder| {
+                    other.file == order.file && matches!(other.work, Work::Sync)
+                };
+                for other in self.chains.iter_mut().flatten() {
+                    if is_its_sync(other) {
+                        other.work = FAILS;
                     }
                 }
             }
@@ -304,6 +317,44 @@ impl Disk {
         file.content[at] ^= 1 << self.rng.below(8);
         file.durable.clone_from(&file.content);
         Some((number, at))
+    }
+
+    /// The first records of one file land at the same place of another one. With `fit`, they get
+    /// the checksums that they would have there, as if the salt did not count.
+    pub(super) fn misdirect(&mut self, fit: bool) {
+        // As docs/store-format.md has them.
+        const HEAD: usize = 64;
+        const SALT: usize = 20;
+        let used = self.files.iter().filter(|(_, file)| file.used() > HEAD);
+        let mut used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
+        if used.len() < 2 {
+            return;
+        }
+        let [from, to] = [(); 2].map(|()| {
+            let count = u32::try_from(used.len()).expect("few");
+            used.swap_remove(self.rng.below(count) as usize)
+        });
+        let end = self.files[&from].used().min(self.files[&to].used());
+        let mut block = self.files[&from].content[..end.min(2 * SECTOR)].to_vec();
+        let file = self.files.get_mut(&to).expect("it is there");
+        let number_at = |bytes: &[u8], at: usize| {
+            let number = bytes.get(at..)?.first_chunk()?;
+            Some(u32::from_le_bytes(*number))
+        };
+        let mut at = HEAD;
+        while fit
+            && let (Some(salt), Some(length)) =
+                (number_at(&file.content, SALT), number_at(&block, at))
+            && let Some(checked) = block.get(at + 8..at + length as usize)
+        {
+            let offset = u32::try_from(at).expect("small");
+            let place = offset.wrapping_mul(0x9e37_79b1) ^ length.rotate_left(16);
+            let checksum = crc32c::crc32c_append(salt ^ place, checked);
+            block[at + 4..at + 8].copy_from_slice(&checksum.to_le_bytes());
+            at += length as usize;
+        }
+        file.content[HEAD..block.len()].copy_from_slice(&block[HEAD..]);
+        file.durable.clone_from(&file.content);
     }
 
     /// A file ends here from now on.
