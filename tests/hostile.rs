@@ -85,6 +85,8 @@ mod slow_consumers;
 mod slow_page_readers;
 #[path = "hostile/stream_requests.rs"]
 mod stream_requests;
+#[path = "hostile/stream_subjects.rs"]
+mod stream_subjects;
 #[path = "hostile/subscription_floods.rs"]
 mod subscription_floods;
 #[path = "hostile/system_requests.rs"]
