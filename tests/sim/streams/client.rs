@@ -131,6 +131,7 @@ impl World {
         let is_waiting = self.clients[client].requests.len() >= REQUESTS_MAX;
         match range(&mut self.rngs.workload, 0, 100) {
             0..5 if !is_waiting => self.publish_batch(client),
+            5..55 if !is_waiting && self.mutant == Mutant::HalfBatch => self.publish_batch(client),
             5..55 if !is_waiting => {
                 for _ in 0..range(&mut self.rngs.workload, 1, 8) {
                     self.publish(client, None);

@@ -184,7 +184,8 @@ impl Ledger {
                 "sequence {sequence} has the messages {} and {number}",
                 seen.message
             );
-            let rule = match self.messages[seen.message].batch.is_empty() {
+            let is_single = |number: usize| self.messages[number].batch.is_empty();
+            let rule = match is_single(seen.message) && is_single(number) {
                 true => Rule::Order,
                 false => Rule::Atomic,
             };
