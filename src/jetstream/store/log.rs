@@ -5,7 +5,7 @@
 
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
-use super::search::Matches;
+use super::search::{Matches, Verdicts};
 use super::segment::{self, Entry, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
@@ -166,6 +166,15 @@ impl Log {
     // Reading
 
     pub fn get(&mut self, sequence: Sequence) -> Lookup<'_> {
+        self.look_up(sequence, true)
+    }
+
+    /// The same for a message that was looked up just before. It is no further hit of the cache.
+    pub fn get_again(&mut self, sequence: Sequence) -> Lookup<'_> {
+        self.look_up(sequence, false)
+    }
+
+    fn look_up(&mut self, sequence: Sequence, is_counted: bool) -> Lookup<'_> {
         let Some(segment) = self
             .segments
             .index_of(sequence)
@@ -177,6 +186,10 @@ impl Log {
             return Lookup::Gone;
         };
         match (segment.read(entry), &mut self.files) {
+            (Some(message), Some(files)) if is_counted => {
+                files.cache.note_found();
+                Lookup::Ready(message)
+            }
             (Some(message), _) => Lookup::Ready(message),
             (None, Some(files)) => files.read(segment, sequence, entry.offset),
             (None, None) => Lookup::Gone,
@@ -228,9 +241,15 @@ impl Log {
         for (sequence, entry) in self.segments.after(count.next) {
             if matches.is_over() {
                 count.next = sequence;
+                count
+                    .verdicts
+                    .get_or_insert_with(|| Verdicts::before(self.next));
                 return None;
             }
-            count.found += u64::from(matches.includes(entry.subject()));
+            count.found += u64::from(match &mut count.verdicts {
+                Some(verdicts) => verdicts.include(sequence, entry.subject(), &mut matches),
+                None => matches.includes(entry.subject()),
+            });
         }
         count.next = self.next;
         Some(count.found)

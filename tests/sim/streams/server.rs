@@ -66,13 +66,13 @@ const CONNECT: &str =
     "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\n";
 
 impl Server {
-    pub(super) fn new(seed: u64, mutant: Mutant) -> Server {
+    pub(super) fn new(seed: u64, mutant: Mutant, cache_bytes_max: u64) -> Server {
         Server {
             shards: Vec::new(),
             sockets: Vec::new(),
             mailboxes: Vec::new(),
             disks: Disks::new(seed, mutant),
-            settings: settings_with_streams(),
+            settings: settings_with_streams(cache_bytes_max),
             connections: 0,
             moves: 0,
         }
@@ -170,6 +170,14 @@ impl Server {
         if let Some((shard, done)) = self.disks.work() {
             self.mailboxes[shard].push_back(Mail::Files(done));
         }
+    }
+
+    pub(super) fn has_chores(&self) -> bool {
+        self.shards.iter().any(Shard::has_chores)
+    }
+
+    pub(super) fn cache_bytes(&self) -> u64 {
+        self.settings.capacity.cache.used()
     }
 
     /// Whether nothing is on its way. Only the time may bring something new.
@@ -279,8 +287,7 @@ impl Server {
             true => count - 1,
             false => rngs.kernel.below(count),
         };
-        let bytes: Vec<u8> = to_server.iter().take(some as usize).copied().collect();
-        let taken = shard.receive(*id, &bytes);
+        let taken = shard.receive(*id, &to_server.make_contiguous()[..some as usize]);
         to_server.drain(..taken);
         let index = self.sockets[client].shard;
         while let Some(heavy) = self.shards[index].sends().next_heavy() {
@@ -332,7 +339,9 @@ impl Server {
         if !shard.sends().holds_back(id)
             && let Some(batch) = shard.sends().take_batch(id)
         {
-            socket.to_client.extend(batch.slices(0).flatten());
+            for slice in batch.slices(0) {
+                socket.to_client.extend_from_slice(slice);
+            }
             shard.sends().batch_progressed(id, batch.len());
             shard.sends().batch_finished(id, batch);
         }
