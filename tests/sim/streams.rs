@@ -10,7 +10,7 @@
 //! | file | what |
 //! |---|---|
 //! | `plan` | what kind of run a seed is |
-//! | `server`, `disks` | shards and their driver; files that outlive them |
+//! | `server`, `disks` | shards with disks; files that outlive them |
 //! | `client` | what clients send, and what they do with messages |
 //! | `ledger`, `consumer`, `other` | what clients know, and what follows from it |
 //! | `picture` | what the server shows at rest, compared with that |
@@ -47,7 +47,6 @@ mod world;
 
 use mutants::Mutant;
 use std::env;
-use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 use work::Work;
@@ -68,7 +67,7 @@ fn streams_keep_their_promises() {
     let mut all = Work::default();
     // A long run goes on after a failure, to find the others too.
     let mut failed = Vec::new();
-    for seed in seeds(&text("SIM_SEEDS")) {
+    for seed in crate::seeds(SEEDS) {
         match catch_unwind(|| run_or_panic(seed)) {
             Ok(work) => all.add(&work),
             Err(_) => failed.push(seed),
@@ -82,11 +81,6 @@ fn streams_keep_their_promises() {
     if text("SIM_SEEDS").is_empty() {
         all.assert_all_seen();
     }
-}
-
-fn seeds(wanted: &str) -> Range<u64> {
-    let (first, end) = wanted.split_once("..").unwrap_or(("0", wanted));
-    first.parse().unwrap_or(0)..end.parse().unwrap_or(SEEDS)
 }
 
 /// Runs a seed, and names it if it fails. A panic of the broker is a failure too.

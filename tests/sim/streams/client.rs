@@ -78,7 +78,7 @@ impl World {
     }
 
     fn say(&mut self, client: usize, text: &[u8]) {
-        self.server.sockets[client].to_server.extend(text);
+        self.server.host.sockets[client].to_server.extend(text);
     }
 
     /// Publishes with these headers, or without any.
@@ -411,7 +411,7 @@ impl World {
     /// A client handles what it has got.
     pub(super) fn listen(&mut self, client: usize) -> Checked {
         let mut heard = std::mem::take(&mut self.clients[client].unread);
-        heard.append(&mut self.server.sockets[client].to_client);
+        heard.append(&mut self.server.host.sockets[client].to_client);
         let mut left = &heard[..];
         loop {
             match read(left) {

@@ -118,7 +118,7 @@ impl World {
             self.check_cache()?;
         }
         self.work.add_all(&self.ledger);
-        self.work.moves = self.server.moves;
+        self.work.moves = self.server.host.moves;
         Ok(self.work)
     }
 
@@ -139,7 +139,7 @@ impl World {
             return self.restart(how);
         }
         if chance(&mut self.rngs.moves, self.ledger.plan.moves) {
-            self.server.perhaps_move(client, &mut self.rngs);
+            self.server.host.perhaps_move(client, &mut self.rngs);
         }
         if self.rngs.faults.below(100) == 0 {
             // The disk is ill for a while.
@@ -164,7 +164,7 @@ impl World {
             self.wall += u64::from(self.rngs.clock.below(1_200));
             self.wall -= 600;
             let wall = wall_clock(self.wall, self.ledger.now);
-            self.server.set_wall_clock(wall);
+            self.server.host.set_wall_clock(wall);
         }
     }
 
@@ -187,7 +187,7 @@ impl World {
         self.work.power_cuts += u64::from(how == End::PowerCut);
         // What the kernel has sent may still arrive, or a part of it.
         for client in 0..self.clients.len() {
-            let heard = &mut self.server.sockets[client].to_client;
+            let heard = &mut self.server.host.sockets[client].to_client;
             if chance(&mut self.rngs.kernel, 30) {
                 let count = u32::try_from(heard.len()).expect("short texts");
                 heard.truncate(self.rngs.kernel.below(count + 1) as usize);
@@ -235,7 +235,7 @@ impl World {
                 self.listen(client)?;
             }
             let is_quiet = self.server.is_quiet();
-            if !is_quiet || self.server.is_due(self.ledger.now) {
+            if !is_quiet || self.server.host.is_due(self.ledger.now) {
                 idle = if is_quiet { idle } else { 0 };
                 self.wait(Duration::from_micros(20));
                 continue;
@@ -304,7 +304,7 @@ impl World {
         ] {
             self.wait(Duration::from_secs(seconds));
             for _ in 0..REST_STEPS_MAX {
-                if !self.server.is_due(self.ledger.now) && !self.server.has_chores() {
+                if !self.server.host.is_due(self.ledger.now) && !self.server.has_chores() {
                     break;
                 }
                 self.server.all_turns(self.ledger.now, &mut self.rngs);
