@@ -1,7 +1,7 @@
 //! Strangers on the route port, and servers that lie, flood or stop reading. Clients and other
 //! servers must not notice.
 
-use crate::mesh::Kind::Trunkline;
+use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{Config, LONG, Mesh, QUIET, links, page, poll, received, say};
 use crate::support::peer::{Peer, connect_line, greeted, info_line, last_words};
 use crate::support::{RawClient, http};
@@ -300,5 +300,44 @@ fn a_flush_waits_for_two_round_trips_and_not_for_ever() {
             client.message().expect("the answer").body,
             answer.as_bytes()
         );
+    }
+}
+
+/// NATS advisory 2026-22 was of this kind: what a client says becomes part of a line on a link.
+#[test]
+fn no_word_of_a_client_breaks_a_link() {
+    let config = Config::more("max_control_line: 65535");
+    let words = [
+        "|", "+", "0", "a\rb", "\r", "a\0b", "a\u{b}b", "a\u{85}b", "a.*", ">", "a..b", "$SYS",
+    ];
+    let long = [4090, 32_000, 65_500].map(|len| "x".repeat(len));
+    for other in [Trunkline(1), NatsServer] {
+        let mesh = Mesh::start(&[Trunkline(2), other], |index| {
+            [config, Config::default()][index]
+        });
+        mesh.await_links(4);
+        let _listener = mesh.subscriber(1, QUIET, &[">", "> q", "* |", "* +"]);
+        mesh.settle(QUIET);
+        let numbers = || {
+            links(&mesh.servers[0])
+                .iter()
+                .map(|link| link["rid"].clone())
+                .collect::<Vec<_>>()
+        };
+        let before = numbers();
+        for word in words.into_iter().chain(long.iter().map(String::as_str)) {
+            for lines in [
+                format!("SUB {word} 1\r\nSUB a {word} 2\r\nSUB {word} {word} 3\r\n"),
+                format!("PUB {word} 1\r\nx\r\nPUB a {word} 1\r\nx\r\nPUB {word} {word} 0\r\n\r\n"),
+                format!("HPUB {word} 0 0\r\n\r\nHPUB a {word} 1 1\r\nx\r\n"),
+            ] {
+                let mut client = mesh.servers[0].join(QUIET);
+                // The server may close the client.
+                drop(client.send(format!("{lines}PING\r\n").as_bytes()));
+                while client.line().is_ok_and(|line| line != b"PONG\r\n") {}
+            }
+        }
+        mesh.settle(QUIET);
+        assert_eq!(numbers(), before);
     }
 }
