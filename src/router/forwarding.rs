@@ -302,6 +302,7 @@ impl<W: Watch> Delivering<'_, W> {
         writer::write_head(account, message, link.has_headers, head);
         // The other server would close the link for a longer line.
         let mut room = LINE_BYTES_MAX.checked_sub(head.len() + message.line_len as usize);
+        room = room.filter(|_| writer::are_words([account, message.subject, message.reply()]));
         let has_headers_too_many = message.header_len.is_some() && !link.has_headers;
         let each = head.len() + message.tail.len();
         let free = link

@@ -287,7 +287,11 @@ impl OpenLink {
         let fits =
             name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES <= LINE_BYTES_MAX;
         let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
-        if fits && !is_local && self.share.has(accounts.name(account)) {
+        if fits
+            && writer::are_words([name, pattern, queue])
+            && !is_local
+            && self.share.has(accounts.name(account))
+        {
             self.write(outboxes, |into| {
                 writer::write_interest(name, pattern, queue, weight, into);
             });

@@ -114,7 +114,7 @@ pub struct Counters {
     /// Messages that other servers have sent to this shard, and those put into its links.
     pub from_links: Traffic,
     pub to_links: Traffic,
-    /// Messages for which a link had no room, or whose control line is too long for a link.
+    /// Messages for which a link had no room, or whose control line cannot go on a link.
     pub dropped_link_full: u64,
 }
 

@@ -308,7 +308,8 @@ fn a_flush_waits_for_two_round_trips_and_not_for_ever() {
 fn no_word_of_a_client_breaks_a_link() {
     let config = Config::more("max_control_line: 65535");
     let words = [
-        "|", "+", "0", "a\rb", "\r", "a\0b", "a\u{b}b", "a\u{85}b", "a.*", ">", "a..b", "$SYS",
+        "|", "+", "0", "a\rb", "\r", "a\0b", "a\u{b}b", "\u{c}", "\rsecret", "a\u{85}b", "a.*",
+        ">", "a..b", "$SYS",
     ];
     let long = [4090, 32_000, 65_500].map(|len| "x".repeat(len));
     for other in [Trunkline(1), NatsServer] {
@@ -317,6 +318,7 @@ fn no_word_of_a_client_breaks_a_link() {
         });
         mesh.await_links(4);
         let _listener = mesh.subscriber(1, QUIET, &[">", "> q", "* |", "* +"]);
+        let mut secret = mesh.subscriber(1, QUIET, &["secret"]);
         mesh.settle(QUIET);
         let numbers = || {
             links(&mesh.servers[0])
@@ -339,5 +341,6 @@ fn no_word_of_a_client_breaks_a_link() {
         }
         mesh.settle(QUIET);
         assert_eq!(numbers(), before);
+        assert_eq!(received(&mut secret), []);
     }
 }

@@ -70,7 +70,10 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
         };
     };
     let line = &bytes[..=feed];
-    let mut words = Words(line[..feed].trim_ascii_end());
+    let text = &line[..feed];
+    let mut words = Words(without_last_blanks(
+        text.strip_suffix(b"\r").unwrap_or(text),
+    ));
     let op = match &words.verb() {
         b"RMSG\0\0\0\0" => return message(bytes, line, words, false, limits),
         b"HMSG\0\0\0\0" => return message(bytes, line, words, true, limits),
@@ -254,13 +257,8 @@ impl<'a> Words<'a> {
     #[inline]
     fn last(&mut self) -> Result<&'a [u8], RouteError> {
         let blank = self.0.iter().rposition(|byte| is_blank(*byte));
-        let (mut rest, word) = self.0.split_at(blank.map_or(0, |blank| blank + 1));
-        while let [before @ .., last] = rest
-            && is_blank(*last)
-        {
-            rest = before;
-        }
-        self.0 = rest;
+        let (rest, word) = self.0.split_at(blank.map_or(0, |blank| blank + 1));
+        self.0 = without_last_blanks(rest);
         present(word)
     }
 }
@@ -284,8 +282,20 @@ fn without_blanks(mut text: &[u8]) -> &[u8] {
 }
 
 #[inline]
+fn without_last_blanks(mut text: &[u8]) -> &[u8] {
+    while let [rest @ .., last] = text
+        && is_blank(*last)
+    {
+        text = rest;
+    }
+    text
+}
+
+/// nats-server also splits at a CR here. But its clients can put one into a subject, and so could
+/// choose the arguments of a line.
+#[inline]
 pub(super) fn is_blank(byte: u8) -> bool {
-    matches!(byte, b' ' | b'\t' | b'\r')
+    matches!(byte, b' ' | b'\t')
 }
 
 /// A number of one to nine digits.
