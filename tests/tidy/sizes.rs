@@ -12,6 +12,7 @@ pub(crate) const FIELDS_MAX: usize = 20;
 
 /// Types that may be larger: folder of `src`, name, and the reason.
 pub(crate) const LARGE_TYPES: &[(&str, &str, &str)] = &[
+    ("config", "Cluster", "one field for each key of the block"),
     (
         "jetstream",
         "ConsumerConfig",
