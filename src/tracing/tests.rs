@@ -397,7 +397,7 @@ fn traces_that_wait_have_a_limit_in_bytes() {
     let value = "h".repeat(64 * 1024);
     routers.headers = BTreeMap::from([("Key".to_owned(), vec![value])]);
     routers.subscribe(1, OTHER, "a", "");
-    let room = TRACES_WAITING_BYTES_MAX / (64 * 1024) - 1;
+    let room = TRACES_WAITING_BYTES_MAX / (64 * 1024 + size_of::<Trace>() + 128);
     for _ in 0..room {
         routers.publish("a", false);
     }
