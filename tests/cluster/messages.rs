@@ -4,6 +4,7 @@ use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::page;
 use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, poll, received, say, user};
 use crate::support::RawClient;
+use crate::support::peer::last_words;
 use std::collections::BTreeSet;
 
 fn sids(client: &mut RawClient) -> Vec<String> {
@@ -163,7 +164,7 @@ fn interest_that_ends_is_taken_back_from_all_servers() {
         say(first, "UNSUB plain\r\nUNSUB queued/q\r\n");
         first.sync().expect("the server answers");
         second.finish_sending().expect("the connection is open");
-        second.end().expect("the server closes it");
+        last_words(second);
         mesh.settle(QUIET);
         let mut requester = mesh.subscriber(1, QUIET, &["inbox"]);
         for subject in ["plain", "queued"] {

@@ -11,7 +11,8 @@ fn slow_page_readers() {
     let long = "x".repeat(500);
     let subscriptions = lines(20_000, |number| format!("SUB {long}.{number} {number}"));
     let attack = Attack::named("300 connections ask for a `/connz` of 10 MB and read nothing");
-    attack.run(|target| {
+    // Pages that are being sent may take 256 MiB together, beside the one that is being made.
+    attack.may_grow_by_mib(448).run(|target| {
         let mut client = target.join();
         client.send(&subscriptions).expect("the server reads");
         target.settle(&mut client).expect("the server answers");
