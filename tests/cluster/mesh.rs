@@ -146,7 +146,10 @@ impl Mesh {
                 .map(|one| links(one).len())
                 .collect::<Vec<_>>()
         };
-        let is_complete = || counts().iter().all(|count| *count == wanted);
+        // The shards have a link before the rest of the server is told of it.
+        let is_told = |one: &Server| page(one, "/varz")["routes"] == wanted;
+        let is_complete =
+            || counts().iter().all(|count| *count == wanted) && self.servers.iter().all(is_told);
         assert!(
             poll(is_complete),
             "{:?} links instead of {wanted}",

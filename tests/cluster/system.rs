@@ -96,6 +96,7 @@ fn the_clients_of_a_killed_server_are_forgotten() {
         let mut mesh = Mesh::start(&[other], |_| Config::more(ACCOUNTS));
         let _clients = [0, 0].map(|index| mesh.subscriber(index, &user("l"), &["x"]));
         mesh.add(Trunkline(2), Config::more(ACCOUNTS));
+        mesh.await_links(4);
         // The new server asks for the counts: no client of the other one comes or goes.
         await_counts(&mesh.servers[1]);
         assert!(try_join(&mesh.servers[1]).is_none(), "{other:?}");
