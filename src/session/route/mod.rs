@@ -1,5 +1,5 @@
 //! A link to another server of the cluster, after its handshake. *Hot path:
-//! [`Route::handle_all`].*
+//! `Route::handle_all`.*
 //!
 //! The link tells the other server all subscriptions of this one, in slices. The router tells it of
 //! later changes, and writes its messages (`router::links`, `router::forwarding`).

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Invariants
-//! - No block is larger than [`BLOCK_BYTES_MAX`], compressed or plain. A chunk that says otherwise
+//! - No block is larger than `BLOCK_BYTES_MAX`, compressed or plain. A chunk that says otherwise
 //!   is refused before its bytes are kept.
 //! - Each block is paid for, and the next one is not decoded before the session has taken it all.
 
