@@ -76,6 +76,8 @@ static PARTS: LazyLock<Parts> = LazyLock::new(|| {
         key: made.signing_key.serialize_pem(),
     };
     let tls = Tls {
+        checks_known_urls: false,
+        insecure: false,
         certificates: vec![CertificateFiles {
             certificate: "certificate".into(),
             key: "key".into(),

@@ -108,6 +108,8 @@ fn options(input: &Input<'_>) -> Options {
         password: Secret::new(input.passwords[0]),
     };
     let tls = Tls {
+        checks_known_urls: false,
+        insecure: false,
         certificates: Vec::new(),
         ca_file: None,
         verify: true,
