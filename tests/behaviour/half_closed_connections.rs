@@ -220,8 +220,9 @@ fn a_client_that_does_not_read_is_closed(shards: u32) {
     reader.finish_sending().expect("the connection is open");
     let is_gone = || server.open_files() <= base;
     assert!(wait_until(TEST_TIMEOUT, is_gone), "it keeps its descriptor");
+    // The broker's second counts from the start of a turn, which may be before `start`.
     assert!(
-        start.elapsed() >= Duration::from_millis(900),
+        start.elapsed() >= Duration::from_millis(500),
         "it had a moment to read: {:?}",
         start.elapsed()
     );

@@ -316,10 +316,15 @@ impl Server {
         line.split_whitespace().nth(1)?.parse().ok()
     }
 
-    /// Open file descriptors of the process.
+    /// The number of open file descriptors, without those of `/proc` and `/sys`. The broker opens
+    /// these for a moment again and again, so they would change the count by chance.
     pub(crate) fn open_files(&self) -> usize {
-        let files = fs::read_dir(format!("/proc/{}/fd", self.pid()));
-        files.expect("the server runs").count()
+        let files = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("the server runs");
+        files
+            .flatten()
+            .filter_map(|file| fs::read_link(file.path()).ok())
+            .filter(|target| !target.starts_with("/proc") && !target.starts_with("/sys"))
+            .count()
     }
 
     /// How often the threads have slept so far, by thread name.
