@@ -332,7 +332,10 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
             ack(world, model, &numbers, body);
         }
         Operation::Leave(index) => {
-            if let Some(request) = model.requests.get_mut(index.index(5)) {
+            // The two notice at different times that a client has gone. So they would disagree on
+            // whether its request still expires, and ends the impatient ones.
+            let request = model.requests.get_mut(index.index(5));
+            if let Some(request) = request.filter(|request| request.expires.is_none()) {
                 request.is_heard = false;
                 world.gone.0.insert(request.id);
             }

@@ -279,10 +279,13 @@ impl Model {
             self.again(sequence);
         }
         let has_expired = |request: &Request| request.expires.is_some_and(|expires| expires <= now);
+        // While the clients have all that they may, the end of one request ends the impatient ones.
+        let is_blocked = self.is_full() && self.queue.is_empty();
+        let has_timer = self.requests.iter().any(has_expired);
         let expired = self.requests.iter().filter(|request| has_expired(request));
         self.ended.extend(expired.map(|request| (request.id, 408)));
         self.requests.retain(|request| !has_expired(request));
-        if self.deliver() {
+        if self.deliver() || is_blocked && has_timer {
             let ends = |request: &Request| {
                 request.no_wait && (request.expires.is_none() || request.has_got_some)
             };
@@ -290,6 +293,12 @@ impl Model {
             self.ended.extend(ended.map(|request| (request.id, 404)));
             self.requests.retain(|request| !ends(request));
         }
+    }
+
+    /// Whether the clients have as many messages as allowed.
+    fn is_full(&self) -> bool {
+        let expects_acks = self.settings.ack_policy != AckPolicy::None;
+        expects_acks && self.memory.pending.len() >= self.settings.max_ack_pending
     }
 
     /// Returns whether there are no further messages, or no requests.
@@ -304,8 +313,7 @@ impl Model {
             }
             let is_again = !self.queue.is_empty();
             let expects_acks = self.settings.ack_policy != AckPolicy::None;
-            let is_full = self.memory.pending.len() >= self.settings.max_ack_pending;
-            if !is_again && expects_acks && is_full {
+            if !is_again && self.is_full() {
                 return false;
             }
             let left = self.left();
