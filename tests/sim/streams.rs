@@ -83,6 +83,15 @@ fn streams_keep_their_promises() {
     }
 }
 
+/// A change of the clients or of the plans gives these seeds other runs. The tests of
+/// `jetstream::home` have the mistakes that a short dialogue can show.
+#[test]
+fn seeds_that_have_found_mistakes_pass() {
+    for seed in [19782, 30231, 49032, 68162, 74259] {
+        run_or_panic(seed);
+    }
+}
+
 /// Runs a seed, and names it if it fails. A panic of the broker is a failure too.
 fn run_or_panic(seed: u64) -> Work {
     let mut world = World::new(seed, Mutant::None);

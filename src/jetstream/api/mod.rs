@@ -21,8 +21,8 @@ pub use consumers::{
 };
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
-    AccountInfo, AccountStats, ApiCounts, Cluster, Info, InfoRequest, List, NamesRequest, Page,
-    StreamInfo, StreamState, Tier,
+    AccountInfo, AccountStats, ApiCounts, Cluster, Info, InfoRequest, List, Lost, NamesRequest,
+    Page, StreamInfo, StreamState, Tier,
 };
 
 /// What answers tell of the server, and how it reads requests.

@@ -2,7 +2,7 @@
 
 use crate::jetstream::config::{AccountLimits, StreamConfig};
 use crate::jetstream::json::{Time, is_default};
-use crate::jetstream::store::LogState;
+use crate::jetstream::store::{LogState, Report};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -94,7 +94,30 @@ pub struct StreamState {
     pub num_deleted: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub deleted: Vec<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Lost>,
     pub consumer_count: usize,
+}
+
+/// What damage of the files has cost a stream (nats-server `LostStreamData`).
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Lost {
+    /// The first sequences. The log of the server names all.
+    pub msgs: Vec<u64>,
+    pub bytes: u64,
+}
+
+/// Lost sequences in one answer. nats-server has no limit.
+const LOST_SHOWN: usize = 1024;
+
+impl Lost {
+    pub fn new(report: &Report) -> Lost {
+        let sequences = report.lost.iter().cloned().flatten();
+        Lost {
+            msgs: sequences.take(LOST_SHOWN).collect(),
+            bytes: report.damaged.iter().map(|(_, bytes)| bytes).sum(),
+        }
+    }
 }
 
 impl StreamState {

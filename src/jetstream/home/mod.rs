@@ -320,6 +320,10 @@ impl Home {
                 self.agenda.last_speaker = Some(key);
                 return self.streams.get_mut(key)?.stream.next_message();
             }
+            let held = self.streams.get_mut(key);
+            if held.is_some_and(|held| held.stream.has_caught_up()) {
+                self.agenda.busy.add(key);
+            }
             self.agenda.speaking.take();
         }
     }

@@ -5,6 +5,7 @@ use crate::jetstream::api::ConsumerInfo;
 use crate::jetstream::capacity::Capacity;
 use crate::jetstream::config::ServerLimits;
 use crate::jetstream::json::UnknownFields;
+use crate::jetstream::store::FileError;
 use crate::jetstream::store::{
     Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work,
 };
@@ -20,6 +21,8 @@ use std::time::Duration;
 struct Disk {
     files: BTreeMap<FileNumber, Vec<u8>>,
     directory: Option<Arc<StreamDirectory>>,
+    /// Where the last write has ended.
+    end: usize,
 }
 
 /// Subjects with a subscriber.
@@ -33,6 +36,8 @@ struct World {
     disk: Disk,
     /// Whether file orders are done.
     is_disk_idle: bool,
+    /// Whether all file orders but reads fail.
+    is_disk_full: bool,
     time: Moment,
 }
 
@@ -58,6 +63,7 @@ impl Disk {
                 let (start, content) = (*offset as usize, pieces.concat());
                 file.resize(file.len().max(start + content.len()), 0);
                 file[start..start + content.len()].copy_from_slice(&content);
+                self.end = start + content.len();
             }
             Work::Read { offset, bytes } => {
                 let start = (*offset as usize).min(file.len());
@@ -78,6 +84,11 @@ impl Disk {
             Work::Sync | Work::SyncDirectory | Work::Quarantine => {}
         }
         Bytes::new()
+    }
+
+    /// Changes the checksum of the record at `offset` of the first file.
+    fn damage_record(&mut self, offset: usize) {
+        self.files.values_mut().next().expect("a file")[offset + 4] ^= 1;
     }
 
     /// Opens the log, as the server does at its start.
@@ -114,6 +125,7 @@ impl World {
             clients: Clients(clients.into()),
             disk: Disk::default(),
             is_disk_idle: false,
+            is_disk_full: false,
             time: Moment {
                 now: Now::ZERO,
                 wall: 1_800_000_000_000_000_000,
@@ -194,8 +206,11 @@ impl World {
             while !self.is_disk_idle
                 && let Some((stream, order)) = self.home.next_order()
             {
-                let result = self.disk.work(&order);
-                self.home.file_done(stream, order.ticket, Ok(result));
+                let result = match self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
+                    true => Err(FileError::Full),
+                    false => Ok(self.disk.work(&order)),
+                };
+                self.home.file_done(stream, order.ticket, result);
                 has_news = true;
             }
             if self.home.next_time() <= self.time.now {
@@ -262,6 +277,88 @@ fn an_acknowledgement_waits_for_the_disk() {
     assert!(world.wait(1000).is_empty());
     world.is_disk_idle = false;
     assert_eq!(world.heard(), [r#"inbox|||{"stream":"S","seq":1}"#]);
+}
+
+/// The message `1` is durable. The message `2` waits for the disk, which is full.
+fn with_full_disk() -> World {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","allow_direct":true"#);
+    world.ask("a.1", "1");
+    world.is_disk_full = true;
+    assert!(world.ask("a.2", "2").is_empty());
+    world
+}
+
+#[test]
+fn a_repeated_change_waits_for_a_full_disk() {
+    let mut world = with_full_disk();
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"c","ack_policy":"explicit"}}"#;
+    for (subject, body) in [("STREAM.PURGE.S", ""), ("CONSUMER.CREATE.S.c", consumer)] {
+        for _ in 0..2 {
+            let answers = world.ask(&format!("$JS.API.{subject}"), body);
+            assert!(answers.is_empty(), "{answers:?}");
+        }
+    }
+    assert!(world.info().contains(r#""messages":0,"#));
+    assert!(world.ask("a.3", "3").concat().contains("10023"));
+    world.is_disk_full = false;
+    assert_eq!(world.wait(1000).len(), 5);
+}
+
+#[test]
+fn a_full_disk_shows_durable_messages_only() {
+    let mut world = with_full_disk();
+    for subject in ["$JS.API.STREAM.MSG.GET.S", "$JS.API.DIRECT.GET.S"] {
+        assert_eq!(world.ask(subject, r#"{"seq":1}"#).len(), 1);
+        assert!(world.ask(subject, r#"{"seq":2}"#).is_empty());
+    }
+}
+
+#[test]
+fn the_end_of_a_batch_follows_its_messages_on_a_full_disk() {
+    let mut world = with_full_disk();
+    let mut heard = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":1,"batch":9}"#);
+    world.is_disk_full = false;
+    heard.extend(world.wait(1000));
+    let end = heard.iter().position(|one| one.contains("204 EOB"));
+    assert_eq!((end, heard.len()), (Some(3), 4), "{heard:?}");
+}
+
+#[test]
+fn damage_is_shown_in_the_state() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream("");
+    world.ask("a.1", "first");
+    let second = world.disk.end;
+    world.ask("a.1", "second");
+    world.ask("a.1", "third");
+    assert!(!world.info().contains("lost"));
+    world.disk.damage_record(second);
+    world.restart();
+    let info = world.info();
+    assert!(info.contains(r#""lost":{"msgs":[2],"bytes":43}"#), "{info}");
+}
+
+#[test]
+fn damage_costs_no_valid_message_where_new_ones_are_discarded() {
+    let mut world = World::new(AccountLimits::default());
+    let limits = |max: u32| format!(r#","discard":"new","max_msgs":{max}"#);
+    world.create_stream(&limits(2));
+    world.ask("a.1", "first");
+    world.ask("a.1", "second");
+    let removal = world.disk.end;
+    world.ask(
+        "$JS.API.STREAM.MSG.DELETE.S",
+        r#"{"seq":2,"no_erase":true}"#,
+    );
+    world.ask("a.1", "third");
+    world.disk.damage_record(removal);
+    world.restart();
+    assert!(world.info().contains(r#""messages":3,"#));
+    // An update enforces the limits, as in nats-server.
+    let body = format!(r#"{{"name":"S","subjects":["a.>"]{}}}"#, limits(1));
+    let updated = world.ask("$JS.API.STREAM.UPDATE.S", &body).concat();
+    assert!(updated.contains(r#""messages":1,"#), "{updated}");
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub(super) struct Cache {
     bytes: u64,
     /// Pieces that the present lap has not visited. 0: no lap has begun.
     unvisited: usize,
+    /// The present lap has begun for [`Shortage::None`].
+    is_round: bool,
     /// What the next reads may take together, beyond the messages that are asked for.
     pub(super) room: usize,
     /// Reads that have ended, and whose messages were not looked up again.
@@ -54,6 +56,7 @@ impl Default for Cache {
             pieces: VecDeque::new(),
             bytes: 0,
             unvisited: 0,
+            is_round: false,
             room: PIECE_BYTES,
             misses: 0,
             hits: 0,
@@ -107,8 +110,10 @@ impl Cache {
         wanted: u64,
         mut free: impl FnMut(FileNumber, &Range<u32>) -> bool,
     ) -> bool {
-        if self.unvisited == 0 {
-            self.unvisited = self.pieces.len();
+        // A round visits all pieces, not just the rest of a lap that has freed enough.
+        let is_round = wanted == u64::MAX;
+        if self.unvisited == 0 || is_round && !self.is_round {
+            (self.unvisited, self.is_round) = (self.pieces.len(), is_round);
         }
         let (goal, mut freed) = (self.bytes.checked_sub(wanted), 0);
         for _ in 0..self.unvisited.min(VISITS_A_SLICE) {
@@ -216,6 +221,14 @@ mod tests {
         assert_eq!((cache.unvisited, cache.bytes), (0, PIECE));
         assert!(cache.visit(u64::MAX, |_, _| false));
         assert_eq!(cache.bytes, PIECE);
+    }
+
+    #[test]
+    fn a_round_visits_all_pieces() {
+        let mut cache = with_pieces(4);
+        assert!(!cache.visit(PIECE, |file, _| file.0 == 3));
+        assert!(cache.visit(u64::MAX, |_, _| true));
+        assert_eq!(cache.bytes, 0);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use super::record::Salt;
 use super::segment::SegmentFile;
 use super::states::States;
 use super::waves::{Wave, Waves};
-use super::{Log, Sequence};
+use super::{Log, Report, Sequence};
 use crate::base::rng::Rng;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -42,6 +42,8 @@ pub(super) struct Files {
     pub(super) compactor: Compactor,
     /// Messages that cannot be read, and whether another attempt may help.
     pub(super) damaged: BTreeMap<Sequence, bool>,
+    /// The damage that was found when the log was opened.
+    pub(super) report: Option<Box<Report>>,
     /// Reads that failed, one after the other.
     pub(super) failed_reads: u32,
     pub(super) erasures: Erasures,
@@ -103,6 +105,7 @@ impl Files {
             emptied: Emptied::default(),
             compactor: Compactor::default(),
             damaged: BTreeMap::new(),
+            report: None,
             failed_reads: 0,
             erasures: Erasures::default(),
             is_deleted: false,
@@ -268,11 +271,17 @@ impl Log {
         }
     }
 
+    /// The damage that was found when the log was opened, if any.
+    pub fn damage(&self) -> Option<&Report> {
+        self.files.as_ref()?.report.as_deref()
+    }
+
     /// The log is as its files have it, and these are durable.
-    pub(super) fn is_opened(&mut self, next_ticket: u64) {
+    pub(super) fn is_opened(&mut self, next_ticket: u64, report: &Report) {
         let Some(files) = &mut self.files else {
             return;
         };
+        files.report = (*report != Report::default()).then(|| Box::new(report.clone()));
         files.orders.set_next_ticket(next_ticket);
         files.waves.begin_after(self.next, self.last_time);
         for segment in self.segments.iter() {

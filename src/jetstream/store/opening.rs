@@ -517,7 +517,7 @@ impl Opening {
                         let file = files.next_file();
                         log.segments.push_back(Segment::new(log.next, Some(file)));
                     }
-                    log.is_opened(self.next_ticket);
+                    log.is_opened(self.next_ticket, &self.report);
                     return Step::Done(Box::new(Opened {
                         log,
                         states: std::mem::take(&mut self.states),

@@ -129,7 +129,12 @@ impl Stream {
             }
             _ => api::answer(answer, Ok(self.reset_consumer(request)?)),
         };
-        self.answer(request.reply, b"", &payload);
+        match kind {
+            Kind::ConsumerNames | Kind::ConsumerList | Kind::ConsumerInfo => {
+                self.inform(request.reply, b"", &payload);
+            }
+            _ => self.answer(request.reply, b"", &payload),
+        }
         Ok(())
     }
 

@@ -398,6 +398,9 @@ impl Stream {
             self.consumers.wakes.pop_first();
             self.consumers.wake(key);
         }
+        if self.draft.is_behind {
+            return Rest::Reading;
+        }
         self.consumers.wants_durable = false;
         let mut rest = Rest::Idle;
         for _ in 0..self.consumers.ready.len().min(CONSUMERS_A_SLICE) {

@@ -136,7 +136,7 @@ impl DirectGet {
                 };
                 match stream.send(to, sequence, *no_headers, None) {
                     Outcome::Reading => return Rest::Reading,
-                    Outcome::Gone => stream.answer(to, NOT_FOUND, b""),
+                    Outcome::Gone => stream.inform(to, NOT_FOUND, b""),
                     Outcome::Sent(_) => {}
                 }
                 Rest::Idle
@@ -243,7 +243,7 @@ impl Batch {
                     return Rest::More;
                 }
                 Found::End if self.sent.last == 0 => {
-                    stream.answer(to, NOT_FOUND, b"");
+                    stream.inform(to, NOT_FOUND, b"");
                     return Rest::Idle;
                 }
                 Found::End => return self.end(stream, to, pending),
@@ -327,7 +327,7 @@ impl Lasts {
                     self.subjects.pop();
                 }
                 if self.found.len() > LASTS_MAX {
-                    stream.answer(to, TOO_MANY, b"");
+                    stream.inform(to, TOO_MANY, b"");
                     return Rest::Idle;
                 }
             }
@@ -390,7 +390,7 @@ impl Lasts {
 
     fn begin(&mut self, stream: &mut Stream, to: &[u8]) -> Rest {
         if self.found.is_empty() {
-            stream.answer(to, NO_RESULTS, b"");
+            stream.inform(to, NO_RESULTS, b"");
             return Rest::Idle;
         }
         self.found.make_contiguous().sort_unstable();

@@ -105,7 +105,12 @@ pub(super) struct Get {
 
 impl Get {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let shown = match self.search.run(&stream.log) {
+        let found = self.search.run(&stream.log);
+        let is_durable = match found {
+            Found::Message(sequence) => stream.log.position_of(sequence) <= stream.log.durable(),
+            _ => true,
+        };
+        let shown = match found {
             Found::More(_) => return Rest::More,
             Found::End => Err(NO_MESSAGE_FOUND),
             Found::Message(sequence) => match stream.log.get(sequence) {
@@ -116,7 +121,10 @@ impl Get {
         };
         stream.refusals += u64::from(shown.is_err());
         let payload = api::answer(self.answer, shown);
-        stream.answer(&self.to, b"", &payload);
+        match is_durable {
+            true => stream.inform(&self.to, b"", &payload),
+            false => stream.answer(&self.to, b"", &payload),
+        }
         Rest::Idle
     }
 }

@@ -3,6 +3,7 @@
 use super::Stream;
 use super::get::filter;
 use super::job::{Job, Rest};
+use crate::jetstream::api::Lost;
 use crate::jetstream::api::{
     self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState,
 };
@@ -83,7 +84,10 @@ impl Show {
                 api::answer(self.answer, Ok(Some(info)))
             }
         };
-        stream.answer(&self.to, b"", &payload);
+        match self.kind {
+            Kind::StreamInfo => stream.inform(&self.to, b"", &payload),
+            _ => stream.answer(&self.to, b"", &payload),
+        }
         Rest::Idle
     }
 
@@ -164,7 +168,10 @@ impl Stream {
         StreamInfo {
             config: self.config.clone(),
             created: self.created,
-            state: StreamState::new(&self.state(), self.consumers.len()),
+            state: StreamState {
+                lost: self.log.damage().map(Lost::new),
+                ..StreamState::new(&self.state(), self.consumers.len())
+            },
             domain: self.server.domain.clone(),
             cluster: None,
             time: Time::since_epoch(now),

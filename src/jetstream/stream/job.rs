@@ -23,6 +23,8 @@ pub enum Rest {
 #[derive(Debug)]
 pub(super) enum Job {
     Purge(Box<Purge>),
+    /// Removes the oldest messages beyond the limits.
+    Trim,
     TrimSubjects(TrimSubjects),
     Release(Release),
     Get(Box<Get>),
@@ -36,6 +38,7 @@ impl Job {
     fn run(&mut self, stream: &mut Stream) -> Rest {
         match self {
             Job::Purge(job) => job.run(stream),
+            Job::Trim => stream.remove_beyond_limits(),
             Job::TrimSubjects(job) => job.run(stream),
             Job::Release(job) => job.run(stream),
             Job::Get(job) => job.run(stream),
@@ -48,7 +51,7 @@ impl Job {
 
     /// Whether it enforces a new configuration. Answers that show the stream wait for it.
     pub(super) fn is_change(&self) -> bool {
-        matches!(self, Job::TrimSubjects(_) | Job::Release(_))
+        matches!(self, Job::Trim | Job::TrimSubjects(_) | Job::Release(_))
     }
 }
 

@@ -11,7 +11,8 @@
 //! - [`Stream::next_message`] has what may leave.
 //!
 //! Invariants
-//! - Nothing is said to a client before the log is durable up to what it states.
+//! - Nothing is said to a client before the log is durable up to what it states. Only while the
+//!   disk takes nothing, refusals and reports show what is in memory.
 //! - One call does a limited amount of work. Removing many messages goes on in the next slices.
 //! - Only `Stream::remove` removes messages.
 
@@ -44,7 +45,7 @@ mod view;
 
 use super::answers::{Answer, Answers};
 use super::api::Server;
-use super::config::{AccountLimits, Retention, StreamConfig};
+use super::config::{AccountLimits, Discard, Retention, StreamConfig};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
 use super::errors::ApiError;
 use super::json::{self, Time};
@@ -113,8 +114,6 @@ pub struct Stream {
     consumers: Consumers,
     /// Of the present call.
     time: Moment,
-    /// The end of the log before the last message or request.
-    end_before: Position,
     /// The name of a subject, for a moment.
     name: Vec<u8>,
     draft: Draft,
@@ -173,7 +172,6 @@ impl Stream {
                 now: Now::ZERO,
                 wall: 0,
             },
-            end_before: Position::default(),
             name: Vec::new(),
             draft: Draft::default(),
             refusals: 0,
@@ -243,6 +241,9 @@ impl Stream {
         if self.config.max_msgs_per_subject != old.max_msgs_per_subject {
             let trim = TrimSubjects::default();
             self.jobs.push_back(Job::TrimSubjects(trim));
+        }
+        if self.config.discard == Discard::New {
+            self.jobs.push_back(Job::Trim);
         }
         if self.config.retention != old.retention {
             let state = self.state();
@@ -322,26 +323,31 @@ impl Stream {
         self.log.state()
     }
 
-    /// Says something to a client that rests on everything so far.
+    /// Says something to a client that rests on everything so far. A request that finds its change
+    /// made already rests on the earlier one, so it waits too.
     fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if to.is_empty() {
-            return;
+        let answer = Answer {
+            to,
+            headers,
+            payload,
+        };
+        if !to.is_empty() {
+            self.answers.push(self.log.end(), answer);
+        }
+    }
+
+    /// The same for a refusal or a report, which promises nothing. It does not wait for a disk that
+    /// takes nothing: clients should learn of the fault, and see the stream.
+    fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        if self.log.fault().is_none() || to.is_empty() {
+            return self.answer(to, headers, payload);
         }
         let answer = Answer {
             to,
             headers,
             payload,
         };
-        match self.is_stuck() {
-            true => self.reads.push(Position::default(), answer),
-            false => self.answers.push(self.log.end(), answer),
-        }
-    }
-
-    /// Whether the disk takes nothing, and the present call has changed nothing. Then its answer
-    /// does not wait for the disk: clients should learn of the fault, and see the stream.
-    fn is_stuck(&self) -> bool {
-        self.log.fault().is_some() && self.log.end() == self.end_before
+        self.reads.push(Position::default(), answer);
     }
 }
 

@@ -27,6 +27,9 @@ pub(super) struct Draft {
     next: Option<FromConsumer>,
     /// The last one, which its message borrows.
     last: Option<FromConsumer>,
+    /// A delivery has had to be read again, because the cache has freed it. The consumers wait
+    /// until all deliveries have left. Otherwise they would count further ones that only wait here.
+    pub(super) is_behind: bool,
     reply: Vec<u8>,
     headers: Vec<u8>,
 }
@@ -55,7 +58,7 @@ impl Stream {
                 let is_there = match self.log.get_again(delivery.numbers.stream_sequence) {
                     Lookup::Ready(_) => true,
                     Lookup::Reading => {
-                        self.draft.next = Some(next);
+                        (self.draft.next, self.draft.is_behind) = (Some(next), true);
                         return false;
                     }
                     // The consumer has heard of its removal.
@@ -69,6 +72,12 @@ impl Stream {
             return true;
         }
         false
+    }
+
+    /// Whether the consumers have waited for deliveries that have left now. To be asked when
+    /// [`Stream::has_message`] says no. Then [`Stream::run_consumers`] has work.
+    pub fn has_caught_up(&mut self) -> bool {
+        self.draft.next.is_none() && std::mem::take(&mut self.draft.is_behind)
     }
 
     /// The next message that may leave, if it is an answer for such a reply subject: that subject,

@@ -70,7 +70,6 @@ impl Stream {
     /// [`Stream::run`].
     pub fn publish(&mut self, message: &Publication<'_>, room: &Room, time: Moment) {
         self.time = time;
-        self.end_before = self.log.end();
         if self.log.waiting_bytes() > WAITING_BYTES_MAX {
             return self.refuse_busy(message);
         }
@@ -86,7 +85,7 @@ impl Stream {
         }
         let is_stored = match &result {
             Ok(accepted) => *accepted != Accepted::Waiting,
-            Err(_) => !self.is_stuck(),
+            Err(_) => self.log.fault().is_none(),
         };
         let (answers, rests_on) = match is_stored {
             true => (&mut self.answers, self.log.end()),
@@ -141,7 +140,7 @@ impl Stream {
         };
         let payload = json::write(&refusal);
         let headers = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
-        self.answer(message.reply, headers, &payload);
+        self.inform(message.reply, headers, &payload);
     }
 
     pub(super) fn accept(

@@ -29,7 +29,6 @@ impl Stream {
     /// Takes a request. Its answer may need further slices of [`Stream::run`].
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.time = time;
-        self.end_before = self.log.end();
         let kind = request.call.kind;
         if matches!(kind, Kind::DirectGet | Kind::DirectGetLast) {
             return self.get_directly(request);
@@ -46,7 +45,7 @@ impl Stream {
             // nats-server does not count this one.
             self.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
             let payload = refusal(&request.call, error);
-            self.answer(request.reply, b"", &payload);
+            self.inform(request.reply, b"", &payload);
         }
     }
 
@@ -136,7 +135,7 @@ impl Stream {
             }
             Err(status) => {
                 let headers = format!("NATS/1.0 {status}\r\n\r\n");
-                self.answer(request.reply, headers.as_bytes(), b"");
+                self.inform(request.reply, headers.as_bytes(), b"");
             }
         }
     }

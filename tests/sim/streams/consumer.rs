@@ -51,7 +51,10 @@ struct Acks {
 #[derive(Clone, Copy, Debug)]
 struct Delivered {
     life: u32,
+    /// The highest count. Deliveries to different clients may arrive in any order.
     times: u64,
+    /// The server has crashed since. It may have counted deliveries that never arrived.
+    has_crashed: bool,
     /// Earlier it must not come again, but for those that clients have asked for.
     not_before: Now,
     /// So many times, and since when.
@@ -133,9 +136,9 @@ impl Consumer {
 
     /// Whether the message needs no further delivery.
     pub(super) fn is_done_with(&self, sequence: u64) -> bool {
-        let times = self.delivered.get(&sequence).map_or(0, |known| known.times);
         let max = self.plan.max_deliver;
-        self.has_acked(sequence) || (max > 0 && times >= max)
+        let is_used_up = |known: &Delivered| max > 0 && (known.times >= max || known.has_crashed);
+        self.has_acked(sequence) || self.delivered.get(&sequence).is_some_and(is_used_up)
     }
 
     /// Messages that have come more than once.
@@ -206,7 +209,8 @@ impl Consumer {
         }
         let delivered = Delivered {
             life: life.number,
-            times,
+            times: before.map_or(times, |before| before.times.max(times)),
+            has_crashed: false,
             not_before: earliest.after(wait),
             asked_for,
         };
@@ -258,6 +262,13 @@ impl Consumer {
     pub(super) fn rested(&mut self) {
         self.settled.append(&mut self.heard);
         self.settled.append(&mut self.confirmed);
+    }
+
+    /// The server ends while deliveries may be on their way.
+    pub(super) fn crashed(&mut self) {
+        for delivered in self.delivered.values_mut() {
+            delivered.has_crashed = true;
+        }
     }
 
     pub(super) fn restarted(&mut self) {

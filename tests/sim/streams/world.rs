@@ -194,6 +194,9 @@ impl World {
             }
             self.listen(client)?;
         }
+        if !self.is_resting {
+            self.ledger.consumers.iter_mut().for_each(Consumer::crashed);
+        }
         self.ledger.restarted();
         // With crashes, the power may also go while the server begins.
         let may_lose_power = how == End::PowerCut || self.plan().crashes > 0;
