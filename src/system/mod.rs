@@ -24,6 +24,7 @@
 //! | `options` | parses the options in a request's body |
 //! | `waiting` | requests that wait for their answer |
 //! | `user` | the answer about a user's own permissions |
+//! | `storage` | the advisory about a full disk |
 //! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
 //! | `cadence`, `heartbeat` | the times of periodic events |
 
@@ -37,6 +38,7 @@ mod heartbeat;
 mod options;
 mod peers;
 mod reload;
+mod storage;
 mod sums;
 mod user;
 mod waiting;
@@ -199,6 +201,7 @@ enum Event {
     AccountsChanged,
     /// The server has a new state.
     Outdated,
+    DiskFull(Publication),
     Answered(Answer),
     Heard(io::Result<Heard>),
 }
@@ -285,6 +288,7 @@ impl SystemService {
                     let changes = self.account_changes.take();
                     self.publish_changes(&changes, &mut conversation).await?;
                 }
+                Event::DiskFull(advisory) => publish(Some(advisory), &mut conversation),
                 Event::Answered((asker, publication)) => {
                     self.is_busy[asker as usize] = false;
                     let context = &self.handler.context;
@@ -342,7 +346,9 @@ impl SystemService {
             Event::Outdated
         };
         let heard = async { Event::Heard(conversation.hear().await) };
-        let (urgent, usual) = (or(or(departing, due), outdated), or(answered, heard));
+        let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
+        let urgent = or(or(departing, due), or(outdated, full));
+        let usual = or(answered, heard);
         match changes_wait {
             true => or(urgent, or(usual, changed)).await,
             false => or(urgent, or(changed, usual)).await,

@@ -1,6 +1,7 @@
 //! The server says what is wrong with the store directory of JetStream, and writes into no
 //! directory that another server uses. A full disk costs publishes to streams, and nothing else.
 
+use crate::actors::{TEST_TIMEOUT, subscribe};
 use crate::support::{Folder, Launch, RawClient, http, wait_until};
 use std::fmt::Write;
 use std::io::ErrorKind;
@@ -14,6 +15,16 @@ on_1_2_and_4_shards!(
 );
 
 const OPTIONS: &str = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
+
+/// Clients without a login have streams. The disk is full before the server's limit is reached.
+const CONFIG: &str = "
+    jetstream { max_file_store: 1GB }
+    accounts {
+        A { jetstream: enabled, users: [{ user: a }] }
+        SYS { users: [{ user: operator, password: secret }] }
+    }
+    system_account: SYS
+    no_auth_user: a";
 
 fn launch(shards: u32, store: &Folder) -> Launch {
     let path = store.path().to_str().expect("a text");
@@ -77,12 +88,18 @@ fn a_directory_without_rights_is_named() {
 fn a_full_disk_costs_publishes_only(shards: u32) {
     let store = Folder::create().expect("a folder");
     let launch = launch(shards, &store).small_disk(store.path(), 8 << 20);
-    let server = launch.flags(["-m", "-1"]).start();
+    let server = launch.flags(["-m", "-1"]).config_line(CONFIG).start();
     let server = server.expect("the server starts");
     let failures = || {
         let page = http::get(server.monitor(), "/dashboard/streams").expect("the server replies");
         page.json()["store"]["failures"].as_u64()
     };
+    let health = |query: &str| {
+        let page = http::get(server.monitor(), &format!("/healthz{query}"));
+        page.expect("the server replies").json()
+    };
+    let mut operator = server.join(r#"{"verbose":false,"user":"operator","pass":"secret"}"#);
+    subscribe(&mut operator, "$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE 1");
     let mut client = server.join(OPTIONS);
     create_stream(&mut client, "FULL");
     assert_eq!(failures(), Some(0));
@@ -94,7 +111,16 @@ fn a_full_disk_costs_publishes_only(shards: u32) {
     let refused = refused.flatten().expect("the disk is full");
     assert_eq!(refused["error"]["err_code"], 10023, "{refused}");
     assert!(failures() > Some(0));
-    client.patience(Duration::from_secs(20));
+    client.patience(TEST_TIMEOUT);
+
+    // Operators learn of it. The check for restarts does not fail: a restart would not help.
+    operator.patience(TEST_TIMEOUT);
+    let advisory = operator.message().expect("an advisory").body;
+    let advisory: serde_json::Value = serde_json::from_slice(&advisory).expect("JSON");
+    assert_eq!(advisory["stream"], "FULL", "{advisory}");
+    let wanted = r#"JetStream stream "FULL" on account "A" cannot write: the disk is full"#;
+    assert_eq!(health("")["error"], wanted);
+    assert_eq!(health("?js-enabled-only=true")["status"], "ok");
 
     // Streams can be read, and core messages go on.
     let first = request(&mut client, "$JS.API.STREAM.MSG.GET.FULL", r#"{"seq":1}"#);
@@ -113,6 +139,7 @@ fn a_full_disk_costs_publishes_only(shards: u32) {
     create_stream(&mut client, "NEXT");
     let ack = request(&mut client, "next", &body).expect("an answer");
     assert_eq!(ack["seq"], 1, "{ack}");
+    assert_eq!(health("")["status"], "ok");
 }
 
 /// A bucket with history 1 takes twice the bytes of its messages, and 32 MB.

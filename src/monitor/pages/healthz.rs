@@ -1,8 +1,10 @@
 //! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
-//! complete, and whether there is a certain stream or consumer.
+//! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
+//! can write.
 
 use crate::base::go_text::go_quote;
 use crate::base::log::{Level, Record};
+use crate::jetstream::store::FileError;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
@@ -126,11 +128,28 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
+/// Why a stream cannot write its files, if there is such a stream.
+fn disk(context: &MonitorContext) -> Option<Failure> {
+    let fault = context.server_state.store.as_ref()?.faults.any()?;
+    let names = [&*fault.directory.account, &*fault.directory.stream];
+    let [account, stream] = names.map(go_quote);
+    let why = match fault.error {
+        FileError::Full => "the disk is full",
+        FileError::Failed => "the disk has an error",
+    };
+    let text = format!("JetStream stream {stream} on account {account} cannot write: {why}");
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Some(Failure::of_jetstream(code, "STREAM", text, &names))
+}
+
 /// Whether there are all streams, or the account, stream or consumer that the client names. Without
 /// JetStream there is nothing to check.
 async fn streams(context: &MonitorContext, query: &Query) -> Result<Option<Failure>, Refusal> {
     if context.server_state.options.jetstream.is_none() {
         return Ok(None);
+    }
+    if let Some(failure) = disk(context) {
+        return Ok(Some(failure));
     }
     let names = ["account", "stream", "consumer"].map(|name| query.text(name));
     let [account, stream, consumer] = names;

@@ -4,6 +4,7 @@
     reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
 )]
 
+use super::faults::StoreFaults;
 use crate::base::clock::Now;
 use crate::base::histogram::Histogram;
 use std::sync::{Mutex, PoisonError};
@@ -11,7 +12,10 @@ use std::time::Duration;
 
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]
-pub struct StoreFigures(Mutex<Figures>);
+pub struct StoreFigures {
+    counted: Mutex<Figures>,
+    pub faults: StoreFaults,
+}
 
 /// Since the start, but for `waiting_bytes`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -59,7 +63,7 @@ impl StoreFigures {
     }
 
     fn with<T>(&self, use_them: impl FnOnce(&mut Figures) -> T) -> T {
-        use_them(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        use_them(&mut self.counted.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// A wave waits for a thread.

@@ -15,6 +15,7 @@
 
 pub mod check;
 pub mod directory;
+pub mod faults;
 pub mod figures;
 pub mod measure;
 mod names;

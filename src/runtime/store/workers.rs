@@ -24,7 +24,7 @@ use crate::base::ids::{ConnectionId, ShardId};
 use crate::base::log::{Level, Record};
 use crate::config::jetstream::SyncInterval;
 use crate::jetstream::home::StreamId;
-use crate::jetstream::store::{FileOrder, Work};
+use crate::jetstream::store::{FileOrder, StreamDirectory, Work};
 use crate::logger::Logger;
 use crate::runtime::work_queue::WorkQueue;
 use crate::session::role::{FileDone, FileWork};
@@ -142,10 +142,15 @@ impl StoreWorkers {
                     while let Some(job) = queue.next(Jobs::take) {
                         let can_wait = job.can_wait();
                         let ((kind, bytes), begun) = (job.size(), Instant::now());
+                        let writer = job.writer();
                         let (shard, results) = job.perform(&store, syncs, &logger);
                         figures.is_done(kind, bytes, begun.elapsed());
-                        if results.iter().any(|done| done.result.is_err()) {
+                        let error = results.iter().find_map(|done| done.result.as_ref().err());
+                        if error.is_some() {
                             figures.has_failed();
+                        }
+                        if let Some(writer) = writer {
+                            figures.faults.note(&writer, error.copied());
                         }
                         done(shard, results);
                         if can_wait {
@@ -206,6 +211,13 @@ impl Job {
         self.orders.iter().all(|order| order.can_wait)
     }
 
+    /// The stream, if the result says whether its files can be written.
+    fn writer(&self) -> Option<Arc<StreamDirectory>> {
+        let last = self.orders.last()?;
+        let counts = self.size().0 == Kind::Wave || matches!(last.work, Work::RemoveStream);
+        counts.then(|| Arc::clone(&last.directory))
+    }
+
     /// What it is for, and the bytes that it reads or writes.
     fn size(&self) -> (Kind, u64) {
         let (mut written, mut read, mut is_synced) = (0, 0, false);
@@ -260,7 +272,7 @@ mod tests {
     use crate::base::ids::Slot;
     use crate::config::Options;
     use crate::jetstream::home::Restored;
-    use crate::jetstream::store::{Log, Lookup, NewMessage, StreamDirectory};
+    use crate::jetstream::store::{Log, Lookup, NewMessage};
     use crate::runtime::store::directory::tests::Scratch;
     use crate::runtime::store::recovery::recover;
     use crate::subject::Subject;
