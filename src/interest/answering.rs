@@ -146,6 +146,7 @@ impl Interest {
             shards = remote.digest.shards_for(Layer::links(account), bytes);
             self.budget.charge(bytes.len() / price::REMEMBERED_BYTES);
             scratch.match_layer(patterns, Layer::links(account), subject, hash);
+            patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
         let mut has_groups = false;

@@ -8,10 +8,10 @@
 //!   subscriptions of the same connection with the same sid, which end with it.
 
 use super::cache::Cache;
-use super::digest::Prefixed;
 use super::epochs::Epochs;
 use super::patterns::{Key, Text};
 use super::popularity::announced;
+use super::prefixed::Prefixed;
 use super::remote::Remote;
 use super::space::Layer;
 use super::subscribers::{Place, Subscription};

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `space` | accounts, kinds of recipients, audiences |
 //! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
-//! | `patterns`, `trie` | all patterns, and those that match a subject |
+//! | `patterns`, `trie`, `prefixed` | all patterns, and those that match a subject |
 //! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
 //! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
@@ -33,6 +33,7 @@ mod lookahead;
 mod once;
 mod patterns;
 mod popularity;
+mod prefixed;
 mod reload;
 mod remote;
 mod shadows;
@@ -183,6 +184,11 @@ impl Interest {
     pub fn wish_of(&self, id: SubscriptionId) -> (AccountId, &[u8]) {
         let wanted = &self.patterns[self.own.subscriptions[id].pattern];
         (wanted.layer().account(), wanted.text())
+    }
+
+    /// Whether another server wants any messages.
+    pub fn has_remote_interest(&self) -> bool {
+        self.remote.patterns > 0
     }
 
     /// Whether a client of another account subscribes to this account's streams.

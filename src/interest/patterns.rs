@@ -3,6 +3,7 @@
 //!
 //! Invariant: a pattern is here exactly as long as it has a subscription.
 
+use super::prefixed::{Depths, Prefixed};
 use super::space::Layer;
 use super::trie::{Trie, Walk};
 use super::{NONE, PatternId, SubscriptionId};
@@ -21,6 +22,9 @@ pub(super) struct Patterns {
     all: Slab<Wanted>,
     literals: KeyTable,
     wildcards: Trie,
+    /// The wildcard patterns of links that need no trie. This takes a third of the memory.
+    prefixed: KeyTable,
+    depths: Depths,
     hasher: Keyed,
 }
 
@@ -97,6 +101,8 @@ impl Patterns {
             all: Slab::new(),
             literals: KeyTable::new(),
             wildcards: Trie::new(seed),
+            prefixed: KeyTable::new(),
+            depths: Depths::default(),
             hasher,
         }
     }
@@ -141,8 +147,16 @@ impl Patterns {
     pub(super) fn find(&self, key: Key<'_>) -> Option<PatternId> {
         match key.text {
             Text::Literal { bytes, hash } => self.find_literal(key.layer, bytes, hash),
-            Text::Wildcard(pattern) => self.wildcards.find(key.layer, pattern),
+            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+                Some(prefixed) => self.find_prefixed(key.layer, prefixed),
+                None => self.wildcards.find(key.layer, pattern),
+            },
         }
+    }
+
+    fn find_prefixed(&self, layer: Layer, pattern: Prefixed<'_>) -> Option<PatternId> {
+        let is_it = |id: u32| self.all[id].layer() == layer && pattern.is(self.all[id].text());
+        self.prefixed.find(pattern.hash(layer, &self.hasher), is_it)
     }
 
     /// The literal pattern that a subject matches. `hash` is that of the subject.
@@ -168,7 +182,14 @@ impl Patterns {
         });
         match key.text {
             Text::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
-            Text::Wildcard(pattern) => self.wildcards.insert(key.layer, pattern, id),
+            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+                Some(prefixed) => {
+                    self.prefixed
+                        .insert(prefixed.hash(key.layer, &self.hasher), id);
+                    self.depths.add(prefixed);
+                }
+                None => self.wildcards.insert(key.layer, pattern, id),
+            },
         }
         id
     }
@@ -179,10 +200,16 @@ impl Patterns {
             return;
         };
         let layer = gone.layer();
-        if gone.is_wildcard() {
-            self.wildcards.remove(layer, gone.as_pattern());
-        } else {
+        if !gone.is_wildcard() {
             self.literals.remove(hash ^ layer.salt(), id);
+            return;
+        }
+        let pattern = gone.as_pattern();
+        if let Some(prefixed) = as_prefixed(layer, pattern) {
+            self.prefixed.remove(prefixed.hash(layer, &self.hasher), id);
+            self.depths.remove(prefixed);
+        } else {
+            self.wildcards.remove(layer, pattern);
         }
     }
 
@@ -198,9 +225,20 @@ impl Patterns {
         self.wildcards.matches(layer, subject, walk, found);
     }
 
+    /// Finds the wildcard patterns of links that a subject matches, and that are not in the trie.
+    pub(super) fn match_prefixed(&self, layer: Layer, subject: &[u8], found: &mut Vec<PatternId>) {
+        if !self.prefixed.is_empty() {
+            let tries = self.depths.wildcards_for(subject);
+            found.extend(tries.filter_map(|pattern| self.find_prefixed(layer, pattern)));
+        }
+    }
+
     /// How many nodes of the trie a look-up visits at most, now and with one more wildcard pattern.
     pub(super) fn visits_with(&mut self, layer: Layer, pattern: Pattern<'_>) -> (usize, usize) {
         let before = self.wildcards.visits_max(layer);
+        if as_prefixed(layer, pattern).is_some() {
+            return (before, before);
+        }
         self.wildcards.insert(layer, pattern, 0);
         let after = self.wildcards.visits_max(layer);
         self.wildcards.remove(layer, pattern);
@@ -214,8 +252,16 @@ impl Patterns {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.literals.is_empty() && self.wildcards.is_empty()
+        let tables = [&self.literals, &self.prefixed];
+        self.all.is_empty() && tables.iter().all(|one| one.is_empty()) && self.wildcards.is_empty()
     }
+}
+
+/// A wildcard pattern, if it is kept by hash. Patterns of clients are not: their look-ups are
+/// frequent, and one walk of the trie is cheaper than several hashes.
+#[inline]
+fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<Prefixed<'_>> {
+    layer.is_links().then(|| Prefixed::new(pattern))?
 }
 
 impl Index<PatternId> for Patterns {
