@@ -1,5 +1,6 @@
 //! What a shard knows of a link, and what the shard and the membership tell each other about it.
 
+use crate::base::bytes::fnv_1a;
 use crate::base::ids::{ClientNumber, ShardId};
 use crate::config::cluster::Compression;
 use crate::protocol::route::greeting::{RouteInfo, Rules};
@@ -86,7 +87,7 @@ pub enum LinkOrder {
 pub enum Dismissal {
     /// A new link has taken its slot.
     Replaced,
-    /// A reload has removed its route.
+    /// A reload has removed its route, or has changed the accounts of its slot.
     Removed,
     /// The server has joined a cluster with another name.
     Renamed,
@@ -119,7 +120,7 @@ impl Share {
         match &self.slot {
             RouteSlot::Pinned(name) => name == account,
             RouteSlot::Pooled(index) => {
-                fnv1a(account) % u32::from(self.pool_size) == u32::from(*index)
+                pool_index(account, self.pool_size) == *index
                     && !self.pinned.iter().any(|name| name == account)
             }
         }
@@ -134,9 +135,8 @@ impl Share {
     }
 }
 
-/// The hash by which nats-server divides accounts among the links of a pool (`route.go`).
-pub(super) fn fnv1a(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    })
+/// The link of a pool that has an account which is not pinned (nats-server `computeRoutePoolIdx`).
+pub(super) fn pool_index(account: &str, pool_size: u16) -> u16 {
+    let index = fnv_1a(account.as_bytes()) % u32::from(pool_size);
+    u16::try_from(index).unwrap_or(0)
 }

@@ -8,8 +8,11 @@
 //! - A remote is known as long as it has a link.
 //! - Nothing here is called for a server that has not logged in.
 
+pub(super) mod slots;
+
 use super::dials::{Dial, DialFailure, DialId, Dials, Origin, Presence, State, Target};
-use super::link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share, fnv1a};
+use super::link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot};
+use crate::base::bytes::fnv_1a;
 use crate::base::clock::Now;
 use crate::base::go_text::go_quote;
 use crate::base::ids::{ClientNumber, ShardId};
@@ -18,6 +21,7 @@ use crate::config::cluster::{Cluster, Compression, Login, POOL_SIZE_MAX, RouteUr
 use crate::config::host_port;
 use crate::protocol::info::{Topology, Urls};
 use crate::protocol::route::greeting::{GossipMode, ROUTE_PROTOCOL, RouteInfo};
+use slots::Pins;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
@@ -78,8 +82,7 @@ pub enum Refusal {
 /// How complete the mesh is, as this server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshStatus {
-    pub remotes: usize,
-    /// Of these remotes.
+    /// Of the servers with a link.
     pub server_ids: BTreeSet<String>,
     pub links: usize,
     /// Links that these remotes lack.
@@ -94,6 +97,7 @@ pub struct MeshStatus {
 #[derive(Debug)]
 pub struct Membership {
     setup: Setup,
+    pins: Pins,
     /// By server id.
     remotes: BTreeMap<String, Remote>,
     dials: Dials,
@@ -107,6 +111,8 @@ struct Remote {
     info: RouteInfo,
     /// Those that it should have.
     slots: Vec<RouteSlot>,
+    /// The pinned accounts for which its links were made.
+    pinned: Arc<[String]>,
     links: BTreeMap<RouteSlot, Established>,
     /// One of its links has ended in silence.
     was_silent: bool,
@@ -129,6 +135,7 @@ impl Membership {
             dials.configure(url, now);
         }
         Membership {
+            pins: Pins::new(&setup.pinned),
             setup,
             remotes: BTreeMap::new(),
             dials,
@@ -187,7 +194,6 @@ impl Membership {
         MeshStatus {
             is_synced: !self.dials.targets.iter().any(is_awaited)
                 && links().all(|one| one.is_synced),
-            remotes: self.remotes.len(),
             links: links().count(),
             server_ids: self.remotes.keys().cloned().collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
@@ -233,7 +239,9 @@ impl Membership {
         if !gives_way {
             self.agree_on_name(&info.cluster, info.cluster_dynamic, now)?;
         }
-        Ok(self.check(info)?)
+        self.check(info)?;
+        self.refresh(info);
+        Ok(())
     }
 
     /// Chooses the slot of a dial. Returns the `INFO` that asks for it.
@@ -282,6 +290,7 @@ impl Membership {
         };
         let origin = target.origin;
         self.dials.succeeded(dial, met.address, now);
+        self.refresh(&met.info);
         Ok(self.register(met, slot, origin, Some(dial), now))
     }
 
@@ -325,19 +334,20 @@ impl Membership {
     /// # Errors
     /// Why it does not get the slot.
     pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, Refusal> {
-        let (info, own) = (&met.info, &self.setup.own);
-        if info.server_id == own.server_id || own.ldm {
+        let info = &met.info;
+        if info.server_id == self.setup.own.server_id || self.setup.own.ldm {
             return Err(Refusal::Duplicate);
         }
         self.check(info)?;
         let slot = self.slot_asked_in(info)?;
+        self.refresh(info);
         let remote = self.remotes.get(&info.server_id);
         let taken = remote.and_then(|remote| remote.links.get(&slot));
         if taken.is_some_and(|old| now.since(old.since) < REPLACEABLE_AFTER) {
             return Err(Refusal::Duplicate);
         }
         if let Some(crossing) = self.dials.asking_for(&info.server_id, &slot) {
-            if !info.trunkline.is_empty() && own.server_id < info.server_id {
+            if !info.trunkline.is_empty() && self.setup.own.server_id < info.server_id {
                 return Err(Refusal::Duplicate);
             }
             crossing.state = State::Dialling(None);
@@ -349,10 +359,10 @@ impl Membership {
     pub fn hear(&mut self, number: ClientNumber, news: LinkNews, now: Now) {
         let found = self.remotes.iter_mut().find_map(|(server, remote)| {
             let mut links = remote.links.iter();
-            let (slot, _) = links.find(|(_, one)| one.link.number == number)?;
-            Some((server.clone(), slot.clone(), remote))
+            let (slot, one) = links.find(|(_, one)| one.link.number == number)?;
+            Some((server.clone(), slot.clone(), one.link, remote))
         });
-        let Some((server, slot, remote)) = found else {
+        let Some((server, slot, link, remote)) = found else {
             return;
         };
         match news {
@@ -376,12 +386,7 @@ impl Membership {
             }
             LinkNews::Info(info) if !info.gateway.is_empty() => {}
             LinkNews::Info(info) if !info.route_acc_add_reqid.is_empty() => {
-                let text = format!(
-                    "Server {} wants a route for account {}: that needs a restart of this server",
-                    go_quote(&remote.info.server_name),
-                    go_quote(&info.route_account)
-                );
-                self.log(Level::Warn, text);
+                self.hear_of_pin(&server, link, *info);
             }
             LinkNews::Info(info) if info.server_id == server => remote.info.ldm |= info.ldm,
             LinkNews::Info(info) => {
@@ -399,7 +404,8 @@ impl Membership {
         setup.own.cluster.clone_from(&before.cluster);
         (setup.own.cluster_dynamic, setup.own.ldm) = (before.cluster_dynamic, before.ldm);
         let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
-        self.setup = setup;
+        let before = std::mem::replace(&mut self.setup, setup);
+        self.follow_slots(before.options.pool_size, &before.pinned);
         self.follow_routes(now);
         if !has_same_permissions {
             // Each remote announces again what it had not been allowed to ask for.
@@ -455,58 +461,6 @@ impl Membership {
         }
     }
 
-    /// How many links the pool to a server has. `None` if one of the two servers has no pools.
-    fn pool_size(&self, info: &RouteInfo) -> Option<u16> {
-        let sizes = [
-            u16::try_from(info.route_pool_size).ok()?,
-            self.setup.options.pool_size,
-        ];
-        (!sizes.contains(&0)).then(|| sizes[0].max(sizes[1]))
-    }
-
-    fn slots_for(&self, info: &RouteInfo) -> Vec<RouteSlot> {
-        let Some(size) = self.pool_size(info) else {
-            return vec![RouteSlot::Pooled(0)];
-        };
-        let pinned = self.setup.pinned.iter().cloned().map(RouteSlot::Pinned);
-        (0..size).map(RouteSlot::Pooled).chain(pinned).collect()
-    }
-
-    fn slot_asked_in(&self, info: &RouteInfo) -> Result<RouteSlot, Refusal> {
-        let (account, index) = (&info.route_account, info.route_pool_idx);
-        let quoted = go_quote(account);
-        let slot = match (self.pool_size(info), account.is_empty()) {
-            (None, true) => Ok(RouteSlot::Pooled(0)),
-            (None, false) => Err(format!(
-                "Not possible to have a dedicated route for account {quoted} between those servers"
-            )),
-            (Some(size), true) => {
-                let slot = u16::try_from(index).ok().filter(|index| *index < size);
-                let wrong = || format!("Invalid route pool index: {index} - pool size is {size}");
-                slot.map(RouteSlot::Pooled).ok_or_else(wrong)
-            }
-            (Some(_), false) if self.setup.pinned.contains(account) => {
-                Ok(RouteSlot::Pinned(account.clone()))
-            }
-            (Some(_), false) => Err(format!("No route for account {quoted}")),
-        };
-        slot.map_err(Refusal::Violation)
-    }
-
-    /// nats-server divides accounts by the size of its own pool, even if the pool is larger. Both
-    /// directions of an account must use one link, so this server does as that one does.
-    fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> Share {
-        let Some(size) = self.pool_size(info) else {
-            return Share::everything();
-        };
-        let theirs = u16::try_from(info.route_pool_size).ok();
-        Share {
-            slot,
-            pool_size: theirs.filter(|_| info.trunkline.is_empty()).unwrap_or(size),
-            pinned: Arc::clone(&self.setup.pinned),
-        }
-    }
-
     fn register(
         &mut self,
         met: Introduction,
@@ -522,7 +476,8 @@ impl Membership {
         }
         let slots = self.slots_for(&info);
         let place = slots.iter().position(|other| *other == slot).unwrap_or(0);
-        let home = (fnv1a(&info.server_id) as usize + place) % usize::from(self.setup.homes);
+        let home =
+            (fnv_1a(info.server_id.as_bytes()) as usize + place) % usize::from(self.setup.homes);
         self.links_made += 1;
         let link = Link {
             number: ClientNumber(self.links_made),
@@ -532,6 +487,7 @@ impl Membership {
         let remote = remote.or_insert_with(|| Remote {
             info: info.clone(),
             slots,
+            pinned: Arc::clone(&self.pins.all),
             links: BTreeMap::new(),
             was_silent: false,
         });

@@ -7,7 +7,7 @@
 //! | file | what |
 //! |---|---|
 //! | `link` | what a shard knows of a link, and what it reports |
-//! | `membership` | remotes and their links: names, duplicates, gossip |
+//! | `membership` | remotes and their links: names, duplicates, gossip, slots |
 //! | `dials` | which address to dial next, and when |
 //!
 //! Invariant: everything that a server announces for one account goes to a remote on one link. The

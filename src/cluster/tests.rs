@@ -1,6 +1,7 @@
 //! Rules of the membership that real processes reach only by luck, or too slowly.
 
 use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE};
+use super::membership::slots::ADOPTED_MAX;
 use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
 use super::*;
 use crate::base::clock::Now;
@@ -253,4 +254,35 @@ fn a_server_is_synced_when_its_routes_have_answered_or_lead_to_itself() {
         Now::ZERO,
     );
     assert!(!server.status().is_synced);
+}
+
+fn ask_to_pin(server: &mut Membership, link: Link, account: &str) -> Vec<Effect> {
+    let request = RouteInfo {
+        route_account: account.to_owned(),
+        route_acc_add_reqid: "1".to_owned(),
+        ..RouteInfo::default()
+    };
+    server.take_effects();
+    server.hear(link.number, LinkNews::Info(Box::new(request)), Now::ZERO);
+    server.take_effects()
+}
+
+#[test]
+fn other_servers_pin_a_limited_number_of_accounts() {
+    let mut server = server("a", &[]);
+    for number in 0..=ADOPTED_MAX {
+        // Each new pin closes the only pooled link.
+        let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
+        let effects = ask_to_pin(&mut server, link, &format!("A{number}"));
+        match effects[..] {
+            [
+                Effect::Order(_, LinkOrder::Send(_)),
+                Effect::Order(_, LinkOrder::Close(_)),
+            ] => {
+                assert!(number < ADOPTED_MAX);
+            }
+            [Effect::Log(_)] => assert_eq!(number, ADOPTED_MAX),
+            _ => panic!("{effects:?}"),
+        }
+    }
 }

@@ -599,16 +599,16 @@ fn split(line: &[u8], is_separator: impl Fn(u8) -> bool) -> ([&[u8]; ARGS_MAX], 
     (found, count)
 }
 
-fn is_blank(byte: u8) -> bool {
+pub(super) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-fn is_white(byte: u8) -> bool {
+pub(super) fn is_white(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
 /// Parses a number of one to nine digits, like nats-server's `parseSize`.
-fn parse_number(text: &[u8]) -> Option<usize> {
+pub(super) fn parse_number(text: &[u8]) -> Option<usize> {
     if text.is_empty() || text.len() > 9 || !text.iter().all(u8::is_ascii_digit) {
         return None;
     }

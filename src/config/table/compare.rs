@@ -345,7 +345,7 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
     Ok(lines.concat())
 }
 
-/// The other servers know the name and the address of this one, and must agree on its connections.
+/// The other servers know the name and the address of this one, and whether it has TLS.
 /// Everything else may change.
 pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
     let refuse = |what: &str| Err(format!("config reload not supported for Cluster{what}"));
@@ -358,8 +358,6 @@ pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
         (" name", old.name != new.name),
         (" host", old.host != new.host),
         (" port", old.port != new.port),
-        (" pool_size", old.pool_size != new.pool_size),
-        (" accounts", old.accounts != new.accounts),
         (" tls", old.tls.is_some() != new.tls.is_some()),
     ];
     if let Some((what, _)) = fixed.iter().find(|(_, has_changed)| *has_changed) {

@@ -94,7 +94,7 @@ pub(in crate::monitor) async fn statistics(
         stale_connection_stats: some(totals.stale),
         stalled_clients: totals.pauses,
         routes: links.into_iter().map(RouteStatistics::from).collect(),
-        active_servers: 1 + context.server_state.mesh.remotes,
+        active_servers: 1 + context.server_state.mesh.server_ids.len(),
         jetstream: InVarz::new(context).await?.without_directory(),
         gomaxprocs: counts.len(),
     })

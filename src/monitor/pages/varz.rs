@@ -308,7 +308,7 @@ impl<'a> Varz<'a> {
             connections: totals.connections,
             total_connections: totals.connected,
             routes: server_state.mesh.links,
-            remotes: server_state.mesh.remotes,
+            remotes: server_state.mesh.server_ids.len(),
             leafnodes: 0,
             in_msgs: totals.all_received.messages,
             in_bytes: totals.all_received.bytes,

@@ -21,6 +21,7 @@ pub mod parser;
 pub mod writer;
 
 use super::message::{LooseMessage, Run};
+use crate::protocol::parser::is_blank;
 
 /// The longest control line that a server sends or takes, with its CRLF. Every argument of such a
 /// line has a length that fits 16 bits.
@@ -85,7 +86,7 @@ impl<'a> Groups<'a> {
     }
 
     pub fn names(self) -> impl Iterator<Item = &'a [u8]> {
-        let words = self.0.split(|byte| parser::is_blank(*byte));
+        let words = self.0.split(|byte| is_blank(*byte));
         words.filter(|word| !word.is_empty())
     }
 }

@@ -10,6 +10,7 @@ use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
 use crate::base::limits::SHARED_TAIL_BYTES;
 use crate::protocol::message::{LooseMessage, Message, Run, narrow};
 use crate::protocol::parser::repetitions;
+use crate::protocol::parser::{is_blank, parse_number};
 use std::fmt;
 
 /// What a connection may carry.
@@ -107,7 +108,12 @@ fn interest<'a>(
     let queue = words.first().unwrap_or_default();
     let weight = match is_wanted {
         // A weight that is missing or no number counts as 1, as in nats-server 2.15.2.
-        true => words.first().ok().and_then(number).unwrap_or(1).max(1),
+        true => words
+            .first()
+            .ok()
+            .and_then(parse_number)
+            .unwrap_or(1)
+            .max(1),
         false => 0,
     };
     if !words.0.is_empty() {
@@ -135,11 +141,11 @@ fn message<'a>(
     let subject = words.first()?;
     let written_len = words.0.len();
     let size_text = words.last()?;
-    let size = number(size_text).ok_or(RouteError::BadArguments)?;
+    let size = parse_number(size_text).ok_or(RouteError::BadArguments)?;
     let (mut header_text, mut header_len) = (&b""[..], 0);
     if has_header_len {
         header_text = words.last()?;
-        let len = number(header_text).filter(|len| *len <= size);
+        let len = parse_number(header_text).filter(|len| *len <= size);
         header_len = len.ok_or(RouteError::BadArguments)?;
     }
     let (reply, groups) = reply_and_groups(words)?;
@@ -219,6 +225,9 @@ fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], Groups<'_>), RouteEr
 }
 
 /// The rest of a line. It has no blank at either end once the verb is taken.
+///
+/// Only blanks separate them. nats-server also splits at a CR. But its clients can put one into a
+/// subject, and so could choose the arguments of a line.
 #[derive(Clone, Copy)]
 struct Words<'a>(&'a [u8]);
 
@@ -289,25 +298,6 @@ fn without_last_blanks(mut text: &[u8]) -> &[u8] {
         text = rest;
     }
     text
-}
-
-/// nats-server also splits at a CR here. But its clients can put one into a subject, and so could
-/// choose the arguments of a line.
-#[inline]
-pub(super) fn is_blank(byte: u8) -> bool {
-    matches!(byte, b' ' | b'\t')
-}
-
-/// A number of one to nine digits.
-#[inline]
-fn number(digits: &[u8]) -> Option<usize> {
-    if digits.len() > 9 {
-        return None;
-    }
-    digits.iter().try_fold(0, |number, digit| {
-        let digit = digit.checked_sub(b'0').filter(|digit| *digit < 10)?;
-        Some(number * 10 + usize::from(digit))
-    })
 }
 
 #[cfg(test)]

@@ -4,16 +4,16 @@
 
 use super::WEIGHT_MAX;
 use crate::protocol::message::Message;
+use crate::protocol::parser::is_white;
 use std::io::Write as _;
 
 /// Whether each of these would stay one argument on a link. A client may put a CR into a subject,
 /// and nats-server would read two arguments: another subject, past the client's permissions.
 #[inline]
 pub fn are_words(words: [&[u8]; 3]) -> bool {
-    let is_white = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
     !words.iter().any(|word| {
         word.iter()
-            .fold(false, |found, byte| found | is_white(byte))
+            .fold(false, |found, byte| found | is_white(*byte))
     })
 }
 

@@ -3,6 +3,7 @@
 //! A step reads the tokens of the subject and never fails. A missing token counts as empty.
 
 use super::function::End;
+use crate::base::bytes::fnv_1a;
 use std::io::Write as _;
 
 /// One token of the destination. Positions are indices of the subject's tokens.
@@ -175,12 +176,4 @@ fn character_length(bytes: &[u8]) -> usize {
         Err(error) => std::str::from_utf8(&head[..error.valid_up_to()]).unwrap_or_default(),
     };
     valid.chars().next().map_or(1, char::len_utf8)
-}
-
-/// FNV-1a with 32 bits. Partitions must be the same on every server of a cluster, including
-/// nats-server.
-pub(super) fn fnv_1a<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u32 {
-    bytes.into_iter().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
 }

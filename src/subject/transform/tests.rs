@@ -1,7 +1,7 @@
 //! Single rules and results. `tests/transforms.rs` compares hundreds of them with nats-server.
 
-use super::step::fnv_1a;
 use super::*;
+use crate::base::bytes::fnv_1a;
 use proptest::prelude::*;
 
 fn certain(bound: u32) -> u32 {

@@ -9,7 +9,11 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
     let gauge = |value: usize| Value::Gauge(figure(value as u64));
     let mesh = &state.mesh;
     for (name, help, value) in [
-        ("remotes", "Other servers with a link", mesh.remotes),
+        (
+            "remotes",
+            "Other servers with a link",
+            mesh.server_ids.len(),
+        ),
         (
             "links_missing",
             "Links that those servers lack",
