@@ -63,7 +63,7 @@ impl TokenSource {
                 .ok_or("account missing")?
                 .clone(),
             Resolver::Url { base, .. } => self.get(&format!("{base}{key}"))?,
-            Resolver::Full(directory) => token_files::read(directory, key)?,
+            Resolver::Full { directory, .. } => token_files::read(directory, key)?,
             Resolver::Cache { directory, ttl, .. } => {
                 token_files::read_cached(directory, key, *ttl)?
             }
@@ -80,16 +80,17 @@ impl TokenSource {
             return Ok(None);
         };
         let token = self.trust.verify(key, text)?;
-        let stored = self
-            .trust
-            .resolver
-            .directory()
-            .and_then(|_| self.read(key).ok());
-        let is_newer = stored.is_none_or(|stored| {
+        Ok(self.is_newer(&token).then_some(token))
+    }
+
+    /// Whether a token should replace the one in the directory (nats-server `saveIfNewer`).
+    pub fn is_newer(&self, token: &TrustedAccount) -> bool {
+        let directory = self.trust.resolver.directory();
+        let stored = directory.and_then(|_| self.read(token.key()).ok());
+        stored.is_none_or(|stored| {
             let (new, old) = (&token.claims.base, &stored.claims.base);
             new.id != old.id && new.issued_at >= old.issued_at
-        });
-        Ok(is_newer.then_some(token))
+        })
     }
 
     /// Whether the resolver stores a new token of an account that is not loaded. A cache replaces
@@ -97,7 +98,7 @@ impl TokenSource {
     pub fn keeps(&self, key: &str) -> bool {
         match &self.trust.resolver {
             Resolver::Memory | Resolver::Url { .. } => false,
-            Resolver::Full(_) => true,
+            Resolver::Full { .. } => true,
             Resolver::Cache { directory, .. } => token_files::read(directory, key).is_ok(),
         }
     }

@@ -37,7 +37,11 @@ pub enum Resolver {
     /// At `<base><public nkey>`.
     Url { base: String, tls: ResolverTls },
     /// In a directory that has all of them.
-    Full(TokenDirectory),
+    Full {
+        directory: TokenDirectory,
+        /// How often the server asks the others of its cluster for newer tokens.
+        interval: Duration,
+    },
     /// In a directory. If it is not there, the server asks in the system account.
     Cache {
         directory: TokenDirectory,
@@ -63,9 +67,12 @@ impl Resolver {
     /// How long a fetch may take by default: a little less than a login (nats-server).
     pub const TIMEOUT: Duration = Duration::from_millis(1900);
 
+    /// The default of `interval`, as in nats-server.
+    pub const INTERVAL: Duration = Duration::from_secs(60);
+
     pub fn directory(&self) -> Option<&TokenDirectory> {
         match self {
-            Resolver::Full(directory) | Resolver::Cache { directory, .. } => Some(directory),
+            Resolver::Full { directory, .. } | Resolver::Cache { directory, .. } => Some(directory),
             Resolver::Memory | Resolver::Url { .. } => None,
         }
     }

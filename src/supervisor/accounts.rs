@@ -173,7 +173,7 @@ impl OperatorMode {
                     self.registry.remove(&key);
                 }
                 Resolver::Memory | Resolver::Url { .. } => {}
-                Resolver::Full(_) | Resolver::Cache { .. } => {
+                Resolver::Full { .. } | Resolver::Cache { .. } => {
                     if let Ok(token) = self.source.read(&key) {
                         self.registry.update(token);
                     }
@@ -223,6 +223,7 @@ impl OperatorMode {
     ) {
         let answer = match change {
             ClaimsChange::Update { account, token } => self.update(account, &token),
+            ClaimsChange::Merge { account, token } => self.merge(account, &token),
             ClaimsChange::Delete { token } => self.delete(options, &token),
         };
         let level = match answer.error {
@@ -342,6 +343,19 @@ impl OperatorMode {
             false => self.registry.forget_miss(&key),
         }
         answer(&key, done, None)
+    }
+
+    fn merge(&mut self, account: String, token: &str) -> ClaimsAnswer {
+        match self.source.trust.verify(&account, token) {
+            Ok(verified) if self.source.is_newer(&verified) => {
+                self.update(Some(account), token.as_bytes())
+            }
+            verified => ClaimsAnswer {
+                message: "jwt of another server skipped".to_owned(),
+                error: verified.err(),
+                account,
+            },
+        }
     }
 
     fn delete(&mut self, options: &Options, token: &[u8]) -> ClaimsAnswer {

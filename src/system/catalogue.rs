@@ -39,6 +39,8 @@ pub(super) enum Service {
     Tokens(TokenService),
     /// No request, but a message of another server.
     Peer(PeerEvent),
+    /// The token of an account that another server has.
+    OfferedToken,
 }
 
 /// What another server of the cluster says.

@@ -30,6 +30,8 @@ pub(super) enum TokenService {
     Pack,
 }
 
+pub(super) const PACK: &str = "$SYS.REQ.CLAIMS.PACK";
+
 /// The services of all resolvers, those of directories, and those of full directories.
 const OF_ALL: &[(&str, TokenService)] = &[
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", TokenService::UpdateOf),
@@ -41,7 +43,7 @@ const OF_DIRECTORY: &[(&str, TokenService)] = &[
     ("$SYS.REQ.CLAIMS.LIST", TokenService::List),
 ];
 const OF_FULL: &[(&str, TokenService)] = &[
-    ("$SYS.REQ.CLAIMS.PACK", TokenService::Pack),
+    (PACK, TokenService::Pack),
     ("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", TokenService::Lookup),
 ];
 
@@ -51,7 +53,7 @@ pub(super) fn services(auth: &Auth) -> impl Iterator<Item = &'static (&'static s
         Auth::Operators(trust) => match trust.resolver {
             Resolver::Memory | Resolver::Url { .. } => &[OF_ALL],
             Resolver::Cache { .. } => &[OF_ALL, OF_DIRECTORY],
-            Resolver::Full(_) => &[OF_ALL, OF_DIRECTORY, OF_FULL],
+            Resolver::Full { .. } => &[OF_ALL, OF_DIRECTORY, OF_FULL],
         },
         _ => &[],
     };
@@ -72,6 +74,8 @@ pub enum ClaimsChange {
         account: Option<String>,
         token: Vec<u8>,
     },
+    /// The token of `account` that another server has. It counts only if it is newer.
+    Merge { account: String, token: String },
     /// A token of an operator that lists accounts.
     Delete { token: Vec<u8> },
 }
@@ -214,7 +218,7 @@ async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option
 }
 
 /// Reads the resolver's directory on another thread. An error is logged.
-async fn in_directory<T: Send + 'static>(
+pub(super) async fn in_directory<T: Send + 'static>(
     handler: &RequestHandler,
     read: impl FnOnce(&TokenDirectory) -> Result<T, String> + Send + 'static,
 ) -> Option<T> {
@@ -229,20 +233,30 @@ async fn in_directory<T: Send + 'static>(
 
 /// A message for each account. None if the hash of the requester shows that it has the same tokens.
 fn pack(directory: &TokenDirectory, their_hash: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    let (mut hash, mut messages) = ([0; 32], Vec::new());
-    for key in token_files::list(directory)? {
-        if let Ok(token) = token_files::read(directory, &key) {
-            hash.iter_mut()
-                .zip(Sha256::digest(&token))
-                .for_each(|(all, one)| *all ^= one);
-            messages.push(format!("{key}|{token}").into_bytes());
-        }
+    if their_hash == hash_of(directory)? {
+        return Ok(Vec::new());
     }
-    Ok(if their_hash == hash {
-        Vec::new()
-    } else {
-        messages
-    })
+    let messages = tokens(directory)?.map(|(key, token)| format!("{key}|{token}").into_bytes());
+    Ok(messages.collect())
+}
+
+/// Stands for all tokens of a directory, in any order.
+pub(super) fn hash_of(directory: &TokenDirectory) -> Result<[u8; 32], String> {
+    let mut hash = [0; 32];
+    for (_, token) in tokens(directory)? {
+        let pairs = hash.iter_mut().zip(Sha256::digest(&token));
+        pairs.for_each(|(all, one)| *all ^= one);
+    }
+    Ok(hash)
+}
+
+/// The accounts of a directory with their tokens, as far as these can be read.
+fn tokens(directory: &TokenDirectory) -> Result<impl Iterator<Item = (String, String)>, String> {
+    let keys = token_files::list(directory)?.into_iter();
+    Ok(keys.filter_map(|key| {
+        let token = token_files::read(directory, &key).ok()?;
+        Some((key, token))
+    }))
 }
 
 /// The account in `$SYS.REQ.ACCOUNT.<account>.CLAIMS.…`, or in the older

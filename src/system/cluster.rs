@@ -47,7 +47,8 @@ pub(super) struct Cluster {
 /// The events that the other servers are to get now.
 #[derive(Debug)]
 pub(super) struct DueEvents {
-    pub(super) statistics: bool,
+    /// A new server wants the statistics.
+    pub(super) has_newcomer: bool,
     pub(super) accounts: Vec<AccountId>,
 }
 
@@ -209,7 +210,7 @@ impl Cluster {
         };
         let to_tell = std::mem::take(&mut self.to_tell).into_iter();
         DueEvents {
-            statistics: greets,
+            has_newcomer: greets,
             accounts: to_tell.filter(has_clients).collect(),
         }
     }

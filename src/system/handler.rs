@@ -7,6 +7,7 @@ use super::claims::{self, AskClaims};
 use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
+use super::token_sync::TOKENS_INBOX;
 use super::user::UserInfo;
 use crate::auth::Operation;
 use crate::base::encoding::{ACCEPT_ENCODING, CONTENT_ENCODING, Encoding};
@@ -43,6 +44,8 @@ pub(super) struct RequestHandler {
 #[derive(Debug)]
 pub(super) struct Publication {
     pub(super) subject: String,
+    /// Empty: none.
+    pub(super) reply: String,
     /// Messages without headers that go before this one.
     pub(super) before: Vec<Vec<u8>>,
     pub(super) headers: Vec<u8>,
@@ -84,6 +87,7 @@ impl Publication {
     pub(super) fn plain(subject: &str, body: Vec<u8>) -> Publication {
         Publication {
             subject: subject.to_owned(),
+            reply: String::new(),
             before: Vec::new(),
             headers: Vec::new(),
             body,
@@ -257,6 +261,7 @@ impl RequestHandler {
             | Service::Flush
             | Service::NoJetstream
             | Service::Peer(_)
+            | Service::OfferedToken
             | Service::Tokens(_) => return None,
         })
     }
@@ -570,6 +575,12 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
         let info = &state.info;
         all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
         all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));
+        if state.options.trust().is_some() {
+            all.push((
+                format!("{TOKENS_INBOX}{}", info.server_id),
+                Service::OfferedToken,
+            ));
+        }
     }
     all
 }

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `catalogue` | the subjects of all services, and the options of their requests |
 //! | `handler` | the answers |
-//! | `claims` | the services for the tokens of accounts |
+//! | `claims`, `token_sync` | the services for the tokens of accounts, and their exchange |
 //! | `envelope` | the envelope of all answers |
 //! | `options` | parses the options in a request's body |
 //! | `waiting` | requests that wait for their answer |
@@ -40,6 +40,7 @@ mod peers;
 mod reload;
 mod storage;
 mod sums;
+mod token_sync;
 mod user;
 mod waiting;
 
@@ -65,6 +66,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
+use token_sync::TokenSync;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
@@ -169,11 +171,12 @@ struct SystemService {
     cadence: Cadence,
     heartbeat: Heartbeat,
     cluster: Cluster,
+    token_sync: TokenSync,
     waiting: RequestQueues,
     /// Requests for the next flush.
     flushes: RequestQueues,
     /// For each kind of requester: whether an answer is being made.
-    is_busy: [bool; 3],
+    is_busy: [bool; 4],
     answers: mpsc::UnboundedReceiver<Answer>,
     answered: mpsc::UnboundedSender<Answer>,
     /// Events that may go before the next changes of accounts.
@@ -189,6 +192,8 @@ enum Asker {
     Account,
     /// Of any account. One flush serves all that have come since the last one began.
     Flush,
+    /// The server itself, which compares its tokens with those of the others.
+    TokenSync,
 }
 
 /// A finished answer, and the kind of its requester.
@@ -223,9 +228,10 @@ impl SystemService {
             cadence: Cadence::starting(now),
             heartbeat: Heartbeat::starting(now),
             cluster: Cluster::default(),
+            token_sync: TokenSync::default(),
             waiting: RequestQueues::default(),
             flushes: RequestQueues::default(),
-            is_busy: [false; 3],
+            is_busy: [false; 4],
             answers,
             answered,
             events_before_changes: 0,
@@ -304,6 +310,7 @@ impl SystemService {
             if !self.is_busy[Asker::Operator as usize] {
                 self.refresh(&mut conversation).await?;
             }
+            self.sync_tokens();
             self.make_answers(&conversation);
             events = events.wrapping_add(1);
             if events.is_multiple_of(EVENTS_AT_ONCE) {
@@ -406,6 +413,9 @@ impl SystemService {
         if let Service::Peer(event) = service {
             return self.cluster.hear(event, &message, &context, conversation);
         }
+        if service == Service::OfferedToken {
+            return self.token_sync.offer(&message.body);
+        }
         let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
         if is_for_counts && self.cluster.takes_request(&message, &context)
             || message.reply.is_empty() && service != Service::Statistics
@@ -455,6 +465,17 @@ impl SystemService {
         }
         if !self.is_busy[Asker::Flush as usize] {
             self.flush();
+        }
+    }
+
+    /// Does the next step of the exchange of tokens, in a task of its own.
+    fn sync_tokens(&mut self) {
+        let is_busy = &mut self.is_busy[Asker::TokenSync as usize];
+        if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
+            *is_busy = true;
+            let (handler, answered) = (Rc::clone(&self.handler), self.answered.clone());
+            // The services may have stopped.
+            spawn_local(async move { answered.send((Asker::TokenSync, step.run(&handler).await)) });
         }
     }
 
@@ -524,13 +545,20 @@ impl SystemService {
     fn due_in(&self) -> Duration {
         let now = self.handler.context.clock();
         let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
-        next_at.min(self.cluster.next_at()).since(now)
+        let syncs_at = match self.is_busy[Asker::TokenSync as usize] {
+            true => Now::NEVER,
+            false => self.token_sync.next_at(),
+        };
+        next_at.min(self.cluster.next_at()).min(syncs_at).since(now)
     }
 
     async fn publish_due_events(&mut self, conversation: &mut Conversation) -> io::Result<()> {
         let now = self.handler.context.clock();
         let due = self.cluster.work(&self.handler, conversation).await;
-        if self.cadence.is_due(now) || due.statistics {
+        if due.has_newcomer {
+            self.token_sync.ask_soon();
+        }
+        if self.cadence.is_due(now) || due.has_newcomer {
             self.publish_statistics(conversation).await?;
         }
         for accounts in due.accounts.chunks(ACCOUNTS_AT_ONCE) {
@@ -657,6 +685,7 @@ impl SystemService {
 fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
     if let Some(Publication {
         subject,
+        reply,
         before,
         headers,
         body,
@@ -666,6 +695,6 @@ fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
         for body in before {
             conversation.publish_later(&subject, b"", &body);
         }
-        conversation.publish_later(&subject, &headers, &body);
+        conversation.request_later(&subject, &reply, &headers, &body);
     }
 }

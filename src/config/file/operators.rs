@@ -143,7 +143,10 @@ fn directory_resolver<'a>(
                 Some(true) => Deletion::Removes,
                 _ => Deletion::Renames,
             });
-            Ok(Resolver::Full(directory(deletion, files_max)))
+            Ok(Resolver::Full {
+                directory: directory(deletion, files_max),
+                interval: interval.unwrap_or(Resolver::INTERVAL),
+            })
         }
         "CACHE" if interval.is_some() => Err("CACHE does not accept sync"),
         "CACHE" if allow_delete => Err("CACHE does not accept allow_delete"),
