@@ -120,14 +120,12 @@ impl<'a> ImportPath<'a> {
 }
 
 impl Crossing<'_> {
-    /// The headers of the message in the other account. They keep other servers from tracing the
-    /// message again.
-    ///
-    /// nats-server names a temporary subject that leads back. That subject is gone with the message
-    /// when there is no other server, so this says that tracing is disabled.
-    pub(super) fn headers<'h>(&self, block: &'h [u8]) -> Cow<'h, [u8]> {
+    /// The headers of the message in the other account. Other servers send the events of its trace
+    /// to `way_back`. Without one, they do not trace it.
+    pub(super) fn headers<'h>(&self, block: &'h [u8], way_back: Option<&[u8]>) -> Cow<'h, [u8]> {
         if self.is_traced {
-            Cow::Owned(headers::with(block, DESTINATION, DISABLED.as_bytes()))
+            let destination = way_back.unwrap_or(DISABLED.as_bytes());
+            Cow::Owned(headers::with(block, DESTINATION, destination))
         } else {
             Cow::Borrowed(block)
         }

@@ -14,12 +14,17 @@ use crate::model::ResponseKind;
 use crate::protocol::headers;
 use crate::protocol::message::{Message, write_tail};
 use crate::router::Router;
+use crate::tracing::request::TraceRequest;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A request is refused, because the responses that are awaited have reached a limit of `replies`.
 #[derive(Debug)]
 pub(super) struct TooManyAwaited;
+
+/// How long other servers have for the events of a trace.
+const EVENTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The beginning of the subjects of the server's own services.
 const SYSTEM_PREFIX: &[u8] = b"$SYS.";
@@ -68,7 +73,9 @@ impl Services {
         let crossing = import_path.cross(import.from, message.subject, to, allows_trace);
         router.charge(message.headers().len() / price::HEADER_BYTES);
         let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
-        let headers = crossing.headers(&headers);
+        let is_followed = import_path.journal.is_some() && router.interest().has_remote_interest();
+        let way_back = is_followed.then(|| self.await_events(router, importer, import, message));
+        let headers = crossing.headers(&headers, way_back.flatten().as_deref());
         let mut tail = Vec::with_capacity(reply.len() + headers.len() + message.tail.len());
         let line = write_tail(&mut tail, &reply, &headers, message.payload());
         let tail = Bytes::from(tail);
@@ -136,6 +143,29 @@ impl Services {
             measured: measured.map(Box::new),
         };
         self.wait_for(router, awaited).map(Some)
+    }
+
+    /// Begins to await the events that other servers send about a traced request. Returns their
+    /// destination in the exporting account.
+    #[cold]
+    fn await_events(
+        &mut self,
+        router: &mut Router,
+        importer: AccountId,
+        import: &ServiceImport,
+        message: &Message<'_>,
+    ) -> Option<Vec<u8>> {
+        let awaited = Awaited {
+            exporter: import.from,
+            importer,
+            reply: TraceRequest::read(message.headers())?.destination?.into(),
+            export: import.export,
+            kind: ResponseKind::Stream,
+            threshold: EVENTS_WITHIN,
+            measured: None,
+        };
+        let key = self.wait_for(router, awaited).ok()?;
+        Some(self.replies.subject(key))
     }
 
     /// Begins to await a response, unless too many are awaited.

@@ -154,7 +154,7 @@ impl Services {
         let answer = answer.map(|key| self.replies.subject(key));
         if answer.is_some() || crossing.is_traced {
             let subject = answer.as_deref().unwrap_or_default();
-            let headers = crossing.headers(message.headers());
+            let headers = crossing.headers(message.headers(), None);
             let payload = message.payload();
             moved = Message::write(message.subject, subject, &headers, payload, &mut tail);
             shared = None;

@@ -1,7 +1,7 @@
 //! Message traces across routes.
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, Mesh, QUIET, TRIOS, received, say, user};
+use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, received, say, user};
 use crate::support::RawClient;
 use crate::support::peer::Peer;
 use serde_json::Value;
@@ -143,4 +143,32 @@ fn a_destination_that_was_not_checked_is_not_passed_on() {
     );
     assert_eq!(watcher.message().expect("an event").subject, "end");
     assert_eq!(received(&mut watcher), []);
+}
+
+#[test]
+fn a_trace_follows_a_request_into_another_account_on_another_server() {
+    let accounts = "accounts {
+        A { users: [{user: a, password: a}]
+            imports: [{service: {account: B, subject: open}}, {service: {account: B, subject: shut}}] }
+        B { users: [{user: b, password: b}]
+            exports: [{service: open, allow_trace: true}, {service: shut}] } }";
+    for kinds in PAIRS {
+        let mesh = Mesh::new(&kinds, Config::more(accounts));
+        let mut tracer = mesh.subscriber(0, &user("a"), &["trace"]);
+        let mut service = mesh.subscriber(1, &user("b"), &["open", "shut", "trace"]);
+        mesh.settle(&user("b"));
+        for (subject, servers) in [("shut", &["s0"][..]), ("open", &["s0", "s1"])] {
+            say(
+                &mut tracer,
+                &with_headers(&format!("HPUB {subject}"), DELIVERED),
+            );
+            assert_eq!(service.message().expect("the request").subject, subject);
+            let events = servers.iter().map(|_| next_event(&mut tracer));
+            let mut names: Vec<_> = events.map(|one| one["server"]["name"].clone()).collect();
+            names.sort_by_key(Value::to_string);
+            assert_eq!(names, servers, "{kinds:?}");
+        }
+        mesh.settle(&user("b"));
+        assert_eq!([received(&mut tracer), received(&mut service)], [[], []]);
+    }
 }
