@@ -13,6 +13,7 @@ mod subjects;
 use super::reply::Refusal;
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use crate::base::limits::{SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
+use crate::router::LinkTraffic;
 use crate::router::Traffic;
 use crate::runtime::directive::{CommandRequest, Directive, MoveReply, MoveRequest, SurveyRequest};
 use crate::runtime::doorbell::Doorbells;
@@ -211,6 +212,8 @@ pub(super) struct InAccount {
     pub(super) subscriptions: usize,
     /// Sums over its closed connections.
     pub(super) ended: Ended,
+    /// To and from other servers.
+    pub(super) routed: LinkTraffic,
 }
 
 impl PerAccount {
@@ -225,6 +228,7 @@ impl PerAccount {
             together.sums.add(&account.sums);
             together.subscriptions += account.subscriptions;
             together.ended.add(&account.ended);
+            together.routed.add(&account.routed);
         }
         together
     }
@@ -238,6 +242,7 @@ impl InAccount {
     fn add(&mut self, counts: &AccountCounts) {
         self.subscriptions += counts.subscriptions;
         self.ended.add(&counts.ended);
+        self.routed.add(&counts.routed);
     }
 
     /// All messages that its clients have published.

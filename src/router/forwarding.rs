@@ -345,13 +345,18 @@ impl<W: Watch> Delivering<'_, W> {
                 _ => outboxes.deliver_run(slot, head, &run, None).1,
             })
         };
-        match delivered {
-            Delivered::No => self.counters.refused_closing += count as u64,
-            Delivered::Yes => self.counters.to_links.count_run(count, size),
-            Delivered::OverShare => {
-                self.counters.to_links.count_run(count, size);
-                self.outboxes.over_share(slot, copy.routing.publisher);
-            }
+        if delivered == Delivered::No {
+            self.counters.refused_closing += count as u64;
+            return true;
+        }
+        self.counters.to_links.count_run(count, size);
+        let of_account = self
+            .links
+            .traffic
+            .get_or_default(copy.routing.scope.account());
+        of_account.sent.count_run(count, size);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
         }
         true
     }

@@ -7,11 +7,12 @@
 //! - Interest that ends on another shard is taken back only after the drain. A connection that
 //!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
 
-use super::{Outboxes, Router};
+use super::{Outboxes, Router, Traffic};
 use crate::account::Accounts;
 use crate::auth::Permissions;
 use crate::base::budget::price;
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
+use crate::base::key_map::KeyMap;
 use crate::cluster::Share;
 use crate::interest::{Cursor, Entry, Ledger, LinkInterest, RemoteWish, TooMuch, Wants};
 use crate::protocol::route::{LINE_BYTES_MAX, writer};
@@ -37,6 +38,22 @@ pub struct Links {
     /// Changes of this shard's subscriptions that the links have not been told.
     noted: Vec<Change>,
     fading: VecDeque<Change>,
+    /// Since the start. Accounts without any are not here.
+    pub(super) traffic: KeyMap<AccountId, LinkTraffic>,
+}
+
+/// The messages of one account that have passed links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkTraffic {
+    pub received: Traffic,
+    pub sent: Traffic,
+}
+
+impl LinkTraffic {
+    pub fn add(&mut self, other: &LinkTraffic) {
+        self.received.add(other.received);
+        self.sent.add(other.sent);
+    }
 }
 
 /// A link, as the router sees it.
@@ -94,6 +111,17 @@ impl Links {
     /// The link gets nothing more. What it has announced still has to end.
     pub fn remove(&mut self, slot: Slot) {
         self.all.retain(|link| link.id.slot != slot);
+    }
+
+    pub fn traffic_of(&self, account: AccountId) -> LinkTraffic {
+        self.traffic.get(account).copied().unwrap_or_default()
+    }
+
+    /// Counts `count` messages of `size` bytes that have come from another server.
+    #[inline]
+    pub fn count_received(&mut self, account: AccountId, count: usize, size: usize) {
+        let of_account = self.traffic.get_or_default(account);
+        of_account.received.count_run(count, size);
     }
 
     /// Whether [`Linking::take_back_one`] has something to do.

@@ -61,7 +61,7 @@ use std::sync::Arc;
 pub use crate::mesh::Sender;
 pub use batch::Batch;
 pub use delivering::Copy;
-pub use links::{LinkTerms, Linking, Links, OpenLink};
+pub use links::{LinkTerms, LinkTraffic, Linking, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};

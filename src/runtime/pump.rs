@@ -319,6 +319,12 @@ impl Pump {
             Effect::AccountChanged(change) => self.account_changes.note(change),
             // The thread has gone when the server stops.
             Effect::Link(number, news) => drop(self.link_news.send((number, news))),
+            Effect::Compress(id, is_on) => {
+                let stages = self.io.sockets.get(id).map(|one| &mut one.transport.stages);
+                if let Some(s2) = stages.and_then(|stages| stages.as_mut()?.s2()) {
+                    s2.set_compression(is_on);
+                }
+            }
             Effect::File(work) => {
                 // Streams exist with JetStream only, and that has a store.
                 if let Some(store) = &mut self.store {

@@ -211,6 +211,8 @@ pub struct Requests {
     pub files: Vec<FileWork>,
     /// What the membership of the cluster must know of links.
     pub links: Vec<(ClientNumber, LinkNews)>,
+    /// Links that begin or cease to compress what they send.
+    pub compressions: Vec<(ConnectionId, bool)>,
     /// Sessions that have another deadline, another account, or more to do than their turn allowed.
     pub changed: Vec<ConnectionId>,
 }

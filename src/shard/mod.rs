@@ -128,6 +128,8 @@ pub enum Effect {
     File(FileWork),
     /// Tell the membership of the cluster about the link with this number.
     Link(ClientNumber, LinkNews),
+    /// Whether the S2 stage of this link compresses from now on.
+    Compress(ConnectionId, bool),
 }
 
 /// One core's part of the broker.

@@ -489,6 +489,9 @@ impl Sessions {
         let news = self.requests.links.drain(..);
         self.effects
             .extend(news.map(|(number, news)| Effect::Link(number, news)));
+        let compressions = self.requests.compressions.drain(..);
+        self.effects
+            .extend(compressions.map(|(id, is_on)| Effect::Compress(id, is_on)));
         into.append(&mut self.effects);
     }
 
@@ -499,9 +502,10 @@ impl Sessions {
             account_changes,
             files,
             links,
+            compressions,
             ..
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
-        has_requests || !links.is_empty() || !self.effects.is_empty()
+        has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
     }
 }

@@ -24,6 +24,7 @@ use crate::base::limits::{
 use crate::interest::{Interest, Listed, SubscriptionId};
 use crate::jetstream::api::ConsumerInfo;
 use crate::jetstream::home::StreamTotals;
+use crate::router::LinkTraffic;
 use crate::router::Traffic;
 use crate::session::description::Description;
 use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
@@ -159,6 +160,7 @@ pub struct AccountCounts {
     pub account: AccountId,
     pub subscriptions: usize,
     pub ended: Ended,
+    pub routed: LinkTraffic,
 }
 
 /// Sums over connections.
@@ -352,6 +354,7 @@ impl<'a> Survey<'a> {
             account,
             subscriptions: self.sessions.subscriptions_of(account),
             ended: self.sessions.history.ended.of(account),
+            routed: self.sessions.router.links.traffic_of(account),
         });
         let counts: Vec<AccountCounts> = counts.collect();
         let is_full = counts.len() == SURVEYED_ACCOUNTS;

@@ -108,6 +108,11 @@ impl Stages {
         self.s2 = Some(Box::new(s2));
     }
 
+    /// The stage of a route that has agreed on compression.
+    pub fn s2(&mut self) -> Option<&mut S2> {
+        self.s2.as_deref_mut()
+    }
+
     /// The handshake, until it is over.
     pub fn handshake(&mut self) -> Option<&mut Handshake> {
         self.handshake.as_deref_mut()

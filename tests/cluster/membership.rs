@@ -2,7 +2,7 @@
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{
-    Config, LONG, Mesh, PAIRS, QUIET, TRIOS, links, next_info, page, poll, received, say,
+    Config, LONG, Mesh, PAIRS, QUIET, TRIOS, links, next_info, page, poll, received, say, user,
 };
 use crate::support::websocket::WebSocket;
 use crate::support::{RawClient, Server};
@@ -307,10 +307,87 @@ fn a_reload_adds_and_removes_routes() {
     }
 }
 
+const ACCOUNT: &str = "accounts { A { users: [{user: a, password: a}] } }";
+
+/// Reloads one server of a mesh whose servers have the account `A`.
+fn reload(mesh: &Mesh, index: usize, cluster: &str) {
+    let config = Config {
+        cluster,
+        ..Config::more(ACCOUNT)
+    };
+    let text = config.text(&format!("s{index}"), &[&mesh.servers[0]][..index.min(1)]);
+    assert_eq!(mesh.servers[index].reload(&text), Ok(true), "{cluster}");
+}
+
+/// Each server gets one copy of each other server's message in the account `A`.
+fn assert_delivers_once(mesh: &Mesh, links_each: usize) {
+    mesh.await_links(links_each);
+    let (login, all) = (user("a"), 0..mesh.servers.len());
+    let subscribe = |index| mesh.subscriber(index, &login, &["once"]);
+    let mut clients: Vec<_> = all.map(subscribe).collect();
+    mesh.settle(&login);
+    for server in &mesh.servers {
+        let mut publisher = server.join(&login);
+        publisher.publish("once", b"");
+        publisher.sync().expect("the server answers");
+    }
+    mesh.settle(&login);
+    for client in &mut clients {
+        assert_eq!(received(client).len(), mesh.servers.len());
+    }
+}
+
+#[test]
+fn a_reload_changes_the_size_of_the_pool() {
+    for kinds in PAIRS {
+        let mesh = Mesh::new(&kinds, Config::more(ACCOUNT));
+        for (index, size, links_each) in [(0, 5, 6), (1, 7, 8), (1, 2, 6), (0, 1, 3)] {
+            reload(&mesh, index, &format!("pool_size: {size}"));
+            assert_delivers_once(&mesh, links_each);
+        }
+    }
+}
+
+#[test]
+fn an_account_that_one_server_pins_is_pinned_by_all() {
+    // Among three nats-servers, some links come only when all have reloaded.
+    for kinds in &TRIOS[..4] {
+        let mesh = Mesh::new(kinds, Config::more(ACCOUNT));
+        for index in [1, 0, 2] {
+            reload(&mesh, index, "accounts: [A]");
+            assert_delivers_once(&mesh, 5);
+        }
+        (0..3).for_each(|index| reload(&mesh, index, ""));
+        assert_delivers_once(&mesh, 4);
+    }
+}
+
+#[test]
+fn s2_auto_follows_the_round_trip() {
+    let config = |near: &str| {
+        format!(
+            "ping_interval: \"100ms\"\nping_max: 300\ncompression {{mode: s2_auto, rtt_thresholds: [{near:?}, \"60s\"]}}"
+        )
+    };
+    let near = config("20s");
+    let mesh = Mesh::new(&[Trunkline(2), NatsServer], Config::cluster(&near));
+    let (far, server) = (config("1ns"), &mesh.servers[0]);
+    for (lines, mode) in [(&far, "s2_fast"), (&near, "s2_uncompressed")] {
+        assert_eq!(
+            server.reload(&Config::cluster(lines).text("s0", &[])),
+            Ok(true)
+        );
+        assert!(poll(|| links(server)
+            .iter()
+            .all(|link| link["compression"] == mode)));
+        mesh.settle(QUIET);
+    }
+}
+
 #[test]
 fn a_reload_that_the_other_servers_could_not_follow_is_refused() {
     let server = Trunkline(1).start("s0", Config::default(), &[]);
-    for line in ["name: D", "pool_size: 5", "listen: \"127.0.0.1:1\""] {
+    for line in ["name: D", "listen: \"127.0.0.1:1\""] {
         assert_eq!(
             server.reload(&Config::cluster(line).text("s0", &[])),
             Ok(false),

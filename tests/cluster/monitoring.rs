@@ -1,7 +1,7 @@
 //! What the monitor and the system account show of a cluster.
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, Mesh, QUIET, TRIOS, links, page, poll, received, say, user};
+use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, page, poll, received, say, user};
 use crate::support::http;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -210,4 +210,40 @@ fn the_dashboard_sums_the_links_of_each_server_and_names_what_is_missing() {
         page["unreachable"] == json!([format!("localhost:{port}")])
             && page["servers"][0]["name"] == "s2"
     }));
+}
+
+#[test]
+fn accounts_count_their_messages_over_routes() {
+    let config = Config::more("accounts { A { users: [{user: a, password: a}] } }");
+    for kinds in PAIRS {
+        let mesh = Mesh::new(&kinds, config);
+        let mut subscriber = mesh.subscriber(1, &user("a"), &["x"]);
+        let mut publisher = mesh.servers[0].join(&user("a"));
+        let figures = |index: usize| {
+            let mut all = page(&mesh.servers[index], "/accstatz")["account_statz"].take();
+            let mut all = all.as_array_mut().expect("a list").iter_mut();
+            all.find(|one| one["acc"] == "A")
+                .expect("the account")
+                .take()
+        };
+        let listed = || page(&mesh.servers[0], "/routez?subs=1").to_string();
+        assert!(poll(|| listed().contains("\"x\"")));
+        publisher.publish("x", b"hello");
+        subscriber.message().expect("the message");
+        let one = json!({"msgs": 1, "bytes": 5});
+        assert!(
+            poll(|| figures(0)["sent"]["routes"] == one),
+            "{}",
+            figures(0)
+        );
+        assert!(
+            poll(|| figures(1)["received"]["routes"] == one),
+            "{}",
+            figures(1)
+        );
+        assert_eq!(
+            [&figures(0)["sent"]["msgs"], &figures(1)["received"]["msgs"]],
+            [1, 1]
+        );
+    }
 }

@@ -452,6 +452,7 @@ impl World {
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)
+                | Effect::Compress(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)
                 | Effect::File(_) => {}

@@ -355,6 +355,7 @@ impl Host {
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)
+                | Effect::Compress(..)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}
             }

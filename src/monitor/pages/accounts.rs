@@ -168,8 +168,8 @@ impl<'a> AccountStat<'a> {
             leafnodes: 0,
             total_conns: figures.sums.connections,
             num_subscriptions: figures.subscriptions as u64,
-            sent: figures.sent().into(),
-            received: figures.received().into(),
+            sent: DataStats::new(figures.sent(), figures.routed.sent),
+            received: DataStats::new(figures.received(), figures.routed.received),
             slow_consumers: figures.ended.slow_consumers,
         }
     }
@@ -191,12 +191,14 @@ impl From<Traffic> for MsgBytes {
     }
 }
 
-impl From<Traffic> for DataStats {
-    fn from(traffic: Traffic) -> DataStats {
+impl DataStats {
+    fn new(of_clients: Traffic, of_routes: Traffic) -> DataStats {
+        let mut all = of_clients;
+        all.add(of_routes);
         DataStats {
-            all: traffic.into(),
+            all: all.into(),
             gateways: MsgBytes::default(),
-            routes: MsgBytes::default(),
+            routes: of_routes.into(),
             leafs: MsgBytes::default(),
         }
     }

@@ -25,6 +25,7 @@ use crate::base::limits::BATCH_BYTES;
 use crate::base::log::Level;
 use crate::base::peer_address::PeerAddress;
 use crate::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
+use crate::config::cluster::Compression;
 use crate::interest::{Audience, Cursor, Memo, Scope};
 use crate::protocol::message::Run;
 use crate::protocol::reply::{self, quoted};
@@ -235,6 +236,8 @@ impl Route {
             } else {
                 self.route(account, run, shared, groups, context)
             };
+            let links = &mut context.router.links;
+            links.count_received(account, count, run.first.size());
         } else {
             context.router.counters.dropped_no_interest += count as u64;
             let text = format!("Unknown account {} for a routed message", quoted(account));
@@ -405,11 +408,31 @@ impl Route {
     fn hear_pong(&mut self, context: &mut Context<'_>) {
         if let Some(sent_at) = self.pings.sent_at.take() {
             self.facts.round_trip = round_trip(sent_at, context.now);
+            self.choose_compression(context);
         }
         if self.pings.note_pong() && self.pings.answered == 1 {
             self.report(LinkNews::Synced, context);
         }
         self.go_on_with_flush(context);
+    }
+
+    /// Follows the round trip with `s2_auto`, and a reload. Only a new link can gain or lose the
+    /// framing of S2.
+    fn choose_compression(&mut self, context: &mut Context<'_>) {
+        let (facts, Some(options)) = (&mut self.facts, &context.settings.options.cluster) else {
+            return;
+        };
+        let chosen = options
+            .compression
+            .agreed(facts.compression, facts.round_trip);
+        if chosen != facts.compression && chosen != Compression::Off {
+            facts.compression = chosen;
+            let is_on = chosen != Compression::Uncompressed;
+            context
+                .requests
+                .compressions
+                .push((self.endpoint.id, is_on));
+        }
     }
 
     /// Begins a flush. The other server has all subscriptions that this one has now, once

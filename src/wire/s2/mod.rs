@@ -45,12 +45,19 @@ pub struct S2 {
 impl S2 {
     /// Without `compresses`, the stage only frames what it writes.
     pub fn new(compresses: bool) -> S2 {
-        S2 {
-            encoder: compresses.then(|| Box::new(snap::raw::Encoder::new())),
+        let mut stage = S2 {
+            encoder: None,
             has_begun: false,
             carry: Vec::new(),
             plain: Vec::new(),
-        }
+        };
+        stage.set_compression(compresses);
+        stage
+    }
+
+    /// Holds from the next block on. The reader needs no notice: each chunk names its kind.
+    pub fn set_compression(&mut self, compresses: bool) {
+        self.encoder = compresses.then(|| Box::new(snap::raw::Encoder::new()));
     }
 
     /// Appends the chunks for the bytes of `slices`.
