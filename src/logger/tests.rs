@@ -312,11 +312,16 @@ fn lines_for_a_full_disk_are_dropped_and_counted() {
     logger.flush_and_stop();
     let pid = std::process::id();
     let written = fs::read_to_string(&path).unwrap();
+    // The warning comes first if the writer has a pause before the new line.
+    let mut lines: Vec<&str> = written.lines().collect();
+    lines.sort_unstable();
+    let warning = "Log could not be written: 3 lines dropped (no space left on device)";
     assert_eq!(
-        written,
-        format!(
-            "[{pid}] [INF] kept\n[{pid}] [WRN] Log could not be written: 3 lines dropped (no space left on device)\n"
-        )
+        lines,
+        [
+            format!("[{pid}] [INF] kept"),
+            format!("[{pid}] [WRN] {warning}")
+        ]
     );
     fs::remove_dir_all(directory).unwrap();
 }

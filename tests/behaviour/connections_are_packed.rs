@@ -4,7 +4,6 @@
 use crate::actors::{StopAtEnd, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::http::get;
 use crate::support::{Launch, RawClient, Server, wait_until};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
@@ -30,37 +29,40 @@ fn by_shard(server: &Server, name: &str) -> Vec<u64> {
     lines.map(|line| value(line).expect("a number")).collect()
 }
 
-#[test]
-fn quiet_clients_share_a_shard() {
-    let server = launch(4);
-    let share = || {
-        let mut clients: Vec<_> = (0..12).map(|_| join(server.address())).collect();
-        for client in &mut clients {
-            client.sync().expect("the server answers");
-        }
-        by_shard(&server, "connections") == [12, 0, 0, 0]
+/// Quiet clients that are all on the first shard.
+fn packed(server: &Server, count: usize) -> Vec<RawClient> {
+    let mut clients = Vec::new();
+    let are_packed = || {
+        clients = (0..count).map(|_| join(server.address())).collect();
+        let counts = by_shard(server, "connections");
+        counts[0] == count as u64 && counts[1..].iter().all(|count| *count == 0)
     };
     // If other programs keep the first shard from its core, it has no room.
-    assert!(wait_until(TEST_TIMEOUT, share), "they are spread");
+    assert!(wait_until(TEST_TIMEOUT, are_packed), "they are spread");
+    clients
+}
+
+#[test]
+fn quiet_clients_share_a_shard() {
+    packed(&launch(4), 12);
 }
 
 #[test]
 fn a_busy_shard_gives_connections_away() {
     let server = launch(2);
-    let address = server.address();
-    let listeners: Vec<_> = (0..STREAMS)
-        .map(|stream| {
-            let mut client = join(address);
-            subscribe(&mut client, &format!("numbers.{stream} 1"));
-            client
-        })
-        .collect();
+    let mut listeners = packed(&server, 2 * STREAMS + 1);
+    let mut writers = listeners.split_off(STREAMS);
+    let ballast = writers.pop().expect("one more");
+    for (stream, client) in listeners.iter_mut().enumerate() {
+        subscribe(client, &format!("numbers.{stream} 1"));
+    }
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let stop_at_end = StopAtEnd(&stop);
         let stop = &stop;
-        let writers: Vec<_> = (0..STREAMS)
-            .map(|stream| scope.spawn(move || write_until(address, stream, stop)))
+        scope.spawn(move || keep_busy(ballast, stop));
+        let writers: Vec<_> = (writers.into_iter().enumerate())
+            .map(|(stream, client)| scope.spawn(move || write_until(client, stream, stop)))
             .collect();
         let listeners: Vec<_> = listeners
             .into_iter()
@@ -76,10 +78,18 @@ fn a_busy_shard_gives_connections_away() {
     });
 }
 
+/// Sends what costs the server much more than the client. The numbers alone do not fill a shard:
+/// their clients are slower than the server.
+fn keep_busy(mut client: RawClient, stop: &AtomicBool) {
+    let words = "SUB ballast.*.a 1\r\nUNSUB 1\r\n".repeat(BATCH);
+    while !stop.load(Ordering::Relaxed) {
+        client.send(words.as_bytes()).expect("the server reads");
+    }
+}
+
 /// Publishes numbers as fast as the server takes them, and an empty message at the end. Returns how
 /// many numbers.
-fn write_until(address: SocketAddr, stream: usize, stop: &AtomicBool) -> usize {
-    let mut client = join(address);
+fn write_until(mut client: RawClient, stream: usize, stop: &AtomicBool) -> usize {
     let subject = format!("numbers.{stream}");
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {

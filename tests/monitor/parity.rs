@@ -91,7 +91,8 @@ const PAGES: &[&str] = &[
     "/leafz",
     "/jsz",
     "/jsz?accounts=1&streams=true",
-    "/ipqueuesz",
+    // Without a filter, nats-server may show a queue that is in use just now.
+    "/ipqueuesz?queues=none",
 ];
 
 /// Pages about the program itself. Only their content types are compared.

@@ -49,7 +49,8 @@ const QUESTIONS: &[(&str, &str)] = &[
         r#"{"details":true,"stream":"s"}"#,
     ),
     ("$SYS.REQ.SERVER.PING.EXPVARZ", ""),
-    ("$SYS.REQ.SERVER.PING.IPQUEUESZ", ""),
+    // Without a filter, nats-server may show the queue that has the last answer.
+    ("$SYS.REQ.SERVER.PING.IPQUEUESZ", r#"{"filter":"none"}"#),
     ("$SYS.REQ.SERVER.PING.RAFTZ", ""),
     ("$SYS.REQ.SERVER.PING.NOTHING", ""),
     ("$SYS.REQ.SERVER.NOBODY.VARZ", ""),
