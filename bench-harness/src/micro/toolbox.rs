@@ -60,14 +60,15 @@ impl Toolbox {
     }
 
     /// A cargo command in the clone, without environment variables that change the code, such as
-    /// lints and profiles for other builds.
+    /// lints and profiles for other builds. Debug information changes no code, so a build without it
+    /// is used as it is.
     pub(super) fn cargo(&self, checkout: &Checkout) -> Command {
         let mut command = Command::new(&self.cargo);
         command.current_dir(checkout.root()).env("PATH", &self.path);
         for (name, _) in env::vars_os() {
             let text = name.to_string_lossy();
             let is_foreign = text.contains("RUSTFLAGS")
-                || text.starts_with("CARGO_PROFILE_")
+                || text.starts_with("CARGO_PROFILE_") && !text.ends_with("_DEBUG")
                 || text.starts_with("GUNGRAUN_");
             if is_foreign {
                 command.env_remove(&name);
