@@ -273,18 +273,37 @@ fn a_paused_server_is_given_up_and_comes_back() {
 
 /// After an orderly close, the kernel would deliver old messages when the network is back.
 #[test]
-fn a_silent_link_ends_with_a_reset() {
+fn a_link_that_is_given_up_ends_with_a_reset() {
     use crate::support::peer::{connect_line, info_line};
     use std::io::Write;
 
-    let config = Config::cluster("ping_interval: \"100ms\", ping_max: 1");
-    let server = Trunkline(1).start("s0", config, &[]);
-    let mut peer = std::net::TcpStream::connect(server.route_port()).expect("the port is open");
-    let handshake = [connect_line("P"), info_line("P", "")].concat();
-    peer.write_all(handshake.as_bytes())
-        .expect("the server reads");
-    assert!(poll(|| server.log().contains("closed: Stale Connection")));
-    assert!(poll(|| peer.take_error().expect("a socket").is_some()));
+    for (lines, words, reason) in [
+        (
+            "ping_interval: \"100ms\", ping_max: 1",
+            "",
+            "Stale Connection",
+        ),
+        ("", "-ERR 'Stale Connection'\r\n", "Parse Error"),
+        ("ping_max: 9", "", "Duplicate Route"),
+    ] {
+        let server = Trunkline(1).start("s0", Config::cluster(lines), &[]);
+        let dial = || {
+            let mut peer = std::net::TcpStream::connect(server.route_port()).expect("an open port");
+            let said = [&connect_line("P"), &info_line("P", ""), words].concat();
+            peer.write_all(said.as_bytes()).expect("the server reads");
+            peer
+        };
+        let (peer, mut later) = (dial(), Vec::new());
+        assert!(poll(|| server.log().contains("Route connection created")));
+        assert!(poll(|| {
+            later.extend((reason == "Duplicate Route").then(dial));
+            server.log().contains(&format!("closed: {reason} - Remote"))
+        }));
+        assert!(
+            poll(|| peer.take_error().expect("a socket").is_some()),
+            "{reason}"
+        );
+    }
 }
 
 #[test]

@@ -44,9 +44,14 @@ impl ShardIo {
             if let Some(stages) = &mut socket.transport.stages {
                 stages.part(reason.websocket_status(), &reason.to_string());
             }
-            // The kernel would go on sending the old messages of a silent link. nats-server may
-            // still read them when the network is back, after newer ones from the next link.
-            if socket.transport.is_link && reason.is_silence() {
+            // The kernel would go on sending the old messages of a link that is silent, replaced or
+            // ended by `-ERR`. nats-server may still read them, after newer ones from the next
+            // link.
+            let is_given_up = matches!(
+                reason,
+                CloseReason::DuplicateRoute | CloseReason::ParseError
+            );
+            if socket.transport.is_link && (is_given_up || reason.is_silence()) {
                 socket.transport.reset_on_close();
             }
             let owed = self.shard.pending(id);
