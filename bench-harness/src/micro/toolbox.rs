@@ -60,8 +60,8 @@ impl Toolbox {
     }
 
     /// A cargo command in the clone, without environment variables that change the code, such as
-    /// lints and profiles for other builds. Debug information changes no code, so a build without it
-    /// is used as it is.
+    /// lints and profiles for other builds. Debug information changes no code, so a build without
+    /// it is used as it is.
     pub(super) fn cargo(&self, checkout: &Checkout) -> Command {
         let mut command = Command::new(&self.cargo);
         command.current_dir(checkout.root()).env("PATH", &self.path);
