@@ -195,9 +195,9 @@ fn a_close_frame_is_answered() {
         let mut rude = WebSocket::join(server.websocket(), "", QUIET);
         rude.send(Opcode::Continuation, true, b"PING\r\n");
         let farewell = rude.end();
-        // nats-server closes without a word.
+        // nats-server mostly closes before it has sent this frame.
         let expected = b"\x03\xeainvalid continuation frame";
-        assert_eq!(farewell.is_some(), is_ours);
+        assert!(farewell.is_some() || !is_ours);
         assert!(farewell.is_none_or(|farewell| farewell == expected));
         let line = "read error: invalid continuation frame";
         assert!(server.logs_within(line, Duration::from_secs(5)));
