@@ -209,10 +209,18 @@ pub(super) async fn answer(
 }
 
 /// Has the supervisor change accounts. The answer comes when the change holds on all shards.
-async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
+pub(super) async fn ask_supervisor(
+    handler: &RequestHandler,
+    change: ClaimsChange,
+) -> Option<ClaimsAnswer> {
     let (reply, answer) = oneshot::channel();
     (handler.claims)(ClaimsRequest { change, reply });
-    let answer = answer.await.ok()?;
+    answer.await.ok()
+}
+
+/// The same for a requester. Returns the body of its answer.
+async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
+    let answer = ask_supervisor(handler, change).await?;
     let server = handler.envelope.server(&handler.context);
     Some(object(&[("server", server), answer.field()]))
 }

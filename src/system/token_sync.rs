@@ -8,7 +8,7 @@
 //! - A token is stored only if a trusted operator has signed it, and if it is newer.
 //! - The tokens that wait are limited in bytes. Further ones come again in the next round.
 
-use super::claims::{ClaimsChange, ClaimsRequest, PACK, hash_of, in_directory};
+use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
 use super::handler::{Publication, RequestHandler};
 use crate::base::clock::Now;
 use crate::claims::is_public_key;
@@ -16,7 +16,6 @@ use crate::model::{Resolver, TokenDirectory};
 use crate::runtime::files::token_files;
 use nkeys::KeyPairType;
 use std::collections::BTreeSet;
-use tokio::sync::oneshot;
 
 /// Followed by its id, the subject on which a server wants the tokens of the others.
 pub(super) const TOKENS_INBOX: &str = "$SYS._INBOX_TOKENS.";
@@ -108,10 +107,7 @@ impl Step {
             Ok(offered)
         };
         for (account, token) in in_directory(handler, differing).await? {
-            let (reply, answer) = oneshot::channel();
-            let change = ClaimsChange::Merge { account, token };
-            (handler.claims)(ClaimsRequest { change, reply });
-            answer.await.ok()?;
+            ask_supervisor(handler, ClaimsChange::Merge { account, token }).await?;
         }
         None
     }

@@ -142,7 +142,7 @@ impl StoreWorkers {
                     while let Some(job) = queue.next(Jobs::take) {
                         let can_wait = job.can_wait();
                         let ((kind, bytes), begun) = (job.size(), Instant::now());
-                        let writer = job.writer();
+                        let writer = job.writer(kind);
                         let (shard, results) = job.perform(&store, syncs, &logger);
                         figures.is_done(kind, bytes, begun.elapsed());
                         let error = results.iter().find_map(|done| done.result.as_ref().err());
@@ -212,9 +212,9 @@ impl Job {
     }
 
     /// The stream, if the result says whether its files can be written.
-    fn writer(&self) -> Option<Arc<StreamDirectory>> {
+    fn writer(&self, kind: Kind) -> Option<Arc<StreamDirectory>> {
         let last = self.orders.last()?;
-        let counts = self.size().0 == Kind::Wave || matches!(last.work, Work::RemoveStream);
+        let counts = kind == Kind::Wave || matches!(last.work, Work::RemoveStream);
         counts.then(|| Arc::clone(&last.directory))
     }
 
