@@ -43,6 +43,17 @@ pub(crate) struct Attack {
     growth_max_mib: u64,
 }
 
+/// How an attack is measured.
+#[derive(Clone, Copy, Debug)]
+struct Method {
+    /// The duration of the attack.
+    time: Duration,
+    /// Gives the part of a round trip that counts.
+    wait: fn(&RoundTrip) -> Duration,
+    /// How long the broker may take to free what the attackers have left.
+    patience: Duration,
+}
+
 impl Attack {
     #[track_caller]
     pub(crate) fn named(name: &'static str) -> Attack {
@@ -88,12 +99,16 @@ impl Attack {
         if let Some(path) = table::wanted() {
             return table::add_row(&path, &self, attack);
         }
-        let time = time_wanted().unwrap_or(ATTACK_TIME);
+        let method = Method {
+            time: time_wanted().unwrap_or(ATTACK_TIME),
+            wait: RoundTrip::wait,
+            patience: TEST_TIMEOUT,
+        };
         // Let the allocator free memory at once, so that the broker's own memory is measured.
         let launch = Launch::trunkline(2).prelude("export MIMALLOC_PURGE_DELAY=0");
         let mut tries = String::new();
         for _ in 0..TRIES_MAX {
-            let figures = self.measure(launch.clone(), time, RoundTrip::wait, &attack);
+            let figures = self.measure(launch.clone(), method, &attack);
             let figures = figures.unwrap_or_else(|fault| panic!("{}: {fault}", self.name));
             println!("{}: {figures}", self.name);
             self.check(&figures);
@@ -125,15 +140,12 @@ impl Attack {
         assert_eq!(figures.left, None, "{name}: this stays");
     }
 
-    /// Measures an attack of this duration. `wait` gives the part of a round trip that counts.
-    ///
     /// # Errors
     /// When the attack could not be measured.
     fn measure(
         &self,
         launch: Launch,
-        time: Duration,
-        wait: fn(&RoundTrip) -> Duration,
+        method: Method,
         attack: &(impl Fn(&Target<'_>) + Sync),
     ) -> Result<Figures, String> {
         let mut launch = launch.flags(["-m", "-1"]);
@@ -154,11 +166,11 @@ impl Attack {
         let before = server.memory_kib("VmRSS").ok_or(ENDED)?;
 
         let begins = Instant::now();
-        attack_while_alive(&server, &Target::new(&server, time), attack)?;
+        attack_while_alive(&server, &Target::new(&server, method.time), attack)?;
         let ends = Instant::now();
-        let left = load.await_return(&server);
+        let left = load.await_return(&server, method.patience);
         let is_small = |kib: u64| kib.saturating_sub(before) >> 10 <= KEPT_MAX_MIB;
-        wait_until(GIVEN_BACK_WITHIN, || {
+        wait_until(GIVEN_BACK_WITHIN.min(method.patience), || {
             server.memory_kib("VmRSS").is_none_or(is_small)
         });
 
@@ -166,7 +178,7 @@ impl Attack {
         for (bystander, waits) in bystanders.into_iter().zip(&mut waits) {
             let trips = bystander.stop();
             let trips = trips.map_err(|error| format!("a bystander is not served: {error}"))?;
-            *waits = Waits::of(&trips, wait, begins, ends);
+            *waits = Waits::of(&trips, method.wait, begins, ends);
         }
         let memory = Memory {
             before,
@@ -294,7 +306,7 @@ impl Load {
     }
 
     /// Waits until there is no more than this. Returns a description if that does not happen.
-    fn await_return(self, server: &Server) -> Option<String> {
+    fn await_return(self, server: &Server, patience: Duration) -> Option<String> {
         let is_more = |now: Load| {
             now.connections > self.connections
                 || now.subscriptions > self.subscriptions
@@ -302,7 +314,7 @@ impl Load {
         };
         let is_as_before = || Load::of(server).is_some_and(|now| !is_more(now));
         let text = || format!("{:?}, and {self:?} before", Load::of(server));
-        (!wait_until(TEST_TIMEOUT, is_as_before)).then(text)
+        (!wait_until(patience, is_as_before)).then(text)
     }
 }
 

@@ -2,7 +2,7 @@
 //! nats-server, and makes a row of the table in `docs/security.md` from each.
 
 use super::figures::{Figures, Wait};
-use super::{Attack, Target};
+use super::{Attack, Method, Target};
 use crate::support::Launch;
 use std::env;
 use std::fs::OpenOptions;
@@ -23,7 +23,7 @@ pub(super) fn add_row(path: &PathBuf, attack: &Attack, run: impl Fn(&Target<'_>)
         None => ours,
     };
     let theirs = Launch::nats_server().expect("nats-server is installed");
-    let measure = |launch| attack.measure(launch, TIME, |trip| trip.took, &run);
+    let measure = |launch| attack.measure(launch, METHOD, &run);
     let ours = measure(ours);
     let theirs = match attack.is_comparable {
         true => measure(theirs),
@@ -58,4 +58,9 @@ fn cells(figures: Result<Figures, String>) -> String {
     )
 }
 
-const TIME: Duration = Duration::from_secs(3);
+const METHOD: Method = Method {
+    time: Duration::from_secs(3),
+    wait: |trip| trip.took,
+    // nats-server keeps some subscriptions for minutes.
+    patience: Duration::from_secs(2),
+};
