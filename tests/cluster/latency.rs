@@ -1,7 +1,7 @@
 //! Measurements of a service whose responder is on another server.
 
 use crate::mesh::Kind::Trunkline;
-use crate::mesh::{Config, Mesh, PAIRS, received, user};
+use crate::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, received, user};
 use crate::support::peer::Peer;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -20,7 +20,7 @@ system_account: SYS
 
 #[test]
 fn a_measurement_has_the_halves_of_both_servers() {
-    for kinds in PAIRS {
+    for kinds in PAIRS.into_iter().chain(CLOCKS_APART) {
         let mesh = Mesh::new(&kinds, Config::more(ACCOUNTS));
         mesh.settle(&user("sys"));
         for (from, to) in [(0, 1), (1, 0)] {
@@ -42,6 +42,7 @@ fn a_measurement_has_the_halves_of_both_servers() {
                 let nanos = |value: &Value| Duration::from_nanos(value.as_u64().unwrap_or(0));
                 let there = nanos(&metric["service"]) + nanos(&metric["responder"]["rtt"]);
                 assert!(there > Duration::ZERO && nanos(&metric["total"]) > Duration::ZERO);
+                assert!(there < LONG && nanos(&metric["total"]) < LONG, "{metric}");
             }
             assert_eq!(received(&mut watcher), []);
         }

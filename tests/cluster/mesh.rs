@@ -14,10 +14,12 @@ pub(crate) const LONG: Duration = Duration::from_secs(30);
 pub(crate) enum Kind {
     /// With so many shards.
     Trunkline(u32),
+    /// A Trunkline whose clock is wrong by so many days.
+    WrongClock(i32),
     NatsServer,
 }
 
-use Kind::{NatsServer, Trunkline};
+use Kind::{NatsServer, Trunkline, WrongClock};
 
 /// Each kind dials and is dialled, and meets each kind by gossip.
 pub(crate) const TRIOS: [[Kind; 3]; 5] = [
@@ -34,6 +36,12 @@ pub(crate) const PAIRS: [[Kind; 2]; 4] = [
     [Trunkline(3), NatsServer],
     [NatsServer, Trunkline(3)],
     [NatsServer, NatsServer],
+];
+
+/// Servers that do not agree about the date.
+pub(crate) const CLOCKS_APART: [[Kind; 2]; 2] = [
+    [WrongClock(400), NatsServer],
+    [Trunkline(1), WrongClock(-400)],
 ];
 
 /// The configuration of a server.
@@ -82,6 +90,12 @@ impl Kind {
     pub(crate) fn launch(self) -> Launch {
         let launch = match self {
             Trunkline(shards) => Launch::trunkline(shards),
+            // The loader knows `$LIB`. Go asks the kernel for the time, so this is not possible
+            // with nats-server.
+            WrongClock(days) => Launch::trunkline(2).prelude(&format!(
+                "export LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' \
+                 FAKETIME={days:+}d FAKETIME_DONT_FAKE_MONOTONIC=1"
+            )),
             NatsServer => Launch::nats_server().unwrap_or_else(|missing| panic!("{missing}")),
         };
         launch.flags(["-m", "-1"])

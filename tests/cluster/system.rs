@@ -1,7 +1,7 @@
 //! What the system accounts of the servers tell each other.
 
 use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, LONG, Mesh, PAIRS, TRIOS, poll, say, user};
+use crate::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, TRIOS, page, poll, say, user};
 use crate::support::{RawClient, Server};
 use serde_json::Value;
 
@@ -64,7 +64,7 @@ fn await_counts(server: &Server) {
 
 #[test]
 fn the_limit_of_an_account_holds_for_all_servers_together() {
-    for kinds in PAIRS {
+    for kinds in PAIRS.into_iter().chain(CLOCKS_APART) {
         let mesh = Mesh::new(&kinds, Config::more(ACCOUNTS));
         mesh.settle(&user("sys"));
         let [_stays, leaves] = [0, 1].map(|index| mesh.subscriber(index, &user("l"), &["x"]));
@@ -165,4 +165,24 @@ fn a_new_server_is_asked_for_counts_and_gets_them() {
     let mut watcher = mesh.subscriber(0, &user("sys"), &["$SYS.ACCOUNT.L.SERVER.CONNS"]);
     operator.publish("$SYS.SERVER.Y.STATSZ", br#"{"server":{"id":"Y"}}"#);
     assert_eq!(json(&watcher.message().expect("a count").body)["conns"], 1);
+}
+
+#[test]
+fn servers_whose_clocks_are_apart_count_each_other() {
+    for kinds in CLOCKS_APART {
+        let mesh = Mesh::new(&kinds, Config::more(ACCOUNTS));
+        mesh.settle(&user("a"));
+        let year = |index: usize| {
+            let varz = page(&mesh.servers[index], "/varz");
+            varz["now"].as_str().expect("a time")[..4].to_owned()
+        };
+        assert_ne!(year(0), year(1), "the package `faketime` is missing");
+        for server in &mesh.servers {
+            let has_both = poll(|| {
+                let answer = server.join(&user("sys")).ask("$SYS.REQ.SERVER.PING", "");
+                answer["statsz"]["active_servers"] == 2
+            });
+            assert!(has_both, "{kinds:?}");
+        }
+    }
 }
