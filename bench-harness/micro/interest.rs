@@ -1,7 +1,7 @@
 //! Look-ups in one shard's index of subscriptions.
 
+use crate::operations::OPERATIONS;
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::sync::Arc;

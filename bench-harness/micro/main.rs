@@ -11,7 +11,7 @@
 //! | `scaling` | the same with 1, 2, 4 and 8 shards |
 //! | `traffic` | what clients send, as bytes |
 //!
-//! - Every benchmark repeats its operation [`OPERATIONS`](bench_harness::micro::OPERATIONS) times.
+//! - Every benchmark repeats its operation `OPERATIONS` times.
 //! - Preparation is not counted. Caches and buffers are warm, as on a busy broker.
 //! - Seeds are fixed and the time stands still, so two runs of one binary have equal counts.
 //! - The allocator and the compiled library are those of the broker's release build.
@@ -20,6 +20,8 @@
 
 mod interest;
 mod mesh;
+#[path = "../src/micro/operations.rs"]
+mod operations;
 mod parser;
 mod router;
 mod scaling;

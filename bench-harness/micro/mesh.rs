@@ -1,8 +1,8 @@
 //! A message into a parcel, over a lane, and out again. A parcel is pushed after some messages, as
 //! at the end of a turn.
 
+use crate::operations::OPERATIONS;
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use trunkline::base::clock::Now;

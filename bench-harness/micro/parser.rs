@@ -1,8 +1,8 @@
 //! Bytes to operations. The benchmarks use some fields of each operation, so that the compiler
 //! cannot remove the work.
 
+use crate::operations::OPERATIONS;
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use trunkline::protocol::connect::ConnectOptions;

@@ -1,8 +1,8 @@
 //! A publish into outboxes, with the recipients known: appends the message to the open batch, and
 //! takes the batch as often as a busy shard sends.
 
+use crate::operations::OPERATIONS;
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::sync::Arc;

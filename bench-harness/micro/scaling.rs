@@ -4,9 +4,9 @@
 //! A read has few messages, as at everyday rates. So the fixed costs of a turn and of a parcel
 //! show.
 
+use crate::operations::OPERATIONS;
 use crate::shard::{Broker, subscription};
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use trunkline::base::ids::ConnectionId;
 

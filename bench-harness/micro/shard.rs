@@ -4,8 +4,8 @@
 //! Reads are as large as the runtime's receive buffers, so as many operations are cut in two as on
 //! a busy broker.
 
+use crate::operations::OPERATIONS;
 use crate::traffic;
-use bench_harness::micro::OPERATIONS;
 use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::net::{Ipv4Addr, SocketAddr};

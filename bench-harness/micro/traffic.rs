@@ -1,6 +1,6 @@
 //! The bytes that clients send, as the client libraries write them.
 
-use bench_harness::micro::OPERATIONS;
+use crate::operations::OPERATIONS;
 
 /// The subject of most benchmarks.
 pub(crate) const SUBJECT: &str = "orders.new";

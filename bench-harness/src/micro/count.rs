@@ -1,9 +1,10 @@
 //! Runs the program `micro` under callgrind. Each benchmark prints a line of JSON. Other output of
 //! cargo and the benchmarks goes to standard error.
 
+use super::MicroError;
 use super::checkout::Checkout;
+use super::operations::OPERATIONS;
 use super::toolbox::Toolbox;
-use super::{MicroError, OPERATIONS};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -22,6 +22,7 @@ mod checkout;
 mod circumstances;
 mod count;
 mod judgement;
+mod operations;
 mod toolbox;
 
 use baseline::Baseline;
@@ -35,9 +36,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use toolbox::Toolbox;
-
-/// Every benchmark repeats its operation so many times. The count is divided by this number.
-pub const OPERATIONS: usize = 1_000;
 
 /// A count may differ so much from its baseline without a reason.
 pub const CHANGE_MAX: f64 = 0.03;
