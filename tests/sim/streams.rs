@@ -14,7 +14,7 @@
 //! | `client` | what clients send, and what they do with messages |
 //! | `ledger`, `consumer`, `other` | what clients know, and what follows from it |
 //! | `picture` | what the server shows at rest, compared with that |
-//! | `mutants` | mistakes that must be noticed |
+//! | `mutant`, `mutants` | mistakes that must be noticed |
 
 #[path = "streams/client.rs"]
 mod client;
@@ -28,6 +28,8 @@ mod disk;
 mod disks;
 #[path = "streams/ledger.rs"]
 mod ledger;
+#[path = "streams/mutant.rs"]
+mod mutant;
 #[path = "streams/mutants.rs"]
 mod mutants;
 #[path = "streams/other.rs"]
@@ -45,7 +47,7 @@ mod work;
 #[path = "streams/world.rs"]
 mod world;
 
-use mutants::Mutant;
+use mutant::Mutant;
 use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};

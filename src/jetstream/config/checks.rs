@@ -10,6 +10,7 @@ use crate::jetstream::errors::{
     ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG,
 };
 use crate::jetstream::json::Nanos;
+use crate::jetstream::store::CHOSEN_SEQUENCE_MAX;
 use crate::subject::{Pattern, intersection, is_subset};
 
 /// Bytes of a name.
@@ -136,6 +137,10 @@ const ABOUT_FEATURES: &[Rule] = &[
     (
         |config| config.persist_mode == PersistMode::Async && config.allow_atomic,
         "async persist mode is not supported with atomic batch publish",
+    ),
+    (
+        |config| config.first_seq > CHOSEN_SEQUENCE_MAX,
+        "a first sequence above 9223372036854775807 is not supported by this server",
     ),
     (
         |config| config.compression != Compression::None,

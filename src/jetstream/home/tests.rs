@@ -388,6 +388,20 @@ fn a_restart_forgets_nothing() {
 }
 
 #[test]
+fn no_client_brings_a_stream_to_the_end_of_its_sequences() {
+    let mut world = World::new(AccountLimits::default());
+    let refusal = world.create_stream(r#","first_seq":9223372036854775808"#);
+    assert!(refusal[0].contains("first sequence above"), "{refusal:?}");
+    world.create_stream(r#","first_seq":9223372036854775807"#);
+    for sequence in ["9223372036854775807", "9223372036854775808"] {
+        world.ask("$JS.API.STREAM.PURGE.S", r#"{"seq":18446744073709551615}"#);
+        let answer = world.ask("a.1", "");
+        assert!(answer[0].contains(sequence), "{answer:?}");
+        world.restart();
+    }
+}
+
+#[test]
 fn a_deletion_swallows_no_acknowledgement() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream("");

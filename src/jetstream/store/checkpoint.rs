@@ -12,7 +12,7 @@
 //! ```
 
 use super::orders::FileNumber;
-use super::record::{length, u32_at, u64_at};
+use super::record::{length, sequence_at, u32_at, u64_at};
 use super::{LogState, SavedState};
 use std::collections::BTreeMap;
 
@@ -88,9 +88,9 @@ impl Checkpoint {
             return None;
         }
         let state = LogState {
-            first: u64_at(content, 16)?,
+            first: sequence_at(content, 16)?,
             first_time: u64_at(content, 24)?,
-            last: u64_at(content, 32)?,
+            last: sequence_at(content, 32)?,
             last_time: u64_at(content, 40)?,
             messages: u64_at(content, 48)?,
             bytes: u64_at(content, 56)?,

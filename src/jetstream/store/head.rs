@@ -11,7 +11,7 @@
 
 use super::Sequence;
 use super::orders::FileNumber;
-use super::record::{Salt, u32_at, u64_at};
+use super::record::{Salt, sequence_at, u32_at, u64_at};
 
 pub(super) const HEAD_BYTES: u32 = 64;
 const BYTES: usize = HEAD_BYTES as usize;
@@ -74,7 +74,7 @@ impl Head {
             stream: u64_at(bytes, 8)?,
             number: FileNumber(u32_at(bytes, 16)?),
             salt: Salt(u32_at(bytes, 20)?),
-            base: u64_at(bytes, 24)?,
+            base: sequence_at(bytes, 24)?,
             last_time: u64_at(bytes, 32)?,
             previous: (previous.length > 0).then_some(previous),
             is_copy: bytes[52] == 1,

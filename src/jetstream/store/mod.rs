@@ -69,6 +69,13 @@ use crate::subject::Subject;
 /// The number of a message in its stream. The first one is 1.
 pub type Sequence = u64;
 
+/// The highest sequence that a client can choose for the next message. No stream lives long enough
+/// to count from there to the end of the type.
+pub const CHOSEN_SEQUENCE_MAX: Sequence = (1 << 63) - 1;
+
+/// A file with a higher sequence is damaged.
+const SEQUENCE_MAX: Sequence = CHOSEN_SEQUENCE_MAX + (1 << 62);
+
 /// Subject, headers and payload of one message together. Streams refuse larger ones.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 

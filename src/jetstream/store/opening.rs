@@ -491,7 +491,8 @@ impl Opening {
             segment.ends_at(scan.end());
         }
         let start = self.last_commit.take().map_or(0, |commit| commit.start);
-        let start = if start > HEAD_BYTES { start } else { 0 };
+        let is_inside = start > HEAD_BYTES && start < scan.end();
+        let start = if is_inside { start } else { 0 };
         let wave = scan.from(start as usize);
         self.last_wave = (start, Bytes::copy_from_slice(wave));
     }

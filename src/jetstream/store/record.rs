@@ -16,7 +16,7 @@
 //!
 //! Invariant: no length from a file is used before it has been compared with what is left.
 
-use super::{NewMessage, Sequence, Stored};
+use super::{NewMessage, SEQUENCE_MAX, Sequence, Stored};
 
 pub(super) const HEAD_BYTES: usize = 32;
 const LINE_END: &[u8] = b"\r\n";
@@ -186,8 +186,8 @@ pub(super) fn parse(record: &[u8]) -> Option<Record<'_>> {
         REMOVE_STATE => Record::RemoveState { name },
         COMMIT => Record::Commit(Commit {
             start: u32_at(content, 0)?,
-            first: u64_at(content, 4)?,
-            next: u64_at(head, 16)?,
+            first: sequence_at(content, 4)?,
+            next: sequence_at(head, 16)?,
             last_time: u64_at(head, 24)?,
         }),
         ERASED => Record::Erased,
@@ -199,7 +199,7 @@ fn message<'a>(head: &[u8; HEAD_BYTES], subject: &'a [u8], body: &'a [u8]) -> Op
     let headers_length = u32_at(head, 12)? as usize;
     let is_whole = headers_length.checked_add(LINE_END.len())? <= body.len();
     Some(Stored {
-        sequence: u64_at(head, 16)?,
+        sequence: sequence_at(head, 16)?,
         time: u64_at(head, 24)?,
         subject,
         headers_length,
@@ -216,6 +216,10 @@ pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     let bytes = bytes.get(at..)?.first_chunk()?;
     Some(u64::from_le_bytes(*bytes))
+}
+
+pub(super) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
+    u64_at(bytes, at).filter(|sequence| *sequence <= SEQUENCE_MAX)
 }
 
 /// A length as records have it. [`super::MESSAGE_BYTES_MAX`] is far below the limit.

@@ -5,7 +5,9 @@ use super::job::Rest;
 use crate::jetstream::api::{self, Purged};
 use crate::jetstream::config::{Retention, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
-use crate::jetstream::store::{Count, Filter, Found, Removal, Sequence, SubjectId};
+use crate::jetstream::store::{
+    CHOSEN_SEQUENCE_MAX, Count, Filter, Found, Removal, Sequence, SubjectId,
+};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
 #[derive(Debug)]
@@ -95,8 +97,9 @@ impl Purge {
 
     fn finish(&mut self, stream: &mut Stream) -> Rest {
         if let Some((to, answer)) = self.to.take() {
-            if self.filter.is_all() && self.end > stream.state().last + 1 {
-                stream.log.skip_to(self.end);
+            let next = self.end.min(CHOSEN_SEQUENCE_MAX);
+            if self.filter.is_all() && next > stream.state().last + 1 {
+                stream.log.skip_to(next);
             }
             let purged = Purged {
                 success: true,

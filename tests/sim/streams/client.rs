@@ -2,7 +2,7 @@
 
 use super::consumer::{Consumer, Deletion, Numbers};
 use super::ledger::{Ledger, Message, Removal, Removed};
-use super::mutants::Mutant;
+use super::mutant::Mutant;
 use super::plan::{Policy, SUBJECTS};
 use super::rules::{Checked, Rule, broken};
 use super::world::World;

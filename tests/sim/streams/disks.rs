@@ -1,7 +1,7 @@
 //! The disks of the server: each stream has one of its own. They outlive the server.
 
 use super::disk::Disk;
-use super::mutants::Mutant;
+use super::mutant::Mutant;
 use crate::chance::{chance, range};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -145,6 +145,15 @@ impl Disks {
     /// Lets some bits of a stream change, or a block of one file land in another one.
     pub(super) fn flip_at_next_end(&mut self, name: &'static str, bits: u32) {
         self.flips = Some((name, bits));
+    }
+
+    /// Changes a record of one of the streams, as [`Disk::forge`] does.
+    #[allow(dead_code, reason = "for the fuzz target")]
+    pub(super) fn forge(&mut self, stream: usize, record: usize, at: usize, bytes: &[u8]) {
+        let stream = stream % self.by_stream.len().max(1);
+        if let Some(stream) = self.by_stream.values_mut().nth(stream) {
+            stream.disk.forge(record, at, bytes);
+        }
     }
 
     fn flip(&mut self) {

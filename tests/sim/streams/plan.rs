@@ -1,7 +1,7 @@
 //! What kind of run a seed is: how the stream and its consumers are configured, and what goes
 //! wrong.
 
-use super::mutants::Mutant;
+use super::mutant::Mutant;
 use crate::chance::{chance, pick, range};
 use std::time::Duration;
 use trunkline::base::rng::Rng;

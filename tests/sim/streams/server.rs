@@ -2,10 +2,9 @@
 //! again with what is on its disks.
 
 use super::disks::{Disks, End, Found};
-use super::mutants::Mutant;
+use super::mutant::Mutant;
 use crate::chance::{Rngs, pick};
 use crate::host::Host;
-use crate::settings::settings_with_streams;
 use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::session::settings::Settings;
@@ -24,11 +23,11 @@ const CONNECT: &str =
     "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\n";
 
 impl Server {
-    pub(super) fn new(seed: u64, mutant: Mutant, cache_bytes_max: u64) -> Server {
+    pub(super) fn new(seed: u64, mutant: Mutant, settings: Settings) -> Server {
         Server {
             host: Host::default(),
             disks: Disks::new(seed, mutant),
-            settings: settings_with_streams(cache_bytes_max),
+            settings,
         }
     }
 

@@ -5,7 +5,7 @@ use super::client::{Client, OTHERS, Request};
 use super::consumer::Consumer;
 use super::disks::End;
 use super::ledger::Ledger;
-use super::mutants::Mutant;
+use super::mutant::Mutant;
 use super::other::Other;
 use super::picture::Picture;
 use super::plan::{Plan, Policy};
@@ -13,6 +13,7 @@ use super::rules::{Checked, Rule, broken};
 use super::server::{Server, wall_clock};
 use super::work::Work;
 use crate::chance::{Rngs, chance, range};
+use crate::settings::settings_with_streams;
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -59,7 +60,8 @@ impl World {
         let mut rngs = Rngs::new(seed);
         let plan = Plan::new(&mut rngs.faults, mutant);
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
-        let mut server = Server::new(rngs.faults.next_u64(), mutant, plan.cache_bytes_max);
+        let settings = settings_with_streams(plan.cache_bytes_max);
+        let mut server = Server::new(rngs.faults.next_u64(), mutant, settings);
         server.disks.may_fail = plan.failures > 0;
         World {
             mutant,

@@ -347,6 +347,32 @@ fn damage_is_told_and_costs_what_it_hits() {
     }
 }
 
+/// Another program has written records with valid checksums. The log opens, and takes messages.
+#[test]
+fn no_number_in_a_record_does_harm() {
+    for seed in seeds(300) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        for _ in 0..run.rng.below(20) {
+            run.change(4);
+        }
+        run.settle();
+        run.disk.kill();
+        let (record, word) = (run.rng.below(100), run.rng.below(12));
+        run.disk
+            .forge(record as usize, 4 * word as usize, &[0xff; 8]);
+        let mut log = run.open().log;
+        let message = NewMessage {
+            subject: Subject::new(b"a").expect("a subject"),
+            headers: b"",
+            payload: b"",
+            time: 1,
+        };
+        assert_eq!(log.append(&message), log.state().last);
+        assert!(run.disk.bytes() < 100 << 20);
+    }
+}
+
 /// A disk that says that it has synced and has not. What the log promises cannot hold then. But it
 /// opens, goes on, and gives no message that was never stored.
 #[test]

@@ -6,8 +6,13 @@
 use crate::base::rng::Rng;
 use crate::jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 const SECTOR: usize = 512;
+
+/// The length of a segment's head, and the offset of the salt in it (docs/store-format.md).
+const HEAD: usize = 64;
+const SALT: usize = 20;
 
 /// Takes the place of work that must fail.
 const FAILS: Work = Work::Read {
@@ -322,9 +327,6 @@ impl Disk {
     /// The first records of one file land at the same place of another one. With `fit`, they get
     /// the checksums that they would have there, as if the salt did not count.
     pub(super) fn misdirect(&mut self, fit: bool) {
-        // As docs/store-format.md has them.
-        const HEAD: usize = 64;
-        const SALT: usize = 20;
         let used = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let mut used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
         if used.len() < 2 {
@@ -337,23 +339,34 @@ impl Disk {
         let end = self.files[&from].used().min(self.files[&to].used());
         let mut block = self.files[&from].content[..end.min(2 * SECTOR)].to_vec();
         let file = self.files.get_mut(&to).expect("it is there");
-        let number_at = |bytes: &[u8], at: usize| {
-            let number = bytes.get(at..)?.first_chunk()?;
-            Some(u32::from_le_bytes(*number))
-        };
-        let mut at = HEAD;
-        while fit
-            && let (Some(salt), Some(length)) =
-                (number_at(&file.content, SALT), number_at(&block, at))
-            && let Some(checked) = block.get(at + 8..at + length as usize)
-        {
-            let offset = u32::try_from(at).expect("small");
-            let place = offset.wrapping_mul(0x9e37_79b1) ^ length.rotate_left(16);
-            let checksum = crc32c::crc32c_append(salt ^ place, checked);
-            block[at + 4..at + 8].copy_from_slice(&checksum.to_le_bytes());
-            at += length as usize;
+        if fit {
+            block[SALT..SALT + 4].copy_from_slice(&file.content[SALT..SALT + 4]);
+            seal_all(&mut block);
         }
         file.content[HEAD..block.len()].copy_from_slice(&block[HEAD..]);
+        file.durable.clone_from(&file.content);
+    }
+
+    /// Overwrites a part of a record, or of the head of a file, and makes the checksums fit. Heads
+    /// and records of all files are counted in a circle.
+    pub(super) fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
+        let files = self.files.iter().filter(|(_, file)| file.used() > HEAD);
+        let places = files.flat_map(|(number, file)| {
+            let places = std::iter::once(0..HEAD).chain(records(&file.content));
+            places.map(|place| (*number, place))
+        });
+        let places: Vec<_> = places.collect();
+        let Some((number, place)) = places.get(record % places.len().max(1)).cloned() else {
+            return;
+        };
+        let file = self.files.get_mut(&number).expect("it is there");
+        let from = place.start + at % place.len();
+        for (old, new) in file.content[from..place.end].iter_mut().zip(bytes) {
+            *old = *new;
+        }
+        let checksum = crc32c::crc32c(&file.content[..HEAD - 4]);
+        file.content[HEAD - 4..HEAD].copy_from_slice(&checksum.to_le_bytes());
+        seal_all(&mut file.content);
         file.durable.clone_from(&file.content);
     }
 
@@ -364,6 +377,32 @@ impl Disk {
             file.durable.clone_from(&file.content);
         }
     }
+}
+
+/// Where the whole records of a segment are.
+fn records(segment: &[u8]) -> Vec<Range<usize>> {
+    let after = |before: &Range<usize>| {
+        let length = number_at(segment, before.end)? as usize;
+        let record = before.end..before.end + length;
+        (length >= 8 && record.end <= segment.len()).then_some(record)
+    };
+    std::iter::successors(after(&(0..HEAD)), after).collect()
+}
+
+/// Gives the records of a segment the checksums that fit its salt.
+fn seal_all(segment: &mut [u8]) {
+    let salt = number_at(segment, SALT).expect("a head");
+    for place in records(segment) {
+        let [offset, length] = [place.start, place.len()].map(|n| u32::try_from(n).expect("small"));
+        let start = salt ^ offset.wrapping_mul(0x9e37_79b1) ^ length.rotate_left(16);
+        let record = &mut segment[place];
+        let checksum = crc32c::crc32c_append(start, &record[8..]);
+        record[4..8].copy_from_slice(&checksum.to_le_bytes());
+    }
+}
+
+fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 impl SimFile {

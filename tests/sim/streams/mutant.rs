@@ -1,0 +1,30 @@
+//! Deliberate mistakes: on the way to the disk, or in a client's ears.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mutant {
+    None,
+    /// The server says that messages are stored, and syncs them later.
+    AnswerBeforeSync,
+    /// The same, with publishers that want no answers.
+    DeliverBeforeSync,
+    NoDirectorySync,
+    /// What follows a damaged record is cut off.
+    CutAtDamage,
+    /// Bytes from the disk are not checked.
+    WrongByte,
+    /// A removed message is there again after a restart.
+    ForgetRemoval,
+    AnswerTwice,
+    /// A purge does not change the number of messages that a consumer has left.
+    ForgetPurge,
+    /// A restart forgets the ids of messages.
+    ForgetIds,
+    /// A message that no client has acknowledged counts as done.
+    FloorPastPending,
+    /// Records that were written to the wrong file are valid there.
+    IgnoreSalt,
+    /// The creation of a stream is answered before all shards know its subjects.
+    AnswerBeforeSubjects,
+    /// The messages of an atomic batch are stored one by one.
+    HalfBatch,
+}
