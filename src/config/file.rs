@@ -426,9 +426,10 @@ fn push(faults: &mut Vec<Fault>, document: &Document, position: Position, reason
     }
 }
 
-/// The key as rows have it: in lower case, with its section.
+/// The key as rows have it: in lower case, with its section. A dot in the key itself names no
+/// section, so such a key has no row.
 fn path(section: &str, key: &str) -> String {
-    let key = key.to_lowercase();
+    let key = key.to_lowercase().replace('.', " ");
     match section {
         "" => key,
         section => format!("{section}.{key}"),

@@ -91,6 +91,8 @@ fuzz_target!(|input: Input<'_>| {
             let is_shown = input.maps && certificate.is_some();
             assert!(is_anonymous && !input.maps || knows && (is_named && !input.maps || is_shown));
         }
+        // `no_auth_user` can name an nkey.
+        Some(Name::Nkey(key)) if input.has_anonymous => assert_eq!(&*key, input.names[0]),
         other => panic!("{other:?} cannot have proven it"),
     }
 });

@@ -65,6 +65,8 @@ impl Part<'_> {
 
 /// The limit of the monitoring port.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// The length of a byte that is escaped.
+const ESCAPED_BYTES: usize = 3;
 
 /// A request without its target and its body.
 #[derive(Debug, PartialEq)]
@@ -80,6 +82,10 @@ fuzz_target!(|input: (Vec<Part<'_>>, Vec<Size>)| {
     let plain = requests(Pieces::new(&bytes, &[]));
     let whole = requests(Escaped::new(Pieces::new(&bytes, &[])));
     let cut = requests(Escaped::new(Pieces::new(&bytes, &pieces)));
+    if bytes.len() > HEAD_BYTES_MAX / ESCAPED_BYTES {
+        // Whether hyper takes a head near its limit depends on the pieces in which it comes.
+        return;
+    }
     assert_eq!(whole, cut);
     // Escaping adds requests that hyper would refuse, and leaves the others as they are.
     assert!(whole.starts_with(&plain), "{plain:?} and {whole:?}");

@@ -84,7 +84,8 @@ fuzz_target!(|input: Input<'_>| {
                 padding,
             } => {
                 certain.get_or_insert(data.len());
-                sealer.seal(*kind, plain, (*padding).into(), &mut bytes);
+                // To TLS 1.3 a zero is padding, and the last byte before it is the type.
+                sealer.seal((*kind).max(1), plain, (*padding).into(), &mut bytes);
                 if *kind == DATA {
                     data.extend_from_slice(plain);
                 }
