@@ -139,8 +139,8 @@ impl Shard {
         Shard {
             connections: snapshot.connections,
             moved: snapshot.tally.moved_away,
-            in_msgs: snapshot.routed.published.messages,
-            out_msgs: snapshot.routed.delivered.messages,
+            in_msgs: snapshot.routed.published.messages + snapshot.routed.from_links.messages,
+            out_msgs: snapshot.routed.delivered.messages + snapshot.routed.to_links.messages,
             busy_us: micros(shard.pulse.turn_times.sum()),
             pinned: thread.is_pinned(),
             waited_us: thread.scheduled().map(|scheduled| micros(scheduled.waited)),
