@@ -113,6 +113,9 @@ pub const OUTBOX_SHARE_BYTES: usize = 512 * 1024;
 /// How long a publisher is paused at most (nats-server: 2 to 5 ms, 10 ms per read).
 pub const PAUSE: Duration = Duration::from_millis(1);
 
+/// How long a publisher is paused at most while a shard is behind with sending its messages.
+pub const PAUSE_LONG: Duration = Duration::from_secs(1);
+
 /// How long a consumer may pause its publishers in all without reading anything itself.
 pub const PAUSE_CREDIT_MAX: Duration = Duration::from_millis(20);
 
@@ -235,8 +238,12 @@ pub const REMEMBERED_REPLIES_BYTES_MAX: usize = 8 << 20;
 pub const REMEMBERED_REPLY_BYTES: usize = 64;
 
 /// Steps of work (`base::budget`) that one turn spends on received bytes: about half a millisecond.
-/// Fan-out to thousands of connections takes longer, because the sends that follow are not counted.
+/// Fan-out to thousands of connections takes longer, because their sends count only by their bytes.
 pub const INGEST_STEPS: u32 = 65_536;
+
+/// Bytes of shared tails that one turn sends before large outboxes have to wait: about two
+/// milliseconds.
+pub const SEND_BYTES: usize = 4 * 1024 * 1024;
 
 /// Steps that one turn spends on parcels from other shards: about half a millisecond.
 pub const DRAIN_STEPS: u32 = 65_536;

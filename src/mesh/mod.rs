@@ -78,7 +78,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 pub use drain::Fed;
-pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Report, Routing, Ticket};
+pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket};
 pub use sender::Sender;
 
 /// The lane ends of one shard.
@@ -252,9 +252,9 @@ impl Mesh {
         self.open(shard).put_responder(account, subject, info);
     }
 
-    /// Asks another shard to pause one of its publishers for a moment.
-    pub fn pause(&mut self, shard: ShardId, publisher: ConnectionId) {
-        self.open(shard).put_pause(publisher);
+    /// Asks another shard to pause one of its publishers.
+    pub fn pause(&mut self, shard: ShardId, publisher: ConnectionId, pause: Pause) {
+        self.open(shard).put_pause(publisher, pause);
     }
 
     /// Lets a publisher of another shard go on.

@@ -27,9 +27,11 @@ mod unpacking;
 use super::Sender;
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ConnectionId, ShardId};
+use crate::base::limits;
 use crate::interest::{Layer, Scope};
 use crate::protocol::message::Run;
 use bytes::Bytes;
+use std::time::Duration;
 
 pub use unpacking::{Items, Left};
 
@@ -60,7 +62,7 @@ pub enum Item<'a> {
         /// As JSON.
         info: &'a [u8],
     },
-    Pause(ConnectionId),
+    Pause(ConnectionId, Pause),
     Resume(ConnectionId),
     Traced(Ticket, Carried<'a>),
     Report(Report<'a>),
@@ -133,6 +135,24 @@ pub struct Routing {
     pub hops: u8,
 }
 
+/// How long a publisher waits if it is not resumed earlier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pause {
+    /// A consumer is slower than the publisher.
+    Short,
+    /// The shard of its consumers is behind with sending.
+    Long,
+}
+
+impl Pause {
+    pub fn duration(self) -> Duration {
+        match self {
+            Pause::Short => limits::PAUSE,
+            Pause::Long => limits::PAUSE_LONG,
+        }
+    }
+}
+
 // The first byte of each item.
 const WANTS: u8 = 1;
 const MESSAGES: u8 = 2;
@@ -143,6 +163,7 @@ const TRACED: u8 = 6;
 const REPORT: u8 = 7;
 const MOVE: u8 = 8;
 const SHOWN: u8 = 9;
+const PAUSE_LONG: u8 = 10;
 
 impl Parcel {
     /// An empty parcel with the buffer of an old one.

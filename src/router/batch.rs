@@ -37,6 +37,12 @@ impl Batch {
         self.copied.len() + self.spliced_bytes
     }
 
+    /// The bytes that were not copied into it.
+    #[inline]
+    pub(super) fn spliced_bytes(&self) -> usize {
+        self.spliced_bytes
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

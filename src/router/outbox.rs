@@ -13,6 +13,7 @@
 mod backlog;
 mod borrowing;
 mod moving;
+mod queue;
 
 use super::batch::Batch;
 use crate::base::clock::Now;
@@ -21,11 +22,12 @@ use crate::base::limits::{
     BATCH_BYTES, BATCH_START_BYTES, BATCHES_SPARE, FEEDERS_MAX, OUTBOX_FLUSH_BYTES,
     OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES, SHARED_TAIL_BYTES,
 };
-use crate::mesh::Sender;
+use crate::mesh::{Pause, Sender};
 use crate::protocol::dialect::Dialect;
 use crate::protocol::message::{COPIED_BEYOND_MAX, Message, Run};
 use borrowing::Borrowing;
 use bytes::Bytes;
+use queue::SendQueue;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -49,7 +51,8 @@ pub struct Outboxes {
     share: usize,
     now: Now,
     waiting: Waiting,
-    pauses: Vec<Sender>,
+    queue: SendQueue,
+    pauses: Vec<(Sender, Pause)>,
     resumes: Vec<Sender>,
     spare: Vec<Vec<u8>>,
     /// Of connections that move from or to this shard; mostly none.
@@ -164,6 +167,7 @@ impl Outboxes {
             share: share(limits),
             now: Now::ZERO,
             waiting: Waiting::default(),
+            queue: SendQueue::default(),
             pauses: Vec::new(),
             resumes: Vec::new(),
             spare: Vec::new(),
@@ -240,6 +244,7 @@ impl Outboxes {
         ] {
             slots.retain(|other| *other != slot);
         }
+        self.queue.forget(slot);
     }
 
     /// The outbox takes no more messages, but what it holds is still sent. The connection is about
@@ -451,7 +456,10 @@ impl Outboxes {
     #[inline(never)]
     pub(super) fn over_share(&mut self, slot: Slot, publisher: Sender) {
         let may_pause = self.limits.stall && publisher.connection().is_some();
-        if !may_pause || self.pauses.contains(&publisher) {
+        if !may_pause
+            || self.pause_while_behind(slot, publisher)
+            || self.pauses.iter().any(|(paused, _)| *paused == publisher)
+        {
             return;
         }
         let (share, nearly_full) = (self.share, self.limits.pending / 4 * 3);
@@ -470,7 +478,7 @@ impl Outboxes {
             outbox.paused_at = Some(self.now);
             outbox.credit = outbox.credit.saturating_sub(PAUSE_EARNED_BY_BYTES);
         }
-        self.pauses.push(publisher);
+        self.pauses.push((publisher, Pause::Short));
         if outbox.feeders.len() < FEEDERS_MAX && !outbox.feeders.contains(&publisher) {
             outbox.feeders.push(publisher);
         }
@@ -491,6 +499,7 @@ impl Outboxes {
         assert!(!batch.is_empty(), "pending bytes are in a batch");
         outbox.in_flight = true;
         outbox.unsent = batch.len();
+        self.queue.charge(batch.spliced_bytes());
         outbox.progress = self.now;
         if outbox.messages_taken != outbox.traffic.messages {
             outbox.messages_taken = outbox.traffic.messages;
@@ -548,31 +557,12 @@ impl Outboxes {
         }
     }
 
-    /// A slot whose outbox should be sent at the end of the turn.
-    pub fn next_dirty(&mut self) -> Option<Slot> {
-        let slot = self.waiting.dirty.pop()?;
-        self.boxes[slot.index()].is_dirty = false;
-        Some(slot)
-    }
-
-    /// A slot whose outbox holds enough for a send in the middle of the turn.
-    #[inline]
-    pub fn next_heavy(&mut self) -> Option<Slot> {
-        self.waiting.heavy.pop()
-    }
-
     /// Puts an outbox back among those that should be sent.
     pub fn put_back(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         if outbox.pending > 0 {
             outbox.wait_for_send(slot, &mut self.waiting);
         }
-    }
-
-    /// How many slots [`Outboxes::next_dirty`] has.
-    #[inline]
-    pub fn dirty_count(&self) -> usize {
-        self.waiting.dirty.len()
     }
 
     /// The connections whose outboxes are above their limit.
@@ -585,8 +575,8 @@ impl Outboxes {
         !self.waiting.overflowed.is_empty()
     }
 
-    /// A publisher to pause for a moment.
-    pub fn next_pause(&mut self) -> Option<Sender> {
+    /// A publisher to pause.
+    pub fn next_pause(&mut self) -> Option<(Sender, Pause)> {
         self.pauses.pop()
     }
 
@@ -602,7 +592,7 @@ impl Outboxes {
 
     /// A publisher that may go on, because the outbox that has paused it has drained.
     pub fn next_resume(&mut self) -> Option<Sender> {
-        self.resumes.pop()
+        std::iter::from_fn(|| self.resumes.pop()).find(|one| !self.queue.has_paused(*one))
     }
 
     /// Since when the kernel has taken no byte of the batch in flight. `None` if no batch is in
@@ -785,7 +775,7 @@ mod tests {
         outboxes.over_share(SLOT, FAST);
         assert_eq!(
             (outboxes.next_pause(), outboxes.next_pause()),
-            (Some(FAST), None)
+            (Some((FAST, Pause::Short)), None)
         );
         let batch = outboxes.take(SLOT).expect("a batch");
         outboxes.sent(SLOT, batch.len());

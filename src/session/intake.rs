@@ -69,6 +69,15 @@ impl Intake {
         may_pause
     }
 
+    /// Moves the end of a pause to a later time. Says whether there was one that ends earlier.
+    pub fn prolong_pause(&mut self, until: Now) -> bool {
+        let ends_earlier = self.paused_until().is_some_and(|end| end < until);
+        if ends_earlier {
+            self.state = State::Paused { until };
+        }
+        ends_earlier
+    }
+
     /// The budget was not enough: the rest waits.
     pub fn fall_behind(&mut self) {
         if self.is_open() {

@@ -175,7 +175,7 @@ impl Shard {
                     } = &mut self.sessions;
                     services.note_responder(router, account, subject, info);
                 }
-                Item::Pause(publisher) => self.sessions.pause(publisher),
+                Item::Pause(publisher, pause) => self.sessions.pause(publisher, pause),
                 Item::Resume(publisher) => {
                     // It may publish now, as a connection of this shard.
                     let this_shard = self.id();

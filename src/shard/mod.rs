@@ -8,7 +8,7 @@
 //!    while [`Shard::is_draining`] is not handed in before the next drain;
 //! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
 //! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], each outbox of
-//!    [`Sends::next_dirty`] once.
+//!    [`Sends::next_dirty`] once. [`Sends::grant`] says how many bytes a turn sends.
 //!
 //! Invariants
 //! - Reap before drain, drain before ingest, parcels before sends. So a subscription counts on

@@ -47,6 +47,17 @@ impl Shard {
 }
 
 impl Sends<'_> {
+    /// Sets the budget for the sends of a new turn, in bytes. What is beyond it stays dirty.
+    #[inline]
+    pub fn grant(&mut self, bytes: usize) {
+        self.sessions.router.outboxes.grant(bytes);
+    }
+
+    /// Whether the budget allows to send the rest of the batch in flight. Charges it.
+    pub fn may_send_rest(&mut self, id: ConnectionId) -> bool {
+        !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.may_send_rest(id.slot)
+    }
+
     /// The next bytes for [`Shard::receive`] are in this receive buffer. Large messages can be sent
     /// from there, until [`Sends::end_borrowing`].
     pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
@@ -65,7 +76,7 @@ impl Sends<'_> {
         Some(self.sessions.slots.id_of(slot))
     }
 
-    /// How many connections [`Sends::next_dirty`] has.
+    /// How many connections wait for a send, in this turn or a later one.
     #[inline]
     pub fn dirty_count(&self) -> usize {
         self.sessions.router.outboxes.dirty_count()

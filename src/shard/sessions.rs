@@ -254,8 +254,12 @@ impl Sessions {
         while self.router.outboxes.has_overflowed() {
             self.close_overflowed();
         }
-        while let Some(publisher) = self.router.outboxes.next_pause() {
-            self.pass_on(publisher, Sessions::pause, Mesh::pause);
+        while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
+            self.pass_on(
+                publisher,
+                |sessions, id| sessions.pause(id, pause),
+                |mesh, shard, id| mesh.pause(shard, id, pause),
+            );
         }
         while let Some(publisher) = self.router.outboxes.next_resume() {
             self.pass_on(publisher, Sessions::resume, Mesh::resume);
@@ -265,8 +269,8 @@ impl Sessions {
     fn pass_on(
         &mut self,
         publisher: Sender,
-        here: fn(&mut Sessions, ConnectionId),
-        there: fn(&mut Mesh, ShardId, ConnectionId),
+        here: impl FnOnce(&mut Sessions, ConnectionId),
+        there: impl FnOnce(&mut Mesh, ShardId, ConnectionId),
     ) {
         let Some(connection) = publisher.connection() else {
             return;

@@ -6,7 +6,7 @@ use super::moving::Transit;
 use super::sessions::Sessions;
 use crate::base::clock::Now;
 use crate::base::ids::ConnectionId;
-use crate::base::limits::PAUSE;
+use crate::mesh::Pause;
 use crate::session::Session;
 use crate::session::intake::Intake;
 use std::collections::VecDeque;
@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 /// Queues of sessions, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// Paused publishers and the end of their pause. All pauses are equally long, so this is the
-    /// order in which they end. Some of these sessions may have been resumed already.
+    /// Paused publishers and the end of their pause, in the order of these ends. Some of these
+    /// sessions may have been resumed already.
     paused: VecDeque<(Now, ConnectionId)>,
     behind: VecDeque<ConnectionId>,
     ending: VecDeque<Session>,
@@ -50,11 +50,21 @@ impl Waiting {
 }
 
 impl Sessions {
-    /// Pauses a publisher because a consumer of its messages cannot keep up.
-    pub(super) fn pause(&mut self, id: ConnectionId) {
-        let until = self.now.after(PAUSE);
-        if self.intake(id).is_some_and(|intake| intake.pause(until)) {
-            self.waiting.paused.push_back((until, id));
+    /// Pauses a publisher because its messages cannot be sent as fast as they come.
+    pub(super) fn pause(&mut self, id: ConnectionId, pause: Pause) {
+        let until = self.now.after(pause.duration());
+        let Some(intake) = self.intake(id) else {
+            return;
+        };
+        let has_begun = intake.pause(until);
+        if has_begun || pause == Pause::Long && intake.prolong_pause(until) {
+            let paused = &mut self.waiting.paused;
+            paused.insert(
+                paused.partition_point(|(end, _)| *end <= until),
+                (until, id),
+            );
+        }
+        if has_begun {
             self.history.tally.pauses += 1;
             tell_reader(self, id, Effect::PauseReading);
         }

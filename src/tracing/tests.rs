@@ -178,7 +178,7 @@ impl Routers {
                     weight,
                 } => router.peer_wants(peer, layer, pattern, queue, weight),
                 Item::Responder { .. }
-                | Item::Pause(_)
+                | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)
                 | Item::Shown(..) => {}

@@ -7,7 +7,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::base::budget::price;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
-use trunkline::base::limits::{DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, HELPING_STEPS, TWINS_MAX};
+use trunkline::base::limits::{
+    DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, HELPING_STEPS, PAUSE_LONG, TWINS_MAX,
+};
 use trunkline::base::secrets::Secrets;
 use trunkline::mesh;
 use trunkline::session::close::CloseReason;
@@ -217,6 +219,53 @@ fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions
         taken < 100 * "PUB a 0\r\n\r\n".len(),
         "{taken} bytes: the publisher waits"
     );
+}
+
+#[test]
+fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slices() {
+    const BYTES: usize = 600_000;
+    let [mut here, mut there] = pair();
+    let subscribers = [1, 2, 3].map(|number| join(&mut here, number));
+    let publisher = join(&mut there, 4);
+    for id in subscribers {
+        say_all(&mut here, id, b"SUB a 1\r\n");
+    }
+    let mut now = Now::ZERO;
+    let mut pass = |from: &mut Shard, to: &mut Shard| {
+        from.run_timers();
+        from.push_parcels(|| read_clock(&mut now));
+        to.drain_lanes(|| read_clock(&mut now));
+    };
+    let send_some = |shard: &mut Shard| {
+        shard.sends().grant(BYTES);
+        while let Some(id) = shard.sends().next_dirty() {
+            heard(shard, id);
+        }
+        subscribers
+            .map(|id| shard.pending(id) / BYTES)
+            .iter()
+            .sum::<usize>()
+    };
+    pass(&mut here, &mut there);
+    let message = format!("PUB a {BYTES}\r\n{}\r\n", "x".repeat(BYTES));
+    for waiting in [2, 3] {
+        say_all(&mut there, publisher, message.as_bytes());
+        pass(&mut there, &mut here);
+        assert_eq!(waiting, send_some(&mut here));
+    }
+    pass(&mut here, &mut there);
+    there.set_now(Now::ZERO.after(PAUSE_LONG / 2));
+    there.run_timers();
+    assert!(matches!(
+        effects(&mut there)[..],
+        [.., Effect::PauseReading(_)]
+    ));
+    while send_some(&mut here) > 0 {}
+    pass(&mut here, &mut there);
+    assert!(matches!(
+        effects(&mut there)[..],
+        [Effect::ResumeReading(_)]
+    ));
 }
 
 #[test]

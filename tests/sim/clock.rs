@@ -13,6 +13,8 @@ impl World {
         core.was_draining = core.shard.is_draining();
         core.turn_began = self.now;
         core.shard.set_now(self.now);
+        let bytes = self.knobs.steps(&mut self.rngs.kernel);
+        core.shard.sends().grant(bytes as usize);
     }
 
     /// Begins a drain, unless the turn goes on with an earlier one.

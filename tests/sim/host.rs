@@ -19,6 +19,9 @@ use trunkline::shard::{Effect, Routes, Shard, Streams};
 const UNDER_WAY: usize = usize::MAX;
 const CLOSED: usize = usize::MAX - 1;
 
+/// So few that one large message spends the budget of a turn.
+const SEND_BYTES: usize = 16 * 1024;
+
 #[derive(Debug, Default)]
 pub(crate) struct Host {
     pub(crate) shards: Vec<Shard>,
@@ -195,6 +198,7 @@ impl Host {
     /// One turn, as docs/architecture.md has it.
     pub(crate) fn turn(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
         self.shards[index].set_now(now);
+        self.shards[index].sends().grant(SEND_BYTES);
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
         let was_draining = shard.is_draining();

@@ -33,7 +33,7 @@ pub(crate) struct Knobs {
     pub(crate) moves: u32,
     /// Whether all clients are members of queue groups that have few members.
     pub(crate) has_small_groups: bool,
-    /// The largest budget of one step.
+    /// The largest budget of one step, and of the sends of a turn in bytes.
     pub(crate) steps_max: u32,
 }
 

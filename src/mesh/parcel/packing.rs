@@ -2,8 +2,8 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    MOVE, Move, PAUSE, Parcel, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket,
-    WANTS, narrow,
+    MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing,
+    SHOWN, TRACED, Ticket, WANTS, narrow,
 };
 use crate::base::ids::{AccountId, ConnectionId};
 use crate::interest::{Layer, Wants};
@@ -112,8 +112,11 @@ impl Parcel {
         self.put_bytes(info);
     }
 
-    pub fn put_pause(&mut self, publisher: ConnectionId) {
-        self.packed.push(PAUSE);
+    pub fn put_pause(&mut self, publisher: ConnectionId, pause: Pause) {
+        self.packed.push(match pause {
+            Pause::Short => PAUSE,
+            Pause::Long => PAUSE_LONG,
+        });
         self.put_connection(publisher);
     }
 

@@ -152,7 +152,7 @@ proptest! {
         let report = Report { number: 7, weight, steps: b"{},{}", told: 2, omitted: weight, hops: 3 };
         parcel.put_report(report);
         parcel.put_responder(AccountId::MAX, b"_R_.a.b.T", b"{}");
-        parcel.put_pause(publisher.connection);
+        parcel.put_pause(publisher.connection, Pause::Short);
         let mut items = parcel.items();
         let first = items.next();
         let Some(Item::Wants { layer: to, pattern: b"a.*", queue: b"q", weight: heard }) = first else {
@@ -178,7 +178,7 @@ proptest! {
         let Some(Item::Responder { account: AccountId::MAX, subject: b"_R_.a.b.T", info: b"{}" }) = responder else {
             panic!("the responder came out as {responder:?}");
         };
-        prop_assert!(matches!(items.next(), Some(Item::Pause(id)) if id == publisher.connection));
+        prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Short)) if id == publisher.connection));
         prop_assert!(items.next().is_none());
     }
 }
@@ -245,7 +245,7 @@ proptest! {
         parcel.put_traced(ticket, &Run::of_one(first), shared.as_ref(), routing, names());
         parcel.put_responder(account, &pattern, &tails);
         parcel.put_report(report);
-        parcel.put_pause(connection);
+        parcel.put_pause(connection, Pause::Long);
         let moved = Move { from: ShardId(hops), old_id: connection, to: ShardId(1), new_id: connection };
         parcel.put_move(moved);
         parcel.put_shown(&queue, &Run::of_one(first), shared.as_ref(), routing, names());
@@ -295,7 +295,7 @@ proptest! {
         let Some(Item::Responder { account: of, subject, info }) = responder else { panic!("the responder is missing") };
         prop_assert!(of == account && subject == pattern && info == tails);
         prop_assert!(matches!(items.next(), Some(Item::Report(other)) if other == report));
-        prop_assert!(matches!(items.next(), Some(Item::Pause(id)) if id == connection));
+        prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Long)) if id == connection));
         prop_assert!(matches!(items.next(), Some(Item::Move(other)) if other == moved));
         let Some(Item::Shown(shown, carried)) = items.next() else { panic!("the shown one is missing") };
         prop_assert!(shown == queue && carried.run.first == first);

@@ -2,8 +2,8 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, Item, MESSAGES, MOVE, Move, PAUSE, Parcel, REPORT, RESPONDER, RESUME, Report, SHOWN,
-    TRACED, Ticket, WANTS,
+    Carried, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER,
+    RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
 };
 use crate::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use crate::interest::{Layer, Scope};
@@ -98,7 +98,8 @@ impl<'a> Iterator for Items<'a> {
                 subject: self.take_bytes(),
                 info: self.take_bytes(),
             },
-            PAUSE => Item::Pause(self.take_connection()),
+            PAUSE => Item::Pause(self.take_connection(), Pause::Short),
+            PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
             RESUME => Item::Resume(self.take_connection()),
             TRACED => {
                 let ticket = self.take_ticket();
@@ -147,7 +148,7 @@ impl<'a> Items<'a> {
         std::iter::from_fn(move || match items.next()? {
             Item::Messages(carried) => Some((carried.scope, carried.run.first.subject)),
             Item::Wants { .. } | Item::Responder { .. } => None,
-            Item::Pause(_)
+            Item::Pause(..)
             | Item::Resume(_)
             | Item::Traced(..)
             | Item::Report(_)

@@ -59,7 +59,7 @@ impl ShardIo {
         self.bells.wake(woken);
     }
 
-    /// Pushes all parcels, then sends all outboxes. A shard that lingers after the turn enters the
+    /// Pushes all parcels, then sends outboxes. A shard that lingers after the turn enters the
     /// kernel with what is in the ring, so the ring costs it nothing.
     pub(super) fn flush(&mut self, lingers: bool) {
         self.push_parcels();
@@ -205,11 +205,18 @@ impl ShardIo {
 
     /// A socket has room again.
     pub(super) fn send_rest(&mut self, id: ConnectionId) {
-        let waits_for_room = |in_flight: &mut InFlight| !in_flight.in_kernel;
-        let socket = self.sockets.get(id);
-        let in_flight = socket.and_then(|socket| socket.in_flight.take_if(waits_for_room));
-        if let Some(InFlight { load, sent, .. }) = in_flight {
-            self.send_now(id, load, sent);
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        let Some(in_flight) = socket.in_flight.take_if(|load| !load.in_kernel) else {
+            return;
+        };
+        if self.shard.sends().may_send_rest(id) {
+            self.send_now(id, in_flight.load, in_flight.sent);
+        } else {
+            // The ring reports it again in the next turn.
+            socket.in_flight = Some(in_flight);
+            self.ring.watch_writable(socket.descriptor(), id);
         }
     }
 

@@ -9,7 +9,7 @@ use super::sending::Staging;
 use super::unarmed::Unarmed;
 use crate::base::clock::Now;
 use crate::base::ids::{ConnectionId, ShardId};
-use crate::base::limits::CHORE_STEPS;
+use crate::base::limits::{CHORE_STEPS, SEND_BYTES};
 use crate::base::log::Record;
 use crate::runtime::balance::{Balance, Loads};
 use crate::runtime::clock::Clock;
@@ -104,6 +104,7 @@ impl ShardIo {
         self.pulse.turn_begins(self.now);
         self.shard.set_now(self.now);
         self.shard.grant(CHORE_STEPS);
+        self.shard.sends().grant(SEND_BYTES);
         self.codec.begin_turn();
         self.stages_to_send.append(&mut self.staging.next_turn);
     }

@@ -1,0 +1,260 @@
+//! Which outbox is sent next. *Hot path.*
+//!
+//! A large message for many subscribers is cheap to deliver, because their outboxes share it. But
+//! the kernel copies it for each of them. So a turn has a budget of bytes for sending. When that is
+//! spent, the shard is *behind*: large outboxes wait in a queue, and each turn sends some of them.
+//! Small outboxes never wait. Bytes that were copied into an outbox are free here: the budget of
+//! steps has limited them, and they are best sent while they are in the cache.
+//!
+//! Invariants
+//! - An outbox in the queue counts as dirty, and is in the queue once.
+//! - The queue makes no client a slow consumer. Publishers that fill waiting outboxes are paused
+//!   until the shard has caught up. If an outbox grows beyond half of its limit all the same, it is
+//!   sent without a budget.
+
+use super::{Outbox, Outboxes};
+use crate::base::clock::Now;
+use crate::base::ids::Slot;
+use crate::base::limits::SHARED_TAIL_BYTES;
+use crate::mesh::{Pause, Sender};
+use std::collections::VecDeque;
+
+#[derive(Debug)]
+pub(super) struct SendQueue {
+    /// What is left of the budget of this turn.
+    bytes_left: usize,
+    /// The budget is spent, or outboxes have waited in this turn.
+    is_behind: bool,
+    slots: VecDeque<Slot>,
+    /// Publishers in a long pause, and when the first of these pauses ends by itself.
+    paused: Vec<Sender>,
+    paused_until: Now,
+}
+
+impl Default for SendQueue {
+    /// No limit: for tests that drive a shard by hand.
+    fn default() -> SendQueue {
+        SendQueue {
+            bytes_left: usize::MAX,
+            is_behind: false,
+            slots: VecDeque::new(),
+            paused: Vec::new(),
+            paused_until: Now::ZERO,
+        }
+    }
+}
+
+impl SendQueue {
+    #[inline]
+    pub(super) fn charge(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.is_behind |= self.bytes_left == 0;
+    }
+
+    pub(super) fn forget(&mut self, slot: Slot) {
+        self.slots.retain(|other| *other != slot);
+    }
+
+    /// Whether a publisher waits until the shard has caught up.
+    pub(super) fn has_paused(&self, publisher: Sender) -> bool {
+        self.paused.contains(&publisher)
+    }
+
+    /// The next of the `dirty` outboxes that is small, or else the one that has waited longest.
+    #[cold]
+    fn next(
+        &mut self,
+        dirty: &mut Vec<Slot>,
+        boxes: &[Outbox],
+        resumes: &mut Vec<Sender>,
+    ) -> Option<Slot> {
+        while let Some(slot) = dirty.pop() {
+            if boxes[slot.index()].pending < SHARED_TAIL_BYTES {
+                return Some(slot);
+            }
+            self.slots.push_back(slot);
+        }
+        if self.slots.is_empty() {
+            resumes.append(&mut self.paused);
+        }
+        (self.bytes_left > 0).then(|| self.slots.pop_front())?
+    }
+}
+
+impl Outboxes {
+    /// Sets the budget for the sends of a new turn, in bytes.
+    #[inline]
+    pub fn grant(&mut self, bytes: usize) {
+        let queue = &mut self.queue;
+        queue.bytes_left = bytes;
+        if queue.is_behind {
+            queue.is_behind = !queue.slots.is_empty();
+            if !queue.is_behind || queue.paused_until <= self.now {
+                self.resumes.append(&mut queue.paused);
+            }
+        }
+    }
+
+    /// Charges the rest of the batch in flight to the budget. Says no if that is spent.
+    pub fn may_send_rest(&mut self, slot: Slot) -> bool {
+        let may_send = self.queue.bytes_left > 0;
+        self.queue.charge(self.boxes[slot.index()].unsent);
+        may_send
+    }
+
+    /// A slot whose outbox should be sent at the end of the turn.
+    #[inline]
+    pub fn next_dirty(&mut self) -> Option<Slot> {
+        let slot = match self.queue.is_behind {
+            false => self.waiting.dirty.pop(),
+            true => (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes),
+        }?;
+        self.boxes[slot.index()].is_dirty = false;
+        Some(slot)
+    }
+
+    /// How many outboxes wait for a send, in this turn or a later one.
+    #[inline]
+    pub fn dirty_count(&self) -> usize {
+        self.waiting.dirty.len() + self.queue.slots.len()
+    }
+
+    /// A slot whose outbox holds enough for a send in the middle of the turn.
+    #[inline]
+    pub fn next_heavy(&mut self) -> Option<Slot> {
+        loop {
+            let slot = self.waiting.heavy.pop()?;
+            if !self.queue.is_behind {
+                return Some(slot);
+            }
+            let outbox = &mut self.boxes[slot.index()];
+            if outbox.is_read_here || outbox.pending > self.limits.pending / 2 {
+                return Some(slot);
+            }
+            outbox.is_heavy = false;
+        }
+    }
+
+    /// Pauses a publisher until the shard has caught up, if an outbox waits for the shard and not
+    /// for its client. Says whether that is the case.
+    pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
+        let (queue, outbox) = (&mut self.queue, &self.boxes[slot.index()]);
+        let waits_for_shard = queue.is_behind && !outbox.in_flight && !outbox.is_read_here;
+        if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
+            self.pauses.push((publisher, Pause::Long));
+            if queue.paused.is_empty() {
+                queue.paused_until = self.now.after(Pause::Long.duration());
+            }
+            if queue.paused.last() != Some(&publisher) {
+                queue.paused.push(publisher);
+            }
+        }
+        waits_for_shard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Delivered, OutboxLimits};
+    use super::*;
+    use crate::base::ids::{ConnectionId, ShardId};
+    use crate::base::limits::OUTBOX_SHARE_BYTES;
+    use bytes::Bytes;
+
+    const LARGE: usize = OUTBOX_SHARE_BYTES + 1;
+    const LIMIT: usize = 8 * LARGE;
+    const PUBLISHER: Sender = Sender::new(
+        ShardId(1),
+        ConnectionId {
+            slot: Slot(9),
+            reuse: 0,
+        },
+    );
+
+    /// Five outboxes with a large message each, and an empty one.
+    fn filled() -> Outboxes {
+        let mut outboxes = Outboxes::new(OutboxLimits {
+            pending: LIMIT,
+            stall: true,
+        });
+        (0..6).for_each(|slot| outboxes.open(Slot(slot)));
+        for slot in 0..5 {
+            deliver(&mut outboxes, slot, LARGE);
+        }
+        outboxes
+    }
+
+    fn deliver(outboxes: &mut Outboxes, slot: u32, bytes: usize) -> Delivered {
+        let tail = Bytes::from(vec![b'x'; bytes]);
+        outboxes.deliver(Slot(slot), b"", &tail, Some(&tail), bytes)
+    }
+
+    /// A turn with a budget for two large messages. Returns the slots that were sent.
+    fn turn(outboxes: &mut Outboxes) -> Vec<u32> {
+        outboxes.grant(2 * LARGE);
+        let mut slots = Vec::new();
+        while let Some(slot) = outboxes.next_heavy().or_else(|| outboxes.next_dirty()) {
+            if let Some(batch) = outboxes.take(slot) {
+                outboxes.sent(slot, batch.len());
+                outboxes.finished(slot, batch);
+                slots.push(slot.0);
+            }
+        }
+        slots
+    }
+
+    #[test]
+    fn large_outboxes_take_turns_and_small_ones_do_not_wait() {
+        let mut outboxes = filled();
+        assert_eq!(turn(&mut outboxes), [4, 3]);
+        deliver(&mut outboxes, 4, SHARED_TAIL_BYTES);
+        deliver(&mut outboxes, 5, SHARED_TAIL_BYTES - 1);
+        assert_eq!(turn(&mut outboxes), [5, 2, 1]);
+        assert_eq!(turn(&mut outboxes), [0, 4]);
+        assert_eq!(outboxes.dirty_count(), 0);
+    }
+
+    #[test]
+    fn a_publisher_waits_until_the_shard_has_caught_up() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        assert_eq!(deliver(&mut outboxes, 0, 1), Delivered::OverShare);
+        outboxes.over_share(Slot(0), PUBLISHER);
+        assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Long)));
+        turn(&mut outboxes);
+        assert_eq!(outboxes.next_resume(), None);
+        turn(&mut outboxes);
+        assert_eq!(outboxes.next_resume(), Some(PUBLISHER));
+    }
+
+    #[test]
+    fn a_client_that_does_not_read_causes_no_long_pause() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        let _in_flight = outboxes.take(Slot(0));
+        outboxes.over_share(Slot(0), PUBLISHER);
+        assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Short)));
+        assert!(!outboxes.may_send_rest(Slot(0)));
+        outboxes.grant(1);
+        assert!(outboxes.may_send_rest(Slot(0)));
+    }
+
+    #[test]
+    fn an_outbox_above_half_of_its_limit_does_not_wait() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        deliver(&mut outboxes, 0, LIMIT / 2 - LARGE);
+        assert_eq!(outboxes.next_heavy(), None);
+        deliver(&mut outboxes, 0, 1);
+        assert_eq!(outboxes.next_heavy(), Some(Slot(0)));
+    }
+
+    #[test]
+    fn a_closed_outbox_leaves_the_queue() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        outboxes.close(Slot(1));
+        assert_eq!(turn(&mut outboxes), [2, 0]);
+        assert_eq!(outboxes.dirty_count(), 0);
+    }
+}
