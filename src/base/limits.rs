@@ -241,9 +241,12 @@ pub const REMEMBERED_REPLY_BYTES: usize = 64;
 /// Fan-out to thousands of connections takes longer, because their sends count only by their bytes.
 pub const INGEST_STEPS: u32 = 65_536;
 
-/// Bytes of shared tails that one turn sends before large outboxes have to wait: about two
+/// Bytes of shared tails that one turn sends before outboxes with more have to wait: about two
 /// milliseconds.
 pub const SEND_BYTES: usize = 4 * 1024 * 1024;
+
+/// Bytes that one of the waiting outboxes sends before the next one does: the usual `max_payload`.
+pub const SEND_HELPING_BYTES: usize = 1024 * 1024;
 
 /// Steps that one turn spends on parcels from other shards: about half a millisecond.
 pub const DRAIN_STEPS: u32 = 65_536;

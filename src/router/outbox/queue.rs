@@ -2,9 +2,9 @@
 //!
 //! A large message for many subscribers is cheap to deliver, because their outboxes share it. But
 //! the kernel copies it for each of them. So a turn has a budget of bytes for sending. When that is
-//! spent, the shard is *behind*: large outboxes wait in a queue, and each turn sends some of them.
-//! Small outboxes never wait. Bytes that were copied into an outbox are free here: the budget of
-//! steps has limited them, and they are best sent while they are in the cache.
+//! spent, the shard is *behind*: outboxes with shared bytes wait in a queue, and each turn sends a
+//! helping of some of them. Bytes that were copied into an outbox are free and never wait: the
+//! budget of steps has limited them, and they are best sent while they are in the cache.
 //!
 //! Invariants
 //! - An outbox in the queue counts as dirty, and is in the queue once.
@@ -15,7 +15,7 @@
 use super::{Outbox, Outboxes};
 use crate::base::clock::Now;
 use crate::base::ids::Slot;
-use crate::base::limits::SHARED_TAIL_BYTES;
+use crate::base::limits::SEND_HELPING_BYTES;
 use crate::mesh::{Pause, Sender};
 use std::collections::VecDeque;
 
@@ -26,6 +26,9 @@ pub(super) struct SendQueue {
     /// The budget is spent, or outboxes have waited in this turn.
     is_behind: bool,
     slots: VecDeque<Slot>,
+    /// The outbox that has left the queue last, and what is left of its helping.
+    served: Option<Slot>,
+    helping_left: usize,
     /// Publishers in a long pause, and when the first of these pauses ends by itself.
     paused: Vec<Sender>,
     paused_until: Now,
@@ -38,6 +41,8 @@ impl Default for SendQueue {
             bytes_left: usize::MAX,
             is_behind: false,
             slots: VecDeque::new(),
+            served: None,
+            helping_left: 0,
             paused: Vec::new(),
             paused_until: Now::ZERO,
         }
@@ -48,6 +53,7 @@ impl SendQueue {
     #[inline]
     pub(super) fn charge(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.helping_left = self.helping_left.saturating_sub(bytes);
         self.is_behind |= self.bytes_left == 0;
     }
 
@@ -60,7 +66,7 @@ impl SendQueue {
         self.paused.contains(&publisher)
     }
 
-    /// The next of the `dirty` outboxes that is small, or else the one that has waited longest.
+    /// The next of the `dirty` outboxes that needs no budget, or else the first of the queue.
     #[cold]
     fn next(
         &mut self,
@@ -69,15 +75,30 @@ impl SendQueue {
         resumes: &mut Vec<Sender>,
     ) -> Option<Slot> {
         while let Some(slot) = dirty.pop() {
-            if boxes[slot.index()].pending < SHARED_TAIL_BYTES {
+            if !boxes[slot.index()].needs_budget() {
                 return Some(slot);
+            } else if self.served == Some(slot) && self.helping_left > 0 {
+                self.slots.push_front(slot);
+            } else {
+                self.slots.push_back(slot);
             }
-            self.slots.push_back(slot);
         }
         if self.slots.is_empty() {
             resumes.append(&mut self.paused);
         }
-        (self.bytes_left > 0).then(|| self.slots.pop_front())?
+        let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
+        if self.served != next || self.helping_left == 0 {
+            (self.served, self.helping_left) = (next, SEND_HELPING_BYTES);
+        }
+        next
+    }
+}
+
+impl Outbox {
+    /// Whether its next batch could be sent, but needs the budget.
+    fn needs_budget(&self) -> bool {
+        let next = self.full.front().unwrap_or(&self.open);
+        !self.in_flight && !self.is_read_here && next.spliced_bytes() > 0
     }
 }
 
@@ -128,7 +149,7 @@ impl Outboxes {
                 return Some(slot);
             }
             let outbox = &mut self.boxes[slot.index()];
-            if outbox.is_read_here || outbox.pending > self.limits.pending / 2 {
+            if !outbox.needs_budget() || outbox.pending > self.limits.pending / 2 {
                 return Some(slot);
             }
             outbox.is_heavy = false;
@@ -139,7 +160,7 @@ impl Outboxes {
     /// for its client. Says whether that is the case.
     pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
         let (queue, outbox) = (&mut self.queue, &self.boxes[slot.index()]);
-        let waits_for_shard = queue.is_behind && !outbox.in_flight && !outbox.is_read_here;
+        let waits_for_shard = queue.is_behind && outbox.needs_budget();
         if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
             self.pauses.push((publisher, Pause::Long));
             if queue.paused.is_empty() {
@@ -158,7 +179,7 @@ mod tests {
     use super::super::{Delivered, OutboxLimits};
     use super::*;
     use crate::base::ids::{ConnectionId, ShardId};
-    use crate::base::limits::OUTBOX_SHARE_BYTES;
+    use crate::base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
     use bytes::Bytes;
 
     const LARGE: usize = OUTBOX_SHARE_BYTES + 1;
@@ -204,14 +225,28 @@ mod tests {
     }
 
     #[test]
-    fn large_outboxes_take_turns_and_small_ones_do_not_wait() {
+    fn shared_bytes_take_turns_and_copied_ones_do_not_wait() {
         let mut outboxes = filled();
         assert_eq!(turn(&mut outboxes), [4, 3]);
-        deliver(&mut outboxes, 4, SHARED_TAIL_BYTES);
-        deliver(&mut outboxes, 5, SHARED_TAIL_BYTES - 1);
+        deliver(&mut outboxes, 4, 1);
+        outboxes.write(Slot(5), |into| into.resize(LARGE, b'x'));
         assert_eq!(turn(&mut outboxes), [5, 2, 1]);
         assert_eq!(turn(&mut outboxes), [0, 4]);
         assert_eq!(outboxes.dirty_count(), 0);
+    }
+
+    #[test]
+    fn a_helping_of_small_batches_is_as_large_as_one_of_large_batches() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        let batches = SEND_HELPING_BYTES / BATCH_BYTES;
+        for _ in 0..=batches {
+            deliver(&mut outboxes, 5, BATCH_BYTES);
+        }
+        assert_eq!(turn(&mut outboxes), [2, 1]);
+        deliver(&mut outboxes, 4, 1);
+        let slots = [turn(&mut outboxes), turn(&mut outboxes)].concat();
+        assert_eq!(slots, [&[0][..], &vec![5; batches], &[4, 5]].concat());
     }
 
     #[test]
