@@ -49,6 +49,8 @@ const DATA: u8 = 23;
 const PLAIN_BYTES_MAX: usize = 1 << 14;
 /// Limits the length of an input.
 const BYTES_MAX: usize = 4 << 20;
+/// Both ends close a connection on which they get many more new keys without any data.
+const UPDATES_MAX: usize = 16;
 
 fuzz_target!(|input: Input<'_>| {
     let pair = tls_pair::shake_hands(input.is_1_3, input.damage.as_ref(), &input.pieces);
@@ -57,8 +59,13 @@ fuzz_target!(|input: Input<'_>| {
         return;
     };
     let mut left = BYTES_MAX;
-    for step in &input.proper {
-        perform(step, &mut pair, &input.pieces, &mut left);
+    for steps in input.proper.chunks(UPDATES_MAX) {
+        for step in steps {
+            perform(step, &mut pair, &input.pieces, &mut left);
+        }
+        for data in [Proper::Say, Proper::Hear] {
+            perform(&data(Size::Small(1)), &mut pair, &[], &mut 1);
+        }
     }
 
     let Pair { client, mut stream } = pair;
