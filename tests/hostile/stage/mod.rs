@@ -217,7 +217,7 @@ fn attack_while_alive(
             thread::sleep(LOOK_EVERY);
         }
         let attacked = attacker.join();
-        verdict.and_then(|()| attacked.map_err(|_| "an attacker fails, see above".to_owned()))
+        verdict.and_then(|()| attacked.map_err(|_| "an attacker fails".to_owned()))
     })
 }
 
