@@ -94,6 +94,10 @@ impl CloseDeadline {
         }
     }
 
+    pub(super) fn end_at(&mut self, now: Now) {
+        self.ends_at = now;
+    }
+
     pub(super) fn drain(&mut self, now: Now) {
         self.drains_until = now.after(DRAIN_MAX);
     }

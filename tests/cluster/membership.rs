@@ -4,6 +4,7 @@ use crate::mesh::Kind::{NatsServer, Trunkline};
 use crate::mesh::{
     Config, LONG, Mesh, PAIRS, QUIET, TRIOS, links, next_info, page, poll, received, say, user,
 };
+use crate::support::peer::{Peer, connect_line, info_line};
 use crate::support::websocket::WebSocket;
 use crate::support::{RawClient, Server};
 use serde_json::Value;
@@ -274,7 +275,6 @@ fn a_paused_server_is_given_up_and_comes_back() {
 /// After an orderly close, the kernel would deliver old messages when the network is back.
 #[test]
 fn a_link_that_is_given_up_ends_with_a_reset() {
-    use crate::support::peer::{connect_line, info_line};
     use std::io::Write;
 
     for (lines, words, reason) in [
@@ -304,6 +304,24 @@ fn a_link_that_is_given_up_ends_with_a_reset() {
             "{reason}"
         );
     }
+}
+
+#[test]
+fn a_replaced_link_does_not_send_the_messages_that_wait() {
+    const COUNT: usize = 40;
+    let server = Trunkline(1).start("s0", Config::cluster("ping_max: 9"), &[]);
+    let mut old = Peer::new(server.route_port(), "P");
+    old.tell("RS+ $G a\r\n");
+    let (mut publisher, body) = (server.join(QUIET), vec![b'x'; 1_000_000]);
+    (0..COUNT).for_each(|_| publisher.publish("a", &body));
+    publisher.sync().expect("the server answers");
+    let mut later = Vec::new();
+    assert!(poll(|| {
+        later.push(Peer::new(server.route_port(), "P"));
+        server.log().contains("closed: Duplicate Route - Remote")
+    }));
+    let lines = std::iter::from_fn(|| old.0.line().ok());
+    assert!(lines.filter(|line| line.starts_with(b"RMSG")).count() < COUNT);
 }
 
 #[test]

@@ -51,11 +51,19 @@ impl ShardIo {
                 reason,
                 CloseReason::DuplicateRoute | CloseReason::ParseError
             );
+            let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
             if socket.transport.is_link && (is_given_up || reason.is_silence()) {
                 socket.transport.reset_on_close();
+                // A full socket would stay open for the rest of the outbox.
+                if socket
+                    .in_flight
+                    .as_ref()
+                    .is_some_and(|load| !load.in_kernel)
+                {
+                    deadline.end_at(self.now);
+                }
             }
-            let owed = self.shard.pending(id);
-            socket.closing = Some(CloseDeadline::new(self.now, owed));
+            socket.closing = Some(deadline);
             self.closing.connections.push_back(id);
             self.forget_waiting(id);
         }
