@@ -39,7 +39,7 @@ impl Batch {
 
     /// The bytes that were not copied into it.
     #[inline]
-    pub(super) fn spliced_bytes(&self) -> usize {
+    pub fn spliced_bytes(&self) -> usize {
         self.spliced_bytes
     }
 

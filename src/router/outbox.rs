@@ -499,7 +499,6 @@ impl Outboxes {
         assert!(!batch.is_empty(), "pending bytes are in a batch");
         outbox.in_flight = true;
         outbox.unsent = batch.len();
-        self.queue.charge(batch.spliced_bytes());
         outbox.progress = self.now;
         if outbox.messages_taken != outbox.traffic.messages {
             outbox.messages_taken = outbox.traffic.messages;

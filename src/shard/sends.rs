@@ -6,6 +6,7 @@
 use super::Shard;
 use super::homes::Streams;
 use super::sessions::Sessions;
+use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::ids::ConnectionId;
 use crate::router::Batch;
@@ -105,7 +106,11 @@ impl Sends<'_> {
         if !self.sessions.slots.is_current(id) {
             return None;
         }
-        self.sessions.router.outboxes.take(id.slot)
+        let router = &mut self.sessions.router;
+        let batch = router.outboxes.take(id.slot)?;
+        // Copied bytes were paid for at their delivery.
+        router.charge(batch.spliced_bytes() / price::COPIED);
+        Some(batch)
     }
 
     /// Makes sure that the next batch of a connection is short, even with a large message in it.

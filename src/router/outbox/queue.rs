@@ -1,10 +1,13 @@
 //! Which outbox is sent next. *Hot path.*
 //!
 //! A large message for many subscribers is cheap to deliver, because their outboxes share it. But
-//! the kernel copies it for each of them. So a turn has a budget of bytes for sending. When that is
-//! spent, the shard is *behind*: outboxes with shared bytes wait in a queue, and each turn sends a
-//! helping of some of them. Bytes that were copied into an outbox are free and never wait: the
-//! budget of steps has limited them, and they are best sent while they are in the cache.
+//! the kernel copies it for each of them. So a turn has a budget for sending shared bytes. If that
+//! is not enough, the shard is *behind*: outboxes with shared bytes wait in a queue, and each turn
+//! sends a helping of some of them.
+//!
+//! Two things are free, because the budget of steps limits them and they are best sent while they
+//! are in the cache: bytes that were copied into an outbox, and sends in the middle of a turn that
+//! would fit into the budget together.
 //!
 //! Invariants
 //! - An outbox in the queue counts as dirty, and is in the queue once.
@@ -23,7 +26,7 @@ use std::collections::VecDeque;
 pub(super) struct SendQueue {
     /// What is left of the budget of this turn.
     bytes_left: usize,
-    /// The budget is spent, or outboxes have waited in this turn.
+    /// The budget is not enough, or outboxes have waited in this turn.
     is_behind: bool,
     slots: VecDeque<Slot>,
     /// The outbox that has left the queue last, and what is left of its helping.
@@ -51,7 +54,7 @@ impl Default for SendQueue {
 
 impl SendQueue {
     #[inline]
-    pub(super) fn charge(&mut self, bytes: usize) {
+    fn charge(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.helping_left = self.helping_left.saturating_sub(bytes);
         self.is_behind |= self.bytes_left == 0;
@@ -95,10 +98,16 @@ impl SendQueue {
 }
 
 impl Outbox {
+    /// The shared bytes of its next batch.
+    #[inline]
+    fn shared_in_next(&self) -> usize {
+        self.full.front().unwrap_or(&self.open).spliced_bytes()
+    }
+
     /// Whether its next batch could be sent, but needs the budget.
+    #[inline]
     fn needs_budget(&self) -> bool {
-        let next = self.full.front().unwrap_or(&self.open);
-        !self.in_flight && !self.is_read_here && next.spliced_bytes() > 0
+        self.shared_in_next() > 0 && !self.in_flight && !self.is_read_here
     }
 }
 
@@ -130,7 +139,9 @@ impl Outboxes {
             false => self.waiting.dirty.pop(),
             true => (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes),
         }?;
-        self.boxes[slot.index()].is_dirty = false;
+        let outbox = &mut self.boxes[slot.index()];
+        outbox.is_dirty = false;
+        self.queue.charge(outbox.shared_in_next());
         Some(slot)
     }
 
@@ -145,11 +156,14 @@ impl Outboxes {
     pub fn next_heavy(&mut self) -> Option<Slot> {
         loop {
             let slot = self.waiting.heavy.pop()?;
-            if !self.queue.is_behind {
+            let (queue, outbox) = (&mut self.queue, &mut self.boxes[slot.index()]);
+            if !outbox.needs_budget() || outbox.pending > self.limits.pending / 2 {
                 return Some(slot);
             }
-            let outbox = &mut self.boxes[slot.index()];
-            if !outbox.needs_budget() || outbox.pending > self.limits.pending / 2 {
+            // The others have probably got the same messages.
+            let all = outbox.shared_in_next() * (1 + self.waiting.heavy.len());
+            queue.is_behind |= all > queue.bytes_left;
+            if !queue.is_behind {
                 return Some(slot);
             }
             outbox.is_heavy = false;
@@ -233,6 +247,16 @@ mod tests {
         assert_eq!(turn(&mut outboxes), [5, 2, 1]);
         assert_eq!(turn(&mut outboxes), [0, 4]);
         assert_eq!(outboxes.dirty_count(), 0);
+    }
+
+    #[test]
+    fn sends_in_the_middle_of_a_turn_are_free_if_they_fit() {
+        for (bytes, wanted) in [(5 * LARGE, Some(Slot(4))), (5 * LARGE - 1, None)] {
+            let mut outboxes = filled();
+            outboxes.grant(bytes);
+            assert_eq!(outboxes.next_heavy(), wanted);
+            assert_eq!(outboxes.queue.bytes_left, bytes);
+        }
     }
 
     #[test]
