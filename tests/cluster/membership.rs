@@ -307,21 +307,25 @@ fn a_link_that_is_given_up_ends_with_a_reset() {
 }
 
 #[test]
-fn a_replaced_link_does_not_send_the_messages_that_wait() {
-    const COUNT: usize = 40;
+fn a_replaced_link_does_not_wait_for_its_full_socket() {
     let server = Trunkline(1).start("s0", Config::cluster("ping_max: 9"), &[]);
     let mut old = Peer::new(server.route_port(), "P");
     old.tell("RS+ $G a\r\n");
     let (mut publisher, body) = (server.join(QUIET), vec![b'x'; 1_000_000]);
-    (0..COUNT).for_each(|_| publisher.publish("a", &body));
+    (0..40).for_each(|_| publisher.publish("a", &body));
     publisher.sync().expect("the server answers");
     let mut later = Vec::new();
     assert!(poll(|| {
         later.push(Peer::new(server.route_port(), "P"));
         server.log().contains("closed: Duplicate Route - Remote")
     }));
-    let lines = std::iter::from_fn(|| old.0.line().ok());
-    assert!(lines.filter(|line| line.starts_with(b"RMSG")).count() < COUNT);
+    // Some turns. Other connections with a full socket stay for many more.
+    let is_reset = (0..200).any(|_| {
+        publisher.sync().expect("the server answers");
+        std::thread::sleep(Duration::from_millis(1));
+        old.0.stream().take_error().expect("a socket").is_some()
+    });
+    assert!(is_reset);
 }
 
 #[test]
