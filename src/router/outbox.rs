@@ -510,7 +510,7 @@ impl Outboxes {
     /// Cuts the next batch into batches of the usual size, if a large message has made it long.
     pub fn cut_next(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
-        if outbox.full.front().unwrap_or(&outbox.open).len() <= 2 * BATCH_BYTES {
+        if outbox.next_batch().len() <= 2 * BATCH_BYTES {
             return;
         }
         let long = outbox.full.pop_front();
@@ -613,6 +613,12 @@ impl Outboxes {
 }
 
 impl Outbox {
+    /// The batch that is sent next. It may be empty.
+    #[inline]
+    fn next_batch(&self) -> &Batch {
+        self.full.front().unwrap_or(&self.open)
+    }
+
     /// The buffer of the open batch, with room for more.
     #[inline(always)]
     fn room(&mut self, spare: &mut Vec<Vec<u8>>) -> &mut Vec<u8> {

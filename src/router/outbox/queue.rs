@@ -101,7 +101,7 @@ impl Outbox {
     /// The shared bytes of its next batch.
     #[inline]
     fn shared_in_next(&self) -> usize {
-        self.full.front().unwrap_or(&self.open).spliced_bytes()
+        self.next_batch().spliced_bytes()
     }
 
     /// Whether its next batch could be sent, but needs the budget.
