@@ -5,6 +5,7 @@
 //!   announcements (`mesh` says why). What is pushed later waits for the next drain.
 //! - All noted announcements are taken before the first message.
 //! - Starting another drain loses nothing: what the last one left is still on its lane.
+//! - A drain that a debt has held is repeated with its old clock. Later debts cannot hold it again.
 
 use super::{Mesh, Parcel, Peer};
 use crate::base::clock::Now;
@@ -100,8 +101,10 @@ impl Mesh {
     /// The first step of [`Mesh::begin_drain`].
     pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
         let Mesh { peers, drain, .. } = self;
+        if drain.held_by.is_none() {
+            drain.began = clock();
+        }
         drain.clear();
-        drain.began = clock();
         drain.limit = drain.began;
         let peers = || (0..).map(ShardId).zip(peers.iter());
         let peers = || peers().filter_map(|(shard, peer)| Some((shard, &peer.as_ref()?.incoming)));

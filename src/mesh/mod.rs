@@ -54,6 +54,11 @@
 //! later than its clock, and wait for the next drain. They do not wait long: the capacity of the
 //! lanes limits what a drain notes, and a turn that ingests follows each drain.
 //!
+//! A drain that a debt has held is not over either. It reads the debts and the lanes again, but
+//! keeps its clock, and bytes that are reaped meanwhile wait for the next drain. Only a limited
+//! number of parcels is older than that clock, so the drain ends. With a new clock each time, a
+//! peer that keeps its lane full would always owe a parcel, and no client would be read.
+//!
 //! Two shards cannot wait for each other. Everything on the lane with the oldest debt is older than
 //! that debt, so the reader can take it. Then the lane is empty and has room for any parcel, and
 //! the debt is paid.

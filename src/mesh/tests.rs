@@ -285,6 +285,29 @@ fn each_of_several_waiting_parcels_holds_back_its_effects() {
 }
 
 #[test]
+fn a_lane_that_stays_full_does_not_hold_a_drain_for_ever() {
+    let mut ends = build(2, 1);
+    let [left, right] = &mut ends[..] else {
+        panic!("two")
+    };
+    for (text, now) in [(b"first", 1), (b"owed.", 2)] {
+        send(left, right.shard(), text);
+        left.push(|| at(now));
+    }
+    assert_eq!(drain(right, 3), [b"first"]);
+    assert!(right.is_held());
+    // The sender pays its debt, and has a new one before the reader looks again.
+    send(left, right.shard(), b"later");
+    left.push(|| at(4));
+    assert_eq!(left.waiting_for(right.shard()), 1);
+    assert_eq!(drain(right, 5), [b"owed."]);
+    assert!(
+        !right.is_held(),
+        "bytes from before the first drain may go in"
+    );
+}
+
+#[test]
 fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
     let mut ends = build(3, 4);
     let [left, middle, right] = &mut ends[..] else {

@@ -9,7 +9,8 @@
 //!   has taken in everything that it noted.
 //! - Until then the shard takes in no bytes of clients ([`Shard::is_congested`]): a client may have
 //!   sent them because of a message that is noted and not delivered yet. Bytes that the driver
-//!   reaps meanwhile wait for the next drain, which sees what caused them ([`Shard::is_draining`]).
+//!   reaps meanwhile wait for the next drain, which sees what caused them
+//!   ([`Shard::puts_off_bytes`]).
 
 use super::Shard;
 use super::sessions::Sessions;
@@ -77,10 +78,15 @@ impl Shard {
         self.sessions.router.mesh.note_announcements();
     }
 
-    /// Whether the last drain has noted something that is not taken in yet. Meanwhile the driver
-    /// keeps the bytes that it reaps until the next drain begins.
+    /// Whether the last drain has noted something that is not taken in yet.
     pub fn is_draining(&self) -> bool {
         self.unpacking.is_some() || self.sessions.router.mesh.has_noted()
+    }
+
+    /// Whether the last drain is not over: it has more to take in, or waits for a parcel that is
+    /// owed. Meanwhile the driver keeps the bytes that it reaps until the next drain begins.
+    pub fn puts_off_bytes(&self) -> bool {
+        self.is_draining() || self.sessions.router.mesh.is_held()
     }
 
     /// Takes in the next noted parcel, or a part of it. Says whether there was one, and a budget
@@ -125,7 +131,7 @@ impl Shard {
                     if delivered > 0 {
                         carried = carried.behind(delivered);
                     }
-                    self.allow_echo_if_publisher_left(&mut carried);
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
                     lookahead.hint(&mut memo);
                     let Sessions {
                         router, services, ..
@@ -154,11 +160,11 @@ impl Shard {
                         .peer_wants(peer, layer, pattern, queue, weight);
                 }
                 Item::Traced(ticket, mut carried) => {
-                    self.allow_echo_if_publisher_left(&mut carried);
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
                     self.sessions.receive_traced(ticket, &carried);
                 }
                 Item::Shown(shown, mut carried) => {
-                    self.allow_echo_if_publisher_left(&mut carried);
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
                     let Sessions {
                         router, services, ..
                     } = &mut self.sessions;
@@ -207,18 +213,6 @@ impl Shard {
         }
     }
 
-    /// A message may come back to its publisher's shard. A publisher without echo does not get it,
-    /// but another client that has the publisher's slot by now does.
-    #[inline]
-    fn allow_echo_if_publisher_left(&self, carried: &mut Carried<'_>) {
-        let publisher = carried.publisher;
-        if publisher.shard == self.id() {
-            let slots = &self.sessions.slots;
-            let connection = publisher.connection();
-            carried.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
-        }
-    }
-
     /// Puts what is packed on the lanes, and returns the shards to wake. The clock must be read
     /// now, and not earlier in the turn.
     pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
@@ -240,7 +234,7 @@ impl Shard {
     /// taken in completely.
     pub fn is_congested(&self) -> bool {
         let mesh = &self.sessions.router.mesh;
-        mesh.is_congested() || mesh.is_burdening() || mesh.is_held() || self.is_draining()
+        mesh.is_congested() || mesh.is_burdening() || self.puts_off_bytes()
     }
 
     /// Whether an open parcel should leave before the turn ends.
@@ -260,5 +254,17 @@ impl Shard {
     /// Whether parcels are packed that [`Shard::push_parcels`] has not taken yet.
     pub fn has_open_parcels(&self) -> bool {
         self.sessions.router.mesh.has_open_parcels()
+    }
+}
+
+/// A message may come back to its publisher's shard. A publisher without echo does not get it,
+/// but another client that has the publisher's slot by now does.
+#[inline]
+fn allow_echo_if_publisher_left(sessions: &Sessions, carried: &mut Carried<'_>) {
+    let publisher = carried.publisher;
+    if publisher.shard == sessions.router.mesh.shard() {
+        let slots = &sessions.slots;
+        let connection = publisher.connection();
+        carried.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
     }
 }

@@ -5,7 +5,7 @@
 //! 1. the driver reaps what the kernel has done, without looking at received bytes;
 //! 2. [`Shard::drain_lanes`]: announcements and messages of the other shards;
 //! 3. [`Shard::receive`] for the reaped bytes, unless [`Shard::is_congested`]. What was reaped
-//!    while [`Shard::is_draining`] is not handed in before the next drain;
+//!    while [`Shard::puts_off_bytes`] is not handed in before the next drain;
 //! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
 //! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], each outbox of
 //!    [`Sends::next_dirty`] once. [`Sends::grant`] says how many bytes a turn sends.

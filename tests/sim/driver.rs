@@ -82,6 +82,8 @@ pub(crate) struct Core {
     pub(crate) turn_began: Now,
     /// Whether this turn goes on with the drain of an earlier one.
     pub(crate) was_draining: bool,
+    /// The same, or the last drain waited for a parcel that was owed.
+    pub(crate) puts_off_bytes: bool,
     /// Whether this turn has noted messages and announcements in one step.
     pub(crate) has_noted_all: bool,
     pub(crate) connections: Vec<Connection>,
@@ -128,6 +130,7 @@ impl Core {
             next: 0,
             turn_began: Now::ZERO,
             was_draining: false,
+            puts_off_bytes: false,
             has_noted_all: false,
             connections: Vec::new(),
             arrivals: Vec::new(),
@@ -248,11 +251,11 @@ impl World {
         let Core {
             shard,
             connections,
-            was_draining,
+            puts_off_bytes,
             ..
         } = &mut cores[index];
         // Bytes that come during an unfinished drain wait for the next drain; here in the kernel.
-        let may_receive = !*was_draining || *mutant == Mutant::ReapWhileDraining;
+        let may_receive = !*puts_off_bytes || *mutant == Mutant::ReapWhileDraining;
         for connection in connections {
             let wire = &mut wires[connection.client];
             let fate = clients[connection.client].fate;

@@ -201,14 +201,14 @@ impl Host {
         self.shards[index].sends().grant(SEND_BYTES);
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
-        let was_draining = shard.is_draining();
+        let puts_off_bytes = shard.puts_off_bytes();
         shard.begin_drain(|| now);
         while shard.drain_next() {}
         self.grant(index, rngs);
         self.open_mail(index);
         // What comes during a drain is later than it.
         for client in 0..self.sockets.len() {
-            if self.sockets[client].shard == index && !was_draining {
+            if self.sockets[client].shard == index && !puts_off_bytes {
                 self.hand_in(client, now, rngs);
             }
         }

@@ -129,7 +129,7 @@ impl ShardIo {
     /// Puts off what peers have sent until an unfinished drain is over: it is later than what that
     /// drain has to bring.
     pub(super) fn put_off_late(&mut self, events: &mut Vec<Event>) {
-        if self.shard.is_draining() {
+        if self.shard.puts_off_bytes() {
             self.late.extend(events.extract_if(.., Event::is_of_peer));
         } else if !self.late.is_empty() {
             self.late.append(events);
@@ -153,9 +153,12 @@ impl ShardIo {
         let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
         let can_send = self.shard.has_output() || has_staged;
         let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
-        let is_draining = self.shard.is_draining() || !self.late.is_empty();
+        // A parcel that is owed rings the bell when it comes.
+        let has_late = !self.late.is_empty() && !self.shard.puts_off_bytes();
+        let is_draining = self.shard.is_draining() || has_late;
         // No new bytes would wake the shard for receives that this turn has put off.
-        let can_rearm = !self.unarmed.is_empty() && self.inbox.lent() < usize::from(BUFFERS);
+        let has_buffers = self.late.is_empty() && self.inbox.lent() < usize::from(BUFFERS);
+        let can_rearm = !self.unarmed.is_empty() && has_buffers;
         can_go_on || has_output || is_draining || can_rearm || self.closing.has_more()
     }
 
