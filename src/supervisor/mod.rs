@@ -202,6 +202,7 @@ impl<'a> Broker<'a> {
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
         process::raise_descriptor_limit(logger);
+        process::enlarge_descriptor_table();
         let monitor = open_monitor(options, tls.clients.as_deref(), logger)?;
         let route_port = RoutePort::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, || inbox.keep_all())?;

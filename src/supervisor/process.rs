@@ -4,8 +4,14 @@ use crate::auth::NonceKey;
 use crate::base::log::{Level, Record};
 use crate::base::secrets::Secrets;
 use crate::logger::Logger;
+use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
+use std::os::fd::RawFd;
+
+/// Descriptors for which there is room from the start: the default of `max_connections`. They take
+/// half a MiB of the kernel's memory.
+const DESCRIPTORS: RawFd = 1 << 16;
 
 /// Raises the limit of open files to the allowed maximum: every connection needs one. Go programs
 /// do the same at their start.
@@ -19,6 +25,15 @@ pub(super) fn raise_descriptor_limit(logger: &Logger) {
         let text = "The limit of open files could not be raised; see `ulimit -n`";
         logger.log(Record::new(Level::Warn, text));
     }
+}
+
+/// Has the kernel make room for the descriptors of many connections now. Otherwise it doubles its
+/// table when a connection comes, and the shard that accepts waits 10 to 30 ms each time.
+pub(super) fn enlarge_descriptor_table() {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let count = RawFd::try_from(limit).map_or(DESCRIPTORS, |limit| limit.min(DESCRIPTORS));
+    // The table stays when the descriptor is closed. If this fails, it grows later.
+    drop(fcntl_dupfd_cloexec(std::io::stderr(), count - 1));
 }
 
 /// Makes a panic end the process, in debug builds too (promise 8 of docs/architecture.md).
