@@ -2,6 +2,7 @@
 
 use super::export::ExportId;
 use super::stream::{no_random, reversed};
+use crate::base::budget::price;
 use crate::base::ids::AccountId;
 use crate::base::keyed::Keyed;
 use crate::model::Import;
@@ -68,6 +69,11 @@ impl ServiceImports {
 
     pub fn iter(&self) -> impl Iterator<Item = &ServiceImport> {
         self.all.iter()
+    }
+
+    /// The steps of a budget that [`ServiceImports::matching`] takes.
+    pub fn price(&self) -> usize {
+        self.wildcards.len() * price::NODE
     }
 
     /// Calls `found` for each import that matches `subject`, with the index of the import and the

@@ -64,11 +64,20 @@ impl Permissions {
         Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
     }
 
-    /// How many entries all lists have.
-    pub fn rule_count(&self) -> usize {
-        let count =
-            |rules: &SubjectRules| rules.allow.as_ref().map_or(0, Vec::len) + rules.deny.len();
-        count(&self.written.publish) + count(&self.written.subscribe)
+    /// How many parts the compiled lists have.
+    pub fn size(&self) -> usize {
+        let sets = self.publish.sets().chain(self.subscribe.sets());
+        sets.map(PatternSet::size).sum()
+    }
+
+    /// The most steps of a budget that [`Permissions::may_publish`] takes.
+    pub fn price_of_publish(&self) -> usize {
+        self.publish.sets().map(PatternSet::price).sum()
+    }
+
+    /// The same for [`Permissions::may_subscribe`].
+    pub fn price_of_subscribe(&self) -> usize {
+        self.subscribe.sets().map(PatternSet::price).sum()
     }
 
     /// The permissions before they were compiled.
@@ -83,6 +92,10 @@ impl Permissions {
 }
 
 impl Rules {
+    fn sets(&self) -> impl Iterator<Item = &PatternSet> {
+        self.allow.iter().chain([&*self.deny])
+    }
+
     fn new(rules: &SubjectRules) -> Rules {
         Rules {
             allow: rules.allow.as_deref().map(set),

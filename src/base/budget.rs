@@ -9,6 +9,7 @@
 //! can be overdrawn by one piece of work. Other limits bound each piece.
 
 use super::limits::BUDGET_UNLIMITED;
+use std::cell::Cell;
 
 /// The steps that are left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,14 +72,59 @@ impl Budget {
     }
 }
 
+/// Counts the steps of a part that does not know the shard's [`Budget`]. Its owner takes them out
+/// and charges them. Counting needs no `&mut`, so searches can do it.
+#[derive(Debug, Default)]
+pub struct Meter {
+    counted: Cell<u64>,
+    taken: Cell<u64>,
+}
+
+/// The reading of a [`Meter`] at which some work stops.
+#[derive(Clone, Copy, Debug)]
+pub struct Mark(u64);
+
+impl Meter {
+    #[inline]
+    pub fn count(&self, steps: usize) {
+        self.counted.set(self.counted.get() + steps as u64);
+    }
+
+    /// The steps that were counted since the last call.
+    #[inline]
+    pub fn take(&self) -> usize {
+        let counted = self.counted.get();
+        usize::try_from(counted - self.taken.replace(counted)).unwrap_or(usize::MAX)
+    }
+
+    /// The reading after so many more steps.
+    #[inline]
+    pub fn after(&self, steps: usize) -> Mark {
+        Mark(self.counted.get() + steps as u64)
+    }
+
+    #[inline]
+    pub fn has_reached(&self, mark: Mark) -> bool {
+        self.counted.get() >= mark.0
+    }
+}
+
 /// Prices in steps.
 pub mod price {
     /// A message from the parser to one outbox or lane, and any other cheap operation.
     pub const OPERATION: usize = 8;
     /// A message that a stream stores.
     pub const STORED: usize = 48;
-    /// A request to JetStream: JSON is read and written, some 20 µs.
+    /// A request to JetStream: JSON is read and written, some 20 µs. And each byte of the request,
+    /// and of its answer.
     pub const STREAM_REQUEST: usize = 3072;
+    pub const JSON_BYTE: usize = 2;
+    /// Reading a schedule, and searching for its next time.
+    pub const SCHEDULE: usize = 4096;
+    /// A full slice of long work on a stream: some 100 µs.
+    pub const SLICE: usize = 16_384;
+    /// One node of a trie that a search visits, or one comparison of two subjects.
+    pub const NODE: usize = 8;
     /// One delivery of a message that has several recipients, and each further [`COPIED`] bytes of
     /// it.
     pub const DELIVERY: usize = 1;
@@ -94,8 +140,8 @@ pub mod price {
     pub const WILDCARD_TOKEN: usize = 16;
     /// An error that is sent, and usually logged.
     pub const ERROR: usize = 256;
-    /// Bytes of a reply subject that cost one step to remember, in addition to its look-up.
-    pub const REMEMBERED_BYTES: usize = 32;
+    /// Bytes of a subject that cost one step to look up or to remember, in addition to [`LOOK_UP`].
+    pub const SUBJECT_BYTES: usize = 4;
     /// A request through a service import, and bytes of its headers that cost one more step.
     pub const IMPORT: usize = 1024;
     pub const HEADER_BYTES: usize = 8;
@@ -114,14 +160,20 @@ pub mod price {
     /// A byte of headers that is searched for tracing, and one entry in the trace of a message.
     pub const TRACE_HEADER_BYTE: usize = 2;
     pub const TRACE_STEP: usize = 64;
+    /// A traced message. Its event is published after the helping, and may have many subscribers.
+    pub const TRACE: usize = 8192;
     /// Parsing a `CONNECT` and compiling the permissions of its user.
     pub const CONNECT: usize = 1024;
-    /// Expanding and compiling one entry of the permissions in a token.
+    /// Expanding and compiling one subject token of the permissions in a JWT.
     pub const PERMISSION: usize = 64;
     /// Templates that may have been expanded for a client that is not let in now.
     pub const TEMPLATES: usize = 32_768;
     /// A session that begins or ends.
     pub const SESSION: usize = 1024;
+    /// Finding out what has filled the outbox of a slow consumer, and the bytes of the outbox that
+    /// cost one step to free.
+    pub const SLOW_CONSUMER: usize = 32_768;
+    pub const FREED_BYTES: usize = 256;
     /// Checking an Ed25519 signature: 37 µs.
     pub const SIGNATURE: usize = 5400;
 }
@@ -140,6 +192,18 @@ mod tests {
         assert_eq!(budget.used_of(10), 14);
         budget.exhaust();
         assert_eq!(budget.used_of(10), 14, "a debt stays");
+    }
+
+    #[test]
+    fn a_mark_holds_although_steps_are_taken_out() {
+        let meter = Meter::default();
+        meter.count(3);
+        let mark = meter.after(10);
+        meter.count(9);
+        assert_eq!((meter.take(), meter.take()), (12, 0));
+        assert!(!meter.has_reached(mark));
+        meter.count(1);
+        assert!(meter.has_reached(mark));
     }
 
     #[test]

@@ -140,6 +140,8 @@ pub const SURVEYED_SUBSCRIPTIONS: u32 = 4096;
 pub const SURVEYED_SUBSCRIPTION_RECORDS: usize = 512;
 /// Bytes of subjects, queue names and identifiers that these descriptions may take in one turn.
 pub const SURVEYED_SUBSCRIPTION_BYTES: usize = 256 * 1024;
+/// Bytes of patterns, and of a request's filter, that a shard compares in one turn for the monitor.
+pub const SURVEYED_COMPARED_BYTES: usize = 256 * 1024;
 
 /// Subscriptions whose subjects a shard splits into tokens in one turn for the monitor, and how
 /// many subscribers of one subject it describes.
@@ -167,6 +169,15 @@ pub const FEEDERS_MAX: usize = 64;
 /// Service imports that one request may pass through. At one more, the request ends as if it had no
 /// responders (nats-server: 1,024). Each step is a frame on the shard's stack.
 pub const IMPORT_CHAIN_MAX: usize = 32;
+
+/// Accounts that a message, and the responses and measurements that it causes, may be in at once:
+/// the depth of the stack. A measurement may itself be a request that is measured.
+pub const CROSSINGS_NESTED_MAX: usize = 2 * IMPORT_CHAIN_MAX;
+
+/// Steps that one message may spend in crossing to other accounts, with all that it causes: 4,096
+/// crossings of a small message, some 10 ms. Chains that fork at each step would take hours.
+/// Further requests end as if they had no responders, and are counted.
+pub const CROSSINGS_STEPS_MAX: usize = 1 << 22;
 
 /// Responses to requests through service imports that one shard waits for. At each of these limits,
 /// a further request of the account ends as if it had no responders, and is counted. Other accounts

@@ -14,6 +14,7 @@
 /// little memory.
 const CHUNK: usize = 128;
 const CHUNK_KEYS: u32 = 128;
+const CHUNKS_DROPPED: usize = 32;
 const NONE: u32 = u32::MAX;
 
 /// Values of one type under 32-bit keys.
@@ -159,6 +160,16 @@ impl<T> Slab<T> {
         }
     }
 
+    /// Drops some thousand values of a slab that is not used any more. Returns whether they were
+    /// the last ones. To drop a million at once takes long.
+    pub fn drop_some(&mut self) -> bool {
+        let kept = self.chunks.len().saturating_sub(CHUNKS_DROPPED);
+        let dropped: u32 = self.chunks.drain(kept..).map(|chunk| chunk.taken).sum();
+        self.len -= dropped as usize;
+        (self.open, self.spare) = (Vec::new(), usize::MAX);
+        self.chunks.is_empty()
+    }
+
     /// All values with their keys, ascending.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + '_ {
         let chunks = self.chunks.iter().enumerate();
@@ -277,6 +288,14 @@ mod tests {
             let found: BTreeMap<u32, u16> = slab.iter().map(|(key, value)| (key, *value)).collect();
             prop_assert_eq!(found, model);
         }
+    }
+
+    #[test]
+    fn a_large_slab_is_dropped_in_parts() {
+        let mut slab = Slab::new();
+        (0..=2 * CHUNK * CHUNKS_DROPPED).for_each(|value| _ = slab.insert(value));
+        assert_eq!([(); 3].map(|()| slab.drop_some()), [false, false, true]);
+        assert!(slab.is_empty());
     }
 
     #[test]

@@ -83,6 +83,7 @@ impl Interest {
     #[inline(never)]
     fn make(&mut self, scope: Scope, subject: &[u8], missed: Found) -> Option<Made> {
         self.usage.misses += 1;
+        self.budget.charge(subject.len() / price::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
         let remembered = self.make_remembered(scope, subject, hash, missed);
@@ -144,7 +145,6 @@ impl Interest {
         let mut shards = ShardSet::EMPTY;
         if remote.patterns > 0 && scope.audience().has_links() {
             shards = remote.digest.shards_for(Layer::links(account), bytes);
-            self.budget.charge(bytes.len() / price::REMEMBERED_BYTES);
             scratch.match_layer(patterns, Layer::links(account), subject, hash);
             patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
         }
@@ -174,8 +174,7 @@ impl Interest {
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * parts);
         scratch.walk.visited += recipients as u64;
         if !own.hidden.is_empty() {
-            let is_shown = |id: &SubscriptionId| !own.is_hidden(*id, bytes, b"");
-            scratch.plain.retain(is_shown);
+            own.keep_shown(&mut scratch.plain, bytes);
         }
         let load = load_elsewhere(patterns, popularity, &scratch.patterns);
         let hops = hops(&own.accounts, &self.responses, scope, bytes);
@@ -208,6 +207,9 @@ impl Interest {
             scratch.walk.visited += fanout.groups.iter().map(parts_of).sum::<u64>();
         }
         let mut answer = Answer::new(bytes, sid, recipients, &mut scratch.head);
+        let importer = own.accounts.get(account);
+        let imports = importer.map_or(0, |importer| importer.services.price());
+        self.budget.charge(own.meter.take() + imports);
         answer.is_general = !scratch.walk.names_last;
         answer
     }

@@ -17,6 +17,7 @@ use super::space::Layer;
 use super::subscribers::{Place, Subscription};
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
+use crate::base::budget::Budget;
 use crate::base::budget::price;
 use crate::base::ids::{AccountId, ShardId, Slot};
 use crate::base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
@@ -155,7 +156,7 @@ impl Interest {
             *patterns -= usize::from(digest.remove(key.layer, pattern, peer));
         }
         self.budget
-            .charge(price::LOOK_UP + key.bytes().len() / price::REMEMBERED_BYTES);
+            .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
         self.watches.note(key.layer.account());
         outdate(&mut self.cache, &mut self.epochs, key);
     }
@@ -260,7 +261,7 @@ impl Interest {
         announce: &mut impl FnMut(&Wants<'_>),
     ) {
         let accounts = Arc::clone(&self.own.accounts);
-        for (import, layer, theirs) in shadows_of(&accounts, wish) {
+        for (import, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
             let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
             let shadow = self.add(self.patterns.key(layer, pattern), wish, announce);
             let import = Arc::clone(import);
@@ -287,7 +288,7 @@ impl Interest {
             return Ok(());
         }
         let accounts = Arc::clone(&self.own.accounts);
-        for (_, layer, theirs) in shadows_of(&accounts, wish) {
+        for (_, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
             let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
             self.check_one(self.patterns.key(layer, pattern), wish.queue)?;
         }
@@ -419,15 +420,19 @@ fn change_of(before: u32, now: u32) -> Option<u32> {
 }
 
 /// The shadows of a subscription: for each stream import that concerns it, the layer and the
-/// pattern in the exporting account.
-fn shadows_of<'a>(
+/// pattern in the exporting account. Pays for the search.
+fn shadows_of<'a, 'w>(
     accounts: &'a Accounts,
-    wish: &Wish<'_>,
-) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> {
+    wish: &Wish<'w>,
+    budget: &mut Budget,
+) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> + use<'a, 'w> {
     let streams = accounts.get(wish.account).map(|account| &account.streams);
+    let pattern = wish.pattern;
+    let each = price::NODE + pattern.as_bytes().len() / price::COPIED;
+    budget.charge(streams.map_or(0, Vec::len) * each);
     let imports = streams.into_iter().flatten();
-    imports.filter_map(|import| {
-        let theirs = import.pattern_there(wish.pattern)?;
+    imports.filter_map(move |import| {
+        let theirs = import.pattern_there(pattern)?;
         Pattern::new(&theirs)?;
         Some((import, Layer::importers(import.from), theirs))
     })

@@ -56,6 +56,8 @@ pub enum Recipients {
 /// Any other mixture of recipients.
 #[derive(Debug, Default)]
 pub struct Fanout {
+    /// Members of this shard in the queue groups that are too large to be listed.
+    pub unlisted: u32,
     /// Plain subscriptions of this shard. Each gets a copy.
     pub targets: Vec<Target>,
     /// Queue groups. One member of each gets a copy.
@@ -100,8 +102,9 @@ pub struct GroupFanout {
     pub name: Box<[u8]>,
     /// Members on this shard. Empty when they are too many to be listed.
     pub members: Vec<Target>,
-    /// Where members are found that are not listed.
-    pub(super) parts: Vec<GroupId>,
+    /// Where members are found that are not listed: groups, each with the number of its first
+    /// member.
+    pub(super) parts: Vec<(GroupId, u32)>,
     /// How many members this shard has.
     pub here: u32,
     /// Whether they are listed, and belong to as many connections.
@@ -333,7 +336,7 @@ impl GroupFanout {
     fn heap_bytes(&self) -> usize {
         self.name.len()
             + self.members.capacity() * size_of::<Target>()
-            + self.parts.capacity() * size_of::<GroupId>()
+            + self.parts.capacity() * size_of::<(GroupId, u32)>()
             + self.links.capacity() * size_of::<(Slot, u32)>()
             + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
     }

@@ -6,6 +6,7 @@ use super::groups::{GroupId, Groups, merge, sum};
 use super::shadows::Shadows;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
+use crate::base::budget::Meter;
 use crate::base::budget::price;
 use crate::base::ids::{AccountId, ShardSet, Slot};
 use crate::base::key_table::KeyTable;
@@ -28,6 +29,8 @@ pub struct Subscribers {
     pub(super) accounts: Arc<Accounts>,
     /// Subjects whose messages a connection must not get. Few connections have any.
     pub(super) hidden: HashMap<Slot, Arc<PatternSet>, Keyed>,
+    /// The work of making answers, beyond that for each recipient.
+    pub(super) meter: Meter,
 }
 
 /// One subscription of a connection of this shard.
@@ -82,6 +85,7 @@ impl Subscribers {
             shadows: Shadows::new(seed),
             accounts,
             hidden: HashMap::with_hasher(Keyed::with_seed(seed)),
+            meter: Meter::default(),
         }
     }
 
@@ -112,16 +116,17 @@ impl Subscribers {
         number: u32,
         subject: &[u8],
     ) -> Option<(Slot, SubscriptionId)> {
-        let mut left = number as usize;
-        for part in &group.parts {
-            let members = &self.groups.get(*part).members;
-            if let Some(id) = members.get(left) {
-                let is_shown = self.hidden.is_empty() || !self.is_hidden(*id, subject, &group.name);
-                return is_shown.then(|| (self.subscriptions[*id].slot, *id));
-            }
-            left -= members.len();
-        }
-        None
+        let after = group.parts.partition_point(|(_, first)| *first <= number);
+        let (part, first) = group.parts.get(after.checked_sub(1)?)?;
+        let members = &self.groups.get(*part).members;
+        let id = *members.get((number - first) as usize)?;
+        let is_shown = self.hidden.is_empty() || !self.is_hidden(id, subject, &group.name);
+        is_shown.then(|| (self.subscriptions[id].slot, id))
+    }
+
+    /// Whether some connection must not get the messages of some subjects.
+    pub fn hides_some(&self) -> bool {
+        !self.hidden.is_empty()
     }
 
     /// The group of an answer with that name.
@@ -163,7 +168,22 @@ impl Subscribers {
         let Some(hidden) = self.hidden.get(&self.subscriptions[id].slot) else {
             return false;
         };
+        self.meter.count(hidden.price());
         hidden.matches(&self.name_for(id, subject), queue)
+    }
+
+    /// Removes the plain subscriptions from which a subject is hidden. A connection may have
+    /// thousands of them, so its rules are asked once.
+    pub(super) fn keep_shown(&self, plain: &mut Vec<SubscriptionId>, subject: &[u8]) {
+        let mut verdicts: HashMap<Slot, bool, Keyed> = HashMap::default();
+        plain.retain(|id| {
+            let slot = self.subscriptions[*id].slot;
+            let is_shown = || !self.is_hidden(*id, subject, b"");
+            match self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
+                true => *verdicts.entry(slot).or_insert_with(is_shown),
+                false => is_shown(),
+            }
+        });
     }
 
     /// A subject as the client of a subscription sees it.
@@ -198,7 +218,9 @@ impl Subscribers {
             let index = self.index_of_group(&fanout, &group.name);
             let index = index.unwrap_or_else(|| self.add_group(&mut fanout, &group.name));
             let merged = &mut fanout.groups[index];
-            merged.parts.push(id);
+            self.meter
+                .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
+            merged.parts.push((id, merged.here));
             merged.here = merged.here.saturating_add(group.weight());
             merge(&mut merged.elsewhere, &group.elsewhere);
             merge(&mut merged.links, &group.links);
@@ -207,6 +229,8 @@ impl Subscribers {
         for group in &mut groups {
             if group.here as usize <= GROUP_MEMBERS_LISTED {
                 self.list_members(&mut fanout, group, subject);
+            } else {
+                fanout.unlisted = fanout.unlisted.saturating_add(group.here);
             }
             group.linked = sum(&group.links);
             let others = sum(&group.elsewhere).saturating_add(group.linked);
@@ -232,7 +256,7 @@ impl Subscribers {
         group.members.reserve_exact(group.here as usize);
         let members = parts
             .iter()
-            .flat_map(|part| &self.groups.get(*part).members);
+            .flat_map(|(part, _)| &self.groups.get(*part).members);
         for id in members {
             if self.hidden.is_empty() || !self.is_hidden(*id, subject, &group.name) {
                 let before = group.members.last().copied();

@@ -58,13 +58,25 @@ impl<W: Watch> Delivering<'_, W> {
         if let Recipients::Many(fanout) = answer.recipients()
             && let Some(group) = fanout.only_group()
         {
-            let part = &paid_part(copy.run, fanout.price(copy.run.first.tail.len()), budget);
+            let each = fanout.price(copy.run.first.tail.len()) + self.price_of_refusals(fanout);
+            let part = &paid_part(copy.run, each, budget);
             let copy = Copy { run: part, ..*copy };
             let reached = self.share_out(&copy, fanout, group, group.weight);
             return (reached, part.count);
         }
         let deliver = Delivering::deliver_everywhere;
         self.route_by(copy, answer, budget, Fanout::price, deliver)
+    }
+
+    /// What it may cost to find a member that takes a message. All may refuse it: they are the
+    /// publisher's own, or its subject is hidden from them.
+    #[inline]
+    pub(super) fn price_of_refusals(&self, fanout: &Fanout) -> usize {
+        let may_refuse = || self.no_echo.is_some() || self.subscribers.hides_some();
+        match fanout.unlisted > 0 && may_refuse() {
+            true => fanout.unlisted as usize * price::DELIVERY,
+            false => 0,
+        }
     }
 
     /// Like [`Delivering::route`], for the recipients of this shard.
@@ -92,12 +104,14 @@ impl<W: Watch> Delivering<'_, W> {
         let tail_len = run.first.tail.len();
         if run.count == 1 {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len));
+                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
             }
             return (usize::from(deliver(self, copy, answer)), 1);
         }
         let each = match answer.recipients() {
-            Recipients::Many(fanout) => price_of_many(fanout, tail_len),
+            Recipients::Many(fanout) => {
+                price_of_many(fanout, tail_len) + self.price_of_refusals(fanout)
+            }
             Recipients::One { .. } => answer.price_of_one(),
             Recipients::None | Recipients::Shards(_) => 0,
         };
@@ -110,7 +124,7 @@ impl<W: Watch> Delivering<'_, W> {
         let (mut reached, mut done) = (0, 0);
         for one in run.singly() {
             if let Recipients::Many(fanout) = answer.recipients() {
-                budget.charge(price_of_many(fanout, tail_len));
+                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
             }
             let copy = Copy { run: &one, ..*copy };
             reached += usize::from(deliver(self, &copy, answer));

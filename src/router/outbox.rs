@@ -4,7 +4,7 @@
 //! - `pending` counts all bytes that the outbox has taken in and the kernel has not: those of the
 //!   open batch, of full batches, and of the batch in flight.
 //! - At most one batch of a connection is in flight. Bytes leave in the order in which they came.
-//! - An outbox above its limit takes nothing more, and [`Outboxes::take_overflowed`] names it: its
+//! - An outbox above its limit takes nothing more, and [`Outboxes::next_overflowed`] names it: its
 //!   client is a slow consumer.
 //! - An outbox above its share slows the publishers that fill it, but only while it drains
 //!   ([`Outboxes::over_share`]).
@@ -564,9 +564,9 @@ impl Outboxes {
         }
     }
 
-    /// The connections whose outboxes are above their limit.
-    pub fn take_overflowed(&mut self) -> Vec<Slot> {
-        std::mem::take(&mut self.waiting.overflowed)
+    /// A connection whose outbox is above its limit.
+    pub fn next_overflowed(&mut self) -> Option<Slot> {
+        self.waiting.overflowed.pop()
     }
 
     #[inline]
@@ -760,7 +760,7 @@ mod tests {
         fill(&mut outboxes, LIMITS.pending);
         assert!(!outboxes.has_overflowed(), "the limit itself is allowed");
         fill(&mut outboxes, 1);
-        assert_eq!(outboxes.take_overflowed(), [SLOT]);
+        assert_eq!(outboxes.next_overflowed(), Some(SLOT));
         assert_eq!(
             outboxes.deliver(SLOT, b"MSG ", b"x", None, 1),
             Delivered::No

@@ -103,7 +103,11 @@ impl Router {
         for name in carried.picks() {
             let mut part = carried.run;
             if !carried.plain {
-                part = paid_part(&carried.run, price::PICK, budget);
+                let refusals = match answer.recipients() {
+                    Recipients::Many(fanout) => delivering.price_of_refusals(fanout),
+                    _ => 0,
+                };
+                part = paid_part(&carried.run, price::PICK + refusals, budget);
                 // Only a single message has several picks, so the count is the same for all.
                 count = part.count;
             }

@@ -352,7 +352,7 @@ fn a_run_stops_where_an_outbox_is_full() {
     // The outbox takes one message above its limit, and then no more.
     assert_eq!(router.outboxes.pending(OTHER), pending / 50 * 51);
     assert_eq!(router.counters.delivered.messages, 51);
-    assert_eq!(router.outboxes.take_overflowed(), [OTHER]);
+    assert_eq!(router.outboxes.next_overflowed(), Some(OTHER));
 }
 
 /// One message ends many limited subscriptions. Their client has ended some of them itself.

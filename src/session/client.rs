@@ -417,7 +417,8 @@ pub(super) fn price_of(op: &Op<'_>) -> usize {
     match op {
         Op::Connect(_) => price::CONNECT,
         Op::Publish(_) | Op::PublishLoose(_) => price::OPERATION,
-        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::OPERATION,
+        // The sid is looked up, even if nothing changes.
+        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::LOOK_UP,
         Op::Ping | Op::Pong | Op::Ok | Op::Err(_) | Op::Info(_) => price::OPERATION,
     }
 }

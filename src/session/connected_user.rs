@@ -279,7 +279,9 @@ impl ConnectedUser {
         permissions: &Permissions,
         context: &mut Context<'_>,
     ) {
-        context.router.charge(price::LOOK_UP);
+        context
+            .router
+            .charge(price::LOOK_UP + permissions.price_of_subscribe());
         let interest = context.router.interest();
         // The subscription may have had its last delivery meanwhile, and another one may have its
         // number. That one is not this client's, because the client makes no subscriptions now.

@@ -9,14 +9,15 @@
 //!   anew, and a response that comes that late is refused.
 
 use crate::auth::Permissions;
+use crate::base::budget::price;
 use crate::base::clock::Now;
+use crate::base::keyed::Keyed;
 use crate::base::limits::{
     REMEMBERED_REPLIES_BYTES_MAX, REMEMBERED_REPLIES_MAX, REMEMBERED_REPLY_BYTES,
     REMEMBERED_SUBJECTS_BYTES_MAX, REMEMBERED_SUBJECTS_MAX,
 };
 use crate::model::AllowResponses;
 use hashbrown::HashMap;
-use std::collections::hash_map::RandomState;
 use std::sync::Arc;
 
 /// The permissions of a client, and the subjects that it has lately used.
@@ -25,9 +26,11 @@ pub(super) struct Granted {
     permissions: Arc<Permissions>,
     last: Vec<u8>,
     last_is_allowed: bool,
-    remembered: HashMap<Box<[u8]>, bool, RandomState>,
+    remembered: HashMap<Box<[u8]>, bool, Keyed>,
     remembered_bytes: usize,
     responses: Option<Responses>,
+    /// The work of searches that is not paid for.
+    steps: usize,
 }
 
 impl Granted {
@@ -40,11 +43,18 @@ impl Granted {
             remembered: HashMap::default(),
             remembered_bytes: 0,
             responses: responses.map(|limits| Responses::new(limits, REMEMBERED_REPLIES_MAX)),
+            steps: 0,
         }
     }
 
     pub(super) fn permissions(&self) -> &Permissions {
         &self.permissions
+    }
+
+    /// The steps of a budget that its questions have taken since the last call.
+    #[inline]
+    pub(super) fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps)
     }
 
     /// Whether messages to `subject` may always be published, however many.
@@ -83,7 +93,7 @@ impl Granted {
     #[inline(never)]
     fn look_up(&mut self, subject: &[u8]) -> bool {
         if subject.len() > REMEMBERED_SUBJECTS_BYTES_MAX / 16 {
-            return self.permissions.may_publish(subject);
+            return self.search(subject);
         }
         let is_allowed = match self.remembered.get(subject) {
             Some(is_allowed) => *is_allowed,
@@ -95,6 +105,11 @@ impl Granted {
         is_allowed
     }
 
+    fn search(&mut self, subject: &[u8]) -> bool {
+        self.steps += self.permissions.price_of_publish() + subject.len() / price::SUBJECT_BYTES;
+        self.permissions.may_publish(subject)
+    }
+
     fn learn(&mut self, subject: &[u8]) -> bool {
         let bytes = self.remembered_bytes + subject.len();
         if self.remembered.len() >= REMEMBERED_SUBJECTS_MAX || bytes > REMEMBERED_SUBJECTS_BYTES_MAX
@@ -102,7 +117,7 @@ impl Granted {
             self.remembered.clear();
             self.remembered_bytes = 0;
         }
-        let is_allowed = self.permissions.may_publish(subject);
+        let is_allowed = self.search(subject);
         self.remembered_bytes += subject.len();
         self.remembered.insert(subject.into(), is_allowed);
         is_allowed
@@ -115,8 +130,8 @@ impl Granted {
 struct Responses {
     limits: AllowResponses,
     generation_max: usize,
-    young: HashMap<Box<[u8]>, Response, RandomState>,
-    old: HashMap<Box<[u8]>, Response, RandomState>,
+    young: HashMap<Box<[u8]>, Response, Keyed>,
+    old: HashMap<Box<[u8]>, Response, Keyed>,
     young_since: Now,
     /// Bytes that were added to the younger generation, including removed ones.
     young_bytes: usize,
@@ -146,7 +161,9 @@ impl Responses {
         let is_full = self.young.len() >= self.generation_max
             || self.young_bytes + bytes > REMEMBERED_REPLIES_BYTES_MAX / 2;
         if is_full || self.limits.expires.is_some_and(is_aged) {
-            self.old = std::mem::take(&mut self.young);
+            // A table that grows hashes all its subjects again.
+            let next = HashMap::with_capacity_and_hasher(self.young.len(), Keyed::default());
+            self.old = std::mem::replace(&mut self.young, next);
             self.young_since = now;
             self.young_bytes = 0;
         }

@@ -143,7 +143,7 @@ pub trait Role: fmt::Debug {
     }
 
     /// A message with this reply subject was delivered to the peer: it may answer.
-    fn note_request(&mut self, _reply: &[u8], _now: Now) {}
+    fn note_request(&mut self, _reply: &[u8], _context: &mut Context<'_>) {}
 
     /// Writes a delivered message to the log. Called with trace logging only.
     fn trace_delivery(&self, _delivery: &Delivery, _context: &mut Context<'_>) {}

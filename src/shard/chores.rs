@@ -6,6 +6,7 @@
 //! | messages for a session without a socket | it stores them (`homes`) |
 //! | a session that has ended | its subscriptions: a million of them take a second |
 //! | subscriptions after their last delivery | one message can end all of its subject |
+//! | slow consumers | one message can be too much for thousands of them (`slow`) |
 //! | a new configuration | bringing it to all sessions and subscriptions (`reload`) |
 //! | clients beyond a new limit | listing all clients (`surplus`) |
 //! | lame duck mode | telling all clients (`lame_duck`) |
@@ -40,6 +41,7 @@ impl Chores {
     pub(super) fn are_unfinished(&self, sessions: &Sessions) -> bool {
         sessions.waiting.has_work()
             || sessions.router.outboxes.has_unread()
+            || sessions.router.outboxes.has_overflowed()
             || sessions.router.interest().watches.has_changed()
             || sessions.router.has_spent()
             || sessions.router.links.has_fading()

@@ -202,7 +202,9 @@ impl Sessions {
         let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
         let is_moving =
             self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
-        match is_limited || is_moving || self.settings_before.is_some() {
+        // It may be a slow consumer that is not closed yet.
+        let may_be_slow = self.router.outboxes.has_overflowed();
+        match is_limited || is_moving || may_be_slow || self.settings_before.is_some() {
             true => Err(Immovable::Busy),
             false => Ok(subscriptions),
         }
@@ -419,7 +421,7 @@ impl Sessions {
         let news = rest.news;
         self.step(id, |session, context| {
             for reply in &news.requests {
-                session.note_request(reply, context.now);
+                session.note_request(reply, context);
             }
             for delivery in &news.traced {
                 session.trace_delivery(delivery, context);

@@ -250,10 +250,7 @@ impl Sessions {
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);
         }
-        // The event about one closed connection may be too much for another one.
-        while self.router.outboxes.has_overflowed() {
-            self.close_overflowed();
-        }
+        self.close_overflowed();
         while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
             self.pass_on(
                 publisher,
@@ -349,13 +346,13 @@ impl Sessions {
         for asked in self.router.take_asked() {
             let bytes = asked.reply.len();
             self.router
-                .charge(price::LOOK_UP + bytes / price::REMEMBERED_BYTES);
+                .charge(price::LOOK_UP + bytes / price::SUBJECT_BYTES);
             if let Some(news) = self.news_for(asked.slot) {
                 news.requests.push(asked.reply);
                 continue;
             }
             self.step(self.slots.id_of(asked.slot), |session, context| {
-                session.note_request(&asked.reply, context.now);
+                session.note_request(&asked.reply, context);
                 Ok(())
             });
         }

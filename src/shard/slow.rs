@@ -4,6 +4,7 @@
 //! is read from the outbox, so that deliveries need not note anything.
 
 use super::sessions::Sessions;
+use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::ids::Slot;
 use crate::base::log::Level;
@@ -45,13 +46,18 @@ impl Sessions {
             let is_client = self.slots.client_in(slot).is_some();
             self.history.tally.slow_consumers_deadline += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerWriteDeadline);
+            if self.router.is_spent() {
+                return Some(self.now);
+            }
         }
         any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
     }
 
-    /// Closes connections for which more bytes wait than the limit allows.
+    /// Closes connections for which more bytes wait than the limit allows, at least one. One
+    /// message can be too much for thousands, so those beyond the budget are a chore.
     pub(super) fn close_overflowed(&mut self) {
-        for slot in self.router.outboxes.take_overflowed() {
+        // The event about one closed connection may be too much for another one.
+        while let Some(slot) = self.router.outboxes.next_overflowed() {
             if self.router.outboxes.is_read_here(slot) {
                 let text = "JetStream is behind: it refuses messages until it has caught up";
                 self.log.add(Level::Warn, text.to_owned());
@@ -62,11 +68,16 @@ impl Sessions {
             let is_client = self.slots.client_in(slot).is_some();
             self.history.tally.slow_consumers_pending += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerPendingBytes);
+            if self.router.is_spent() {
+                return;
+            }
         }
     }
 
     fn close_slow(&mut self, slot: Slot, text: &str, reason: CloseReason) {
         let id = self.slots.id_of(slot);
+        let freed = self.router.outboxes.pending(slot) / price::FREED_BYTES;
+        self.router.charge(price::SLOW_CONSUMER + freed);
         let Some(client) = self.slots.client(id) else {
             self.close(id, reason);
             return;

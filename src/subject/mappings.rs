@@ -13,9 +13,13 @@
 
 use super::transform::{SPACE, Source, Transform, TransformError, numbered};
 use super::{Pattern, is_short_enough, tokens};
+use crate::base::budget::price;
 use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
 use std::fmt;
+
+/// Subjects are priced in pieces of this length.
+const PRICED_BYTES: usize = 64;
 
 /// The mappings of an account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +27,10 @@ pub struct Mappings {
     /// Mappings without wildcards, by subject.
     literals: HashMap<Box<[u8]>, Mapping, Keyed>,
     patterns: Vec<Mapping>,
+    /// The length of the sources of `patterns`.
+    pattern_bytes: usize,
+    /// The most steps that a destination takes, for a subject of [`PRICED_BYTES`].
+    price_max: usize,
 }
 
 /// One source with its destinations.
@@ -70,6 +78,11 @@ impl Mappings {
         cluster: Option<&str>,
     ) -> Result<(), MappingError> {
         let mapping = Mapping::compile(source, destinations, cluster)?;
+        let prices = mapping
+            .choices
+            .iter()
+            .map(|choice| choice.transform.price(PRICED_BYTES));
+        self.price_max = prices.fold(self.price_max, usize::max);
         if mapping.literal {
             self.literals.insert(source.as_bytes().into(), mapping);
             return Ok(());
@@ -77,13 +90,22 @@ impl Mappings {
         let known = self.patterns.iter_mut().find(|old| old.source == source);
         match known {
             Some(old) => *old = mapping,
-            None => self.patterns.push(mapping),
+            None => {
+                self.pattern_bytes += source.len();
+                self.patterns.push(mapping);
+            }
         }
         Ok(())
     }
 
     pub fn is_empty(&self) -> bool {
         self.literals.is_empty() && self.patterns.is_empty()
+    }
+
+    /// The most steps of a budget that it takes to find the mapping of a subject, and to map it.
+    pub fn price(&self, subject: &[u8]) -> usize {
+        let pieces = subject.len().div_ceil(PRICED_BYTES);
+        self.pattern_bytes / price::SUBJECT_BYTES + self.price_max * pieces
     }
 
     /// The mapping for this subject.
@@ -289,7 +311,7 @@ mod tests {
 
     #[test]
     fn an_endless_result_is_cut_short() {
-        let repeated = vec!["$1"; 1000].join(".");
+        let repeated = vec!["$1"; 200].join(".");
         let transform = Transform::compile("a.*", &repeated).expect("valid");
         let subject = ["a.", &"t".repeat(SUBJECT_BYTES_MAX - 2)].concat();
         let result = transform.rewrite(subject.as_bytes(), &mut |_| 0);

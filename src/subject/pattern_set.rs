@@ -7,6 +7,7 @@
 //! A set does not know whether its members allow or deny.
 
 use super::is_subset;
+use crate::base::budget::price;
 use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
 
@@ -15,6 +16,11 @@ use hashbrown::HashMap;
 pub struct PatternSet {
     /// The first is the root.
     nodes: Vec<Node>,
+    /// The most tokens of a pattern.
+    depth: usize,
+    /// Nodes from which a search may go on in two ways.
+    forks: usize,
+    queue_names: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -56,6 +62,9 @@ impl Default for PatternSet {
     fn default() -> PatternSet {
         PatternSet {
             nodes: vec![Node::default()],
+            depth: 0,
+            forks: 0,
+            queue_names: 0,
         }
     }
 }
@@ -66,11 +75,24 @@ impl PatternSet {
         self.nodes.len() == 1 && !root.tails.plain && root.tails.queues.is_empty()
     }
 
+    /// How many nodes and names of queue groups it has.
+    pub fn size(&self) -> usize {
+        self.nodes.len() + self.queue_names
+    }
+
+    /// The most steps of a budget that one question takes.
+    pub fn price(&self) -> usize {
+        let visits = self.nodes.len().min((1 + self.forks) * self.depth);
+        (visits + self.queue_names) * price::NODE
+    }
+
     /// Adds a pattern. It is for members of `queue` only, unless that is empty.
     pub fn insert(&mut self, pattern: super::Pattern<'_>, queue: &[u8]) {
         let mut at = 0;
         let mut is_tail = false;
+        self.depth = self.depth.max(pattern.token_count());
         for token in pattern.tokens() {
+            let (parent, was_fork) = (at, self.nodes[at].is_fork());
             match token {
                 b">" => is_tail = true,
                 b"*" => {
@@ -93,6 +115,7 @@ impl PatternSet {
                     };
                 }
             }
+            self.forks += usize::from(!was_fork && self.nodes[parent].is_fork());
         }
         let node = &mut self.nodes[at];
         let members = if is_tail {
@@ -104,6 +127,7 @@ impl PatternSet {
             members.plain = true;
         } else {
             members.queues.push(queue.into());
+            self.queue_names += 1;
         }
     }
 
@@ -160,6 +184,12 @@ impl PatternSet {
             }
         }
         hits
+    }
+}
+
+impl Node {
+    fn is_fork(&self) -> bool {
+        self.any.is_some() && !self.next.is_empty()
     }
 }
 

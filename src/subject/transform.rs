@@ -20,6 +20,7 @@ mod step;
 mod tests;
 
 use super::{is_short_enough, tokens};
+use crate::base::budget::price;
 use function::Function;
 use source::{Piece, Shape};
 use step::Step;
@@ -87,6 +88,9 @@ impl Transform {
         for token in &to.tokens {
             steps.push(compiler.step(token, &mut used)?);
         }
+        if steps.iter().map(Step::reads).sum::<usize>() > READS_MAX {
+            return Err(TransformError::new(Reason::TooManyArguments, ""));
+        }
         if strict && used < from.wildcards.len() {
             return Err(TransformError::new(Reason::UnusedWildcards, destination));
         }
@@ -109,6 +113,12 @@ impl Transform {
     pub fn rewrite(&self, subject: &[u8], random: &mut impl FnMut(u32) -> u32) -> Vec<u8> {
         let words: Vec<&[u8]> = tokens(subject).collect();
         self.rewrite_tokens(subject, &words, random)
+    }
+
+    /// The most steps of a budget that it takes to rewrite a subject of this length.
+    pub fn price(&self, subject_len: usize) -> usize {
+        let reads: usize = self.destination.iter().map(Step::reads).sum();
+        self.destination.len() + (1 + reads) * subject_len / price::SUBJECT_BYTES
     }
 
     /// Whether the result for one subject can vary.
@@ -190,6 +200,10 @@ fn unknown_function(error: TransformError) -> Result<(), TransformError> {
 
 /// White space as nats-server defines it. A subject may not contain it.
 pub(super) const SPACE: &[char] = &['\t', '\n', '\u{c}', '\r', ' '];
+
+/// How often a destination may read a part of the subject. Each message pays for all of it at once.
+/// nats-server has no limit.
+const READS_MAX: usize = 256;
 
 /// Most results are about as long as the subject.
 const SLACK: usize = 16;

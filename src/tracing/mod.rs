@@ -210,7 +210,7 @@ impl Traces {
 
     /// Keeps a journal until it is written up. Charges its steps to the router's budget.
     pub fn keep(&mut self, journal: Journal, router: &mut Router) {
-        router.charge(price::TRACE_STEP * journal.steps());
+        router.charge(price::TRACE + price::TRACE_STEP * journal.steps());
         self.journals.push(journal);
     }
 

@@ -175,6 +175,35 @@ fn messages_of_another_shard_to_many_subscriptions_are_taken_in_in_slices() {
     assert!(!here.is_congested());
 }
 
+#[test]
+fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
+    const CLIENTS: usize = 100;
+    let mut settings = plain_settings();
+    settings.outbox.pending = 1000;
+    let lanes = mesh::build(1, 8).remove(0);
+    let mut shard = Shard::new(settings, lanes, Secrets::from_seed(1));
+    for number in 1..=CLIENTS as u64 {
+        let id = join(&mut shard, number);
+        say_all(&mut shard, id, b"SUB a 1\r\n");
+    }
+    let publisher = join(&mut shard, 1000);
+    let says = format!("PUB a 2000\r\n{:2000}\r\n", "");
+    say_in_steps(&mut shard, publisher, says.as_bytes(), HELPING_STEPS);
+    let mut closed = 0;
+    loop {
+        let is_close = |effect: &Effect| matches!(effect, Effect::Close(..));
+        let at_once = effects(&mut shard).into_iter().filter(is_close).count();
+        assert!(at_once <= 3, "{at_once} at once");
+        closed += at_once;
+        if !shard.has_chores() {
+            break;
+        }
+        shard.grant(HELPING_STEPS);
+        shard.run_chores();
+    }
+    assert_eq!(closed, CLIENTS);
+}
+
 /// Another shard publishes to many subscriptions as fast as it can. A drain still finds little more
 /// than one such message.
 #[test]

@@ -102,16 +102,19 @@ impl Pump {
             Directive::Complete(rest) => Moves::of(shard).complete(rest),
             Directive::Answer(request) => {
                 (request.reply)(shard.answer(&request.survey_query), &self.io.pulse);
+                // A page is the work of a whole turn, and the next one may be asked for already.
+                shard.grant(0);
             }
             Directive::SignOfLife => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::ShutDown => {
                 self.io.is_stopping = true;
                 // What other shards have pushed before is for the clients that are closed now, too:
-                // the rest of an unfinished drain, and what has come since that began.
+                // the rest of an unfinished drain, what was owed to it, and what has come since.
                 shard.grant(BUDGET_UNLIMITED);
-                self.io.drain_lanes();
-                self.io.drain_lanes();
+                for _ in 0..3 {
+                    self.io.drain_lanes();
+                }
                 self.io.shard.shut_down();
             }
         }

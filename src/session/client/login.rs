@@ -360,7 +360,7 @@ impl Client {
         if let (Some(Name::Token(_)), Some(permissions)) = (&identity.name, &identity.permissions) {
             context
                 .router
-                .charge(permissions.rule_count() * price::PERMISSION);
+                .charge(permissions.size() * price::PERMISSION);
         }
         self.login.deadline = None;
         match purpose {

@@ -145,9 +145,10 @@ impl Role for Client {
         is_wanted
     }
 
-    fn note_request(&mut self, reply: &[u8], now: Now) {
+    fn note_request(&mut self, reply: &[u8], context: &mut Context<'_>) {
         if let Some(granted) = &mut self.user.granted {
-            granted.note_reply(reply, now);
+            granted.note_reply(reply, context.now);
+            context.router.charge(granted.take_steps());
         }
     }
 

@@ -59,11 +59,14 @@ impl ConnectedUser {
     ) {
         let accounts = &context.settings.accounts;
         let account = accounts.get(self.member.rules.account);
+        let steps = account.map_or(0, |account| account.mappings.price(run.first.subject));
         let Some(mapping) = account.and_then(|account| account.mappings.find(run.first.subject))
         else {
+            context.router.charge(steps);
             return self.publish_unmapped::<TRACED>(run, shared, context);
         };
         let mut map = |run: &Run<'_>, context: &mut Context<'_>| {
+            context.router.charge(steps);
             let subject =
                 match mapping.map(run.first.subject, &mut |below| context.router.draw(below)) {
                     Mapped::To(subject) => subject,
@@ -171,7 +174,9 @@ impl ConnectedUser {
             return false;
         };
         let subject = run.first.subject;
-        if granted.may_always_publish(subject) {
+        let is_allowed = granted.may_always_publish(subject);
+        context.router.charge(granted.take_steps());
+        if is_allowed {
             return false;
         }
         if run.count > 1 && granted.may_respond() {

@@ -1,6 +1,7 @@
 //! `SUB` of a client: whether it may subscribe, and what the log says if not.
 
 use super::ConnectedUser;
+use crate::auth::Permissions;
 use crate::protocol::reply::{self, ErrorReply, quoted};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
@@ -17,6 +18,9 @@ impl ConnectedUser {
     ) {
         let Subscribe { subject, queue, .. } = subscribe;
         let granted = self.granted.as_ref().map(|granted| granted.permissions());
+        context
+            .router
+            .charge(granted.map_or(0, Permissions::price_of_subscribe));
         if queue == SYSTEM_QUEUE
             || granted.is_some_and(|permissions| !permissions.may_subscribe(subject, queue))
         {

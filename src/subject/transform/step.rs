@@ -42,6 +42,15 @@ pub(super) enum Step {
 }
 
 impl Step {
+    /// How often it reads a token, or the whole subject.
+    pub(super) fn reads(&self) -> usize {
+        match self {
+            Step::Literal(_) | Step::Random(_) => 0,
+            Step::Partition { positions, .. } => positions.len().max(1),
+            _ => 1,
+        }
+    }
+
     pub(super) fn write(
         &self,
         subject: &[u8],

@@ -230,3 +230,13 @@ proptest! {
         prop_assert_eq!(String::from_utf8(again).expect("text"), subject);
     }
 }
+
+#[test]
+fn a_destination_reads_the_subject_only_so_often() {
+    for (reads, is_valid) in [(READS_MAX, true), (READS_MAX + 1, false)] {
+        let partition = format!("{{{{partition(2{})}}}}", ",1".repeat(reads));
+        for destination in [partition, vec!["$1"; reads].join(".")] {
+            assert_eq!(Transform::compile("*", &destination).is_ok(), is_valid);
+        }
+    }
+}
