@@ -7,6 +7,7 @@
 use super::remote_latency::Responder;
 use crate::account::ServiceExport;
 use crate::base::clock::{Now, WallClock};
+use crate::base::limits::TRACE_HEADERS_BYTES_MAX;
 use crate::base::rng::Rng;
 use crate::events::client_info::{ClientInfo, Describe, Detail};
 use crate::events::rfc3339;
@@ -152,6 +153,9 @@ fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Head
         && (percent >= 100 || rng.below(100) <= u32::from(percent))
     {
         return Some(Headers::new());
+    }
+    if block.len() > TRACE_HEADERS_BYTES_MAX {
+        return None;
     }
     let mut all = Headers::new();
     for (name, value) in headers::iter(block) {

@@ -28,6 +28,8 @@
 //! - A shard announces its response subjects in an account before the first request goes there. The
 //!   announcement is on every lane before any message, so a responder cannot be quicker.
 //! - A message passes each export once. A chain that comes to the same export again ends there.
+//! - Whatever the imports are, one message causes a limited amount of work and recursion
+//!   ([`CROSSINGS_STEPS_MAX`], [`CROSSINGS_NESTED_MAX`]).
 //! - Accounts that import streams of the exporting account get the message too, but not the
 //!   accounts that it has come from.
 //!
@@ -49,6 +51,7 @@ use crate::base::budget::price;
 use crate::base::clock::{Now, WallClock};
 use crate::base::ids::AccountId;
 use crate::base::keyed::Keyed;
+use crate::base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
 use crate::base::rng::Rng;
 use crate::base::secrets::Secrets;
 use crate::events::client_info::{ClientInfo, Describe};
@@ -82,13 +85,16 @@ pub struct Services {
     /// For the times in measurements.
     wall: WallClock,
     rng: Rng,
+    /// The calls of [`Services::travel`] that are under way, and what their crossings have cost.
+    nested: usize,
+    crossings_steps: usize,
 }
 
 /// Messages that did not reach another account, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceCounters {
-    /// Requests that were refused: too many responses are awaited, or the account has asked the
-    /// server too much.
+    /// Requests that were refused: too many responses are awaited, the account has asked the server
+    /// too much, or one message has caused too many.
     pub requests_refused: u64,
     /// Responses that were dropped, because too much waits on full lanes.
     pub responses_congested: u64,
@@ -104,6 +110,8 @@ impl Services {
             announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),
             wall: WallClock::default(),
             rng: Rng::from_seed(secrets.next_u64()),
+            nested: 0,
+            crossings_steps: 0,
         }
     }
 
@@ -132,7 +140,7 @@ impl Services {
         } = publisher;
         let mut reached_any = false;
         for (one, done) in run.singly().zip(1..) {
-            router.charge(price::IMPORT);
+            router.charge(price::LOOK_UP);
             let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
             let reached = self.travel(router, scope, &one.first, shared, &mut import_path);
             router.counters.dropped_no_interest += u64::from(!reached);
@@ -248,6 +256,7 @@ impl Services {
             headers,
             body,
         } = event;
+        router.charge(body.len());
         self.say(router, *account, destination, headers, body);
     }
 
@@ -312,6 +321,38 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
+        if self.nested == 0 {
+            self.crossings_steps = 0;
+        }
+        self.nested += 1;
+        let reached = self.deliver_and_cross(router, scope, message, shared, import_path);
+        self.nested -= 1;
+        reached
+    }
+
+    /// Pays for taking a message to another account. Returns `false` at the limits.
+    fn may_cross(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
+        if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
+            self.counters.requests_refused += 1;
+            return false;
+        }
+        let steps = price::IMPORT
+            + message.subject.len() / price::SUBJECT_BYTES
+            + message.headers().len() / price::HEADER_BYTES
+            + message.tail.len() / price::COPIED;
+        self.crossings_steps += steps;
+        router.charge(steps);
+        true
+    }
+
+    fn deliver_and_cross(
+        &mut self,
+        router: &mut Router,
+        scope: Scope,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        import_path: &mut ImportPath<'_>,
+    ) -> bool {
         let account = scope.account();
         let mut memo = Memo::default();
         let Some(hops) = router.hops(scope, message.subject, &mut memo) else {
@@ -331,6 +372,9 @@ impl Services {
             (None, None) => router.publish_here(publisher, *message, shared, Unwatched),
         };
         for hop in &hops {
+            if !self.may_cross(router, message) {
+                break;
+            }
             reached |= match hop {
                 Hop::Request { import, subject } => {
                     self.request(router, account, *import, subject, message, import_path)
@@ -407,14 +451,16 @@ impl Services {
     /// The subject after the account's mappings; `None` if they drop the message.
     fn mapped<'s>(
         &mut self,
-        router: &Router,
+        router: &mut Router,
         account: AccountId,
         subject: &'s [u8],
     ) -> Option<Cow<'s, [u8]>> {
-        let accounts = router.interest().accounts();
-        let mapping = accounts
-            .get(account)
-            .and_then(|account| account.mappings.find(subject));
+        let accounts = Arc::clone(router.interest().accounts());
+        let mappings = accounts.get(account).map(|account| &account.mappings);
+        let steps = mappings.map_or(0, |mappings| mappings.price(subject));
+        self.crossings_steps += steps;
+        router.charge(steps);
+        let mapping = mappings.and_then(|mappings| mappings.find(subject));
         let subject = match mapping {
             None => Cow::Borrowed(subject),
             Some(mapping) => match mapping.map(subject, &mut |below| self.rng.below(below)) {

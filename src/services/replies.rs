@@ -91,6 +91,8 @@ impl Awaited {
 #[derive(Debug)]
 struct Entry {
     awaited: Awaited,
+    /// What it counts for the limits.
+    bytes: usize,
     tag: u64,
     since: Now,
     list: u32,
@@ -173,6 +175,7 @@ impl Replies {
         let earlier = self.last_of(awaited.importer, &awaited.reply);
         let key = self.entries.insert(Entry {
             awaited,
+            bytes,
             tag,
             since: now,
             list,
@@ -239,6 +242,7 @@ impl Replies {
         self.unlink(key);
         let Entry {
             awaited,
+            bytes,
             earlier,
             later,
             ..
@@ -255,7 +259,6 @@ impl Replies {
                 self.by_reply.insert(hash, earlier);
             }
         }
-        let bytes = weight(&awaited);
         self.bytes -= bytes;
         self.bytes_of[awaited.importer.index()] -= bytes;
         if self.entries.is_empty() {
@@ -371,7 +374,8 @@ impl Replies {
 }
 
 fn weight(awaited: &Awaited) -> usize {
-    RESPONSE_BYTES + awaited.reply.len()
+    let measured = awaited.measured.as_deref().map_or(0, Measured::bytes);
+    RESPONSE_BYTES + awaited.reply.len() + measured
 }
 
 /// Whether messages to a subject are responses that some shard measures.

@@ -26,6 +26,9 @@ pub(super) struct TooManyAwaited;
 /// How long other servers have for the events of a trace.
 const EVENTS_WITHIN: Duration = Duration::from_secs(10);
 
+/// The description of a requester up to this length is in the price of each request.
+const USUAL_REQUESTER_BYTES: usize = 1024;
+
 /// The beginning of the subjects of the server's own services.
 const SYSTEM_PREFIX: &[u8] = b"$SYS.";
 
@@ -66,12 +69,17 @@ impl Services {
         };
         let before = (import_path.requester.clone(), import_path.shares_requester);
         let requester = introduce(router, importer, import, import_path);
+        // A client chooses its name and other texts in it.
+        let unusual_bytes = requester.len().saturating_sub(USUAL_REQUESTER_BYTES);
+        router.charge(unusual_bytes * price::JSON_BYTE);
+        if asks_server {
+            self.server_quota.take_more(importer, unusual_bytes);
+        }
         let subject = self.mapped(router, import.from, subject);
         let export = accounts.export(import.export);
         let allows_trace = export.is_some_and(|export| export.allow_trace);
         let to = subject.as_deref();
         let crossing = import_path.cross(import.from, message.subject, to, allows_trace);
-        router.charge(message.headers().len() / price::HEADER_BYTES);
         let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
         let is_followed = import_path.journal.is_some() && router.interest().has_remote_interest();
         let way_back = is_followed.then(|| self.await_events(router, importer, import, message));

@@ -56,6 +56,14 @@ impl ServerQuota {
         self.of_all.left -= bytes;
         true
     }
+
+    /// Takes more bytes for the request that was just allowed, as far as there are any.
+    pub(super) fn take_more(&mut self, account: AccountId, bytes: usize) {
+        let of_account = self.of_accounts.get_mut(account.index());
+        for allowance in of_account.into_iter().chain([&mut self.of_all]) {
+            allowance.left = allowance.left.saturating_sub(bytes as u64);
+        }
+    }
 }
 
 impl Allowance {
@@ -103,6 +111,15 @@ mod tests {
         assert_eq!(allowed(&mut requests, A, 0, later), most / 4);
         let much_later = start.after(Duration::from_secs(60));
         assert_eq!(allowed(&mut requests, A, 0, much_later), most);
+    }
+
+    #[test]
+    fn what_is_added_to_a_request_counts_too() {
+        let mut requests = ServerQuota::new();
+        assert!(requests.may_ask(A, 0, Now::ZERO));
+        requests.take_more(A, 2 << 20);
+        assert_eq!(allowed(&mut requests, A, 0, Now::ZERO), 0);
+        assert!(requests.may_ask(B, 0, Now::ZERO));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::account::Accounts;
 use crate::base::ids::{ConnectionId, ShardId, Slot};
-use crate::base::limits::{IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX};
+use crate::base::limits::{IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX};
 use crate::base::secrets::Secrets;
 use crate::interest::{Layer, Wish};
 use crate::mesh::{self, Item, Mesh, Sender};
@@ -22,6 +22,11 @@ fn chain(length: usize) -> Arc<Accounts> {
 }
 
 fn chain_with(length: usize, responses: ResponseKind) -> Arc<Accounts> {
+    let list = chain_of(length, responses);
+    Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"))
+}
+
+fn chain_of(length: usize, responses: ResponseKind) -> Vec<model::Account> {
     let mut list = model::predefined();
     list.truncate(1);
     for index in 1..=length {
@@ -52,7 +57,7 @@ fn chain_with(length: usize, responses: ResponseKind) -> Arc<Accounts> {
             allow_trace: false,
         });
     }
-    Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"))
+    list
 }
 
 fn account_id(index: usize) -> AccountId {
@@ -168,6 +173,52 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
             assert_eq!(shard.router.counters.delivered.messages, 2);
         }
     }
+}
+
+#[test]
+fn one_message_crosses_only_so_often() {
+    let most = CROSSINGS_STEPS_MAX / price::IMPORT;
+    for (services, refused) in [(most, 0), (most + 1, 1)] {
+        let (mut list, model) = (model::predefined(), chain_of(1, ResponseKind::Singleton));
+        list.truncate(1);
+        for index in 1..=services {
+            let (name, from) = (format!("A{index}"), account_id(index));
+            list.push(model::Account {
+                name,
+                ..model[1].clone()
+            });
+            list[0].imports.push(Import {
+                from,
+                ..model[0].imports[0].clone()
+            });
+        }
+        let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
+        let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+        // The count begins again with each message.
+        for round in 1..=2 {
+            publish(&mut shard, AccountId::GLOBAL, "a", "");
+            assert_eq!(shard.services.counters.requests_refused, round * refused);
+        }
+    }
+}
+
+#[test]
+fn measurements_count_among_the_bytes_of_awaited_responses() {
+    const BYTES: usize = 60_000;
+    let mut list = chain_of(1, ResponseKind::Singleton);
+    if let ExportKind::Service { latency, .. } = &mut list[1].exports[0].kind {
+        *latency = Some(model::ServiceLatency {
+            sampling: model::Sampling::Percent(100),
+            subject: "m".repeat(BYTES),
+        });
+    }
+    let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
+    let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+    subscribe(&mut shard, RESPONDER, account_id(1), "a");
+    let most = RESPONSES_OF_ACCOUNT_BYTES_MAX / BYTES;
+    let is_taken = |_: &usize| publish(&mut shard, AccountId::GLOBAL, "a", "r");
+    let taken = (0..2 * most).take_while(is_taken).count();
+    assert!((most * 9 / 10..=most).contains(&taken), "{taken}");
 }
 
 #[test]
