@@ -251,10 +251,10 @@ impl Account {
         for (from, destinations) in &self.mappings {
             check_subject(from, issues);
             let mut totals: BTreeMap<&str, u32> = BTreeMap::new();
+            let from = go_quote(from);
             for to in destinations {
                 check_subject(&to.subject, issues);
                 let weight = to.weight();
-                let from = go_quote(from);
                 if weight > 100 {
                     issues.error(format!(
                         "Mapping {from} has a weight {weight} that exceeds 100"
@@ -270,6 +270,8 @@ impl Account {
                     issues.error(format!(
                         "Mapping {from}{cluster} exceeds 100% among all of it's weighted to mappings"
                     ));
+                    // Each further destination would quote the source again.
+                    break;
                 }
             }
         }

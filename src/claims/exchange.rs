@@ -268,9 +268,10 @@ fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
                 go_quote(to),
                 go_quote(from)
             ));
-        } else {
-            references += 1;
+            // Each further one would quote both subjects again.
+            break;
         }
+        references += 1;
     }
     if references != wildcards {
         issues.error("subject does not contain enough * or reference wildcards $[0-9]");

@@ -42,11 +42,20 @@ pub fn expand(
         account,
         work_left: Cell::new(WORK_MAX),
     };
-    Ok(Rights {
+    let rights = Rights {
         subscribe: values.rules(&template.subscribe)?,
         publish: values.rules(&template.publish)?,
         ..template.clone()
-    })
+    };
+    let lists = [&rights.subscribe, &rights.publish].into_iter();
+    let subjects = lists.flat_map(|rules| rules.allow.iter().flatten().chain(&rules.deny));
+    let tokens: usize = subjects.map(|subject| subject.split('.').count()).sum();
+    match tokens <= TOKENS_MAX {
+        true => Ok(rights),
+        false => Err(format!(
+            "template expansion exceeds limit: {TOKENS_MAX} subject tokens"
+        )),
+    }
 }
 
 struct TemplateValues<'a> {
@@ -230,6 +239,9 @@ fn next_template(text: &str) -> Option<(&str, &str, &str)> {
 
 /// Subjects of one list.
 const RESULTS_MAX: usize = 4096;
+/// Tokens of all subjects of a user. Each connection compiles them, and a token takes some 250
+/// bytes then. nats-server has no such limit.
+const TOKENS_MAX: usize = 1 << 16;
 /// Bytes that are read and written for one user, and what each text counts besides its bytes.
 /// nats-server has no such limit.
 const WORK_MAX: usize = 1024 * 1024;

@@ -368,6 +368,15 @@ fn invalid_templates_refuse_the_user() {
 }
 
 #[test]
+fn templates_make_only_so_many_subject_tokens() {
+    let quarter = vec!["a"; 1 << 14].join(".");
+    for (last, is_valid) in [(quarter.clone(), true), (format!("{quarter}.a"), false)] {
+        let rules = json!({"pub": {"allow": [quarter], "deny": [quarter]}, "sub": {"deny": [quarter, last]}});
+        assert_eq!(expanded(rules, json!({"name": "x"})).is_ok(), is_valid);
+    }
+}
+
+#[test]
 fn tokens_are_found_in_decorated_files() {
     let user = KeyPair::new_user();
     let file = minted::credentials("abc.def.ghi", &user);
