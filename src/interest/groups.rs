@@ -56,8 +56,11 @@ impl Groups {
 
     /// The groups of a pattern.
     pub(super) fn of(&self, pattern: PatternId) -> impl Iterator<Item = (GroupId, &Group)> {
-        let ids = self.of.get(pattern).map(Vec::as_slice).unwrap_or_default();
-        ids.iter().map(|id| (*id, &self.all[*id]))
+        self.ids_of(pattern).iter().map(|id| (*id, &self.all[*id]))
+    }
+
+    pub(super) fn ids_of(&self, pattern: PatternId) -> &[GroupId] {
+        self.of.get(pattern).map(Vec::as_slice).unwrap_or_default()
     }
 
     pub(super) fn count(&self, pattern: PatternId) -> usize {

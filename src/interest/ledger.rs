@@ -26,7 +26,14 @@ pub struct Entry<'a> {
 pub struct Cursor {
     responding: usize,
     pattern: PatternId,
+    /// The queue groups of `pattern` before this place are still to come. They are taken from the
+    /// end, because the last one takes the place of one that goes.
+    groups_left: Option<usize>,
 }
+
+/// Bytes of names in one step, and what each entry counts beside its names.
+const STEP_BYTES: usize = 64 * 1024;
+const ENTRY_BYTES: usize = 256;
 
 impl Ledger<'_> {
     /// The members of a queue group. For plain subscriptions: in how many shards and layers there
@@ -49,8 +56,8 @@ impl Ledger<'_> {
         weights.fold(0, u32::saturating_add)
     }
 
-    /// Calls `found` with the entries of the next pattern, and their weights. Returns `false` at
-    /// the end.
+    /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
+    /// `false` at the end.
     pub fn step(self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
         let interest = self.0;
         if let Some(account) = interest.responding.get(cursor.responding) {
@@ -68,6 +75,7 @@ impl Ledger<'_> {
             return false;
         }
         cursor.pattern += 1;
+        let groups_left = cursor.groups_left.take();
         let wanted = interest.patterns.get(id);
         if let Some(wanted) = wanted.filter(|wanted| !wanted.layer().is_links()) {
             let plain = Entry {
@@ -75,11 +83,18 @@ impl Ledger<'_> {
                 pattern: wanted.text(),
                 queue: b"",
             };
-            if wanted.plain != NONE || !wanted.shards.is_empty() {
+            if groups_left.is_none() && (wanted.plain != NONE || !wanted.shards.is_empty()) {
                 found(plain, 1);
             }
-            for (_, group) in interest.own.groups.of(id) {
-                let queue = &*group.name;
+            let (groups, mut bytes) = (interest.own.groups.ids_of(id), 0);
+            let left = groups_left.unwrap_or(usize::MAX).min(groups.len());
+            for (place, group) in groups[..left].iter().enumerate().rev() {
+                if bytes >= STEP_BYTES {
+                    (cursor.pattern, cursor.groups_left) = (id, Some(place + 1));
+                    break;
+                }
+                let queue = &*interest.own.groups.get(*group).name;
+                bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
                 let entry = Entry { queue, ..plain };
                 found(entry, self.weight(entry));
             }

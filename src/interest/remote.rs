@@ -169,7 +169,8 @@ impl LinkInterest {
     }
 
     /// Calls `found` with the account, the pattern and the queue group of what the link
-    /// wants among `count` patterns from the number `from` on. Returns the number to go on with.
+    /// wants among the patterns from the number `from` on: `count` of them, or fewer if they have
+    /// that many groups. Returns the number to go on with.
     pub fn describe(
         &self,
         interest: &Interest,
@@ -178,7 +179,12 @@ impl LinkInterest {
         mut found: impl FnMut(AccountId, &[u8], &[u8]),
     ) -> Option<u32> {
         let (bound, end) = (interest.patterns.bound(), from.saturating_add(count));
+        let mut groups = 0;
         for id in from..end.min(bound) {
+            if groups >= count as usize {
+                return Some(id);
+            }
+            groups += interest.own.groups.count(id);
             let wanted = interest.patterns.get(id);
             let Some(wanted) = wanted.filter(|wanted| wanted.layer().is_links()) else {
                 continue;

@@ -27,6 +27,7 @@ use crate::shard::survey::{
     AccountCounts, Counts, Ranked, Sums, SurveyPage, SurveyQuery, WantedConnections,
     WantedSubscriptions,
 };
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +95,7 @@ impl Surveyor {
         match self.scans.acquire().await {
             Ok(permit) => Ok(Scan {
                 surveyor: self,
+                listed_bytes: Cell::new(0),
                 _permit: permit,
             }),
             Err(_) => Err(Refusal::Unavailable("the server is stopping".to_owned())),
@@ -190,8 +192,13 @@ fn silent(shard: ShardId) -> Refusal {
 #[derive(Debug)]
 pub(super) struct Scan<'a> {
     surveyor: &'a Surveyor,
+    /// What the texts of the subscriptions that it has fetched may take as JSON.
+    listed_bytes: Cell<usize>,
     _permit: SemaphorePermit<'a>,
 }
+
+/// The limit of that. A million subscriptions of the usual length fit.
+const LISTED_BYTES_MAX: usize = 64 << 20;
 
 /// The matching open connections of all shards, and how many open ones the account has.
 #[derive(Debug, Default)]
@@ -466,6 +473,12 @@ impl Scan<'_> {
             } = self.surveyor.ask(shard, survey_query).await?
             {
                 matching += more;
+                let bytes: usize = records.iter().map(SubscriptionRecord::json_bytes).sum();
+                self.listed_bytes.set(self.listed_bytes.get() + bytes);
+                if self.listed_bytes.get() > LISTED_BYTES_MAX {
+                    let why = "the subjects are too long for one page: ask for fewer with limit";
+                    return Err(Refusal::Unavailable(why.to_owned()));
+                }
                 all.extend(records);
                 from = next;
             }

@@ -70,10 +70,8 @@ impl ConnectionRecord {
 /// Whether a search for `text` finds a connection: `text` is its number, or a part of one of its
 /// names or of its address, in any case.
 pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
-    let is_in = |name: &str| {
-        let mut parts = name.as_bytes().windows(text.len().max(1));
-        text.is_empty() || parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
-    };
+    let wanted = text.to_ascii_lowercase();
+    let is_in = |name: &str| name.to_ascii_lowercase().contains(&wanted);
     names.iter().any(|name| is_in(name))
         || text.parse() == Ok(number.0)
         || is_in(&origin.to_string())
@@ -105,6 +103,15 @@ pub struct SubscriptionRecord {
     pub imported: u64,
     /// The subscription ends after this many deliveries.
     pub limit: Option<u64>,
+}
+
+impl SubscriptionRecord {
+    /// The most that its texts take as JSON, where an escaped byte takes six.
+    pub fn json_bytes(&self) -> usize {
+        let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
+        let all = self.subject.iter().chain(&self.queue).chain(&self.sid);
+        all.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
+    }
 }
 
 impl SubscriptionRecord {

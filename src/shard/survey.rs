@@ -17,6 +17,7 @@ use super::sessions::Sessions;
 use super::{Shard, Snapshot};
 use crate::base::histogram::Histogram;
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use crate::base::limits::SURVEYED_COMPARED_BYTES;
 use crate::base::limits::{
     SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES,
     SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
@@ -247,6 +248,14 @@ pub struct WantedSubscriptions {
     pub queue: Option<Box<[u8]>>,
 }
 
+impl WantedSubscriptions {
+    /// The bytes that are read to compare a subscription to this pattern.
+    fn compared_bytes(&self, pattern: &[u8]) -> usize {
+        let texts = [&self.subject, &self.within, &self.meeting].into_iter();
+        texts.flatten().map(|text| text.len() + pattern.len()).sum()
+    }
+}
+
 impl Shard {
     /// Answers a question, or gives the next page of the answer.
     pub fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
@@ -440,10 +449,15 @@ impl<'a> Survey<'a> {
         let interest = self.sessions.router.interest();
         let bound = interest.subscription_bound();
         let end = from.saturating_add(SURVEYED_SUBSCRIPTIONS).min(bound);
-        let (mut matching, mut bytes) = (0, 0);
+        let (mut matching, mut bytes, mut compared) = (0, 0, 0);
         let mut found = Vec::new();
         let mut next = (end < bound).then_some(end);
         for (id, slot) in interest.subscriptions_in(from..end) {
+            if compared >= SURVEYED_COMPARED_BYTES {
+                next = Some(id);
+                break;
+            }
+            compared += wanted.compared_bytes(interest.wish_of(id).1);
             if !self.is_wanted(id, slot, wanted) {
                 continue;
             }

@@ -190,8 +190,24 @@ fn interest_above_max_interest_is_ignored_until_there_is_room() {
             .map(|number| line("RS+", "X", number))
             .collect::<String>(),
     );
-    peer.tell(&line("RS+", "$G", 0).replace("\r", &format!("{:0400}\r", 0)));
+    // This is more than each account may have in any case.
+    peer.tell(&line("RS+", "$G", 0).replace("\r", &format!("{:01000}\r", 0)));
     assert_eq!(subscriptions(&mesh), 4095);
+}
+
+#[test]
+fn an_account_that_fills_a_link_leaves_room_for_the_others() {
+    let mesh = alone(Config {
+        more: "accounts { A {}, B {} }",
+        ..Config::cluster("max_interest: 1MB")
+    });
+    let mut peer = Peer::new(mesh.servers[0].route_port(), "P");
+    // Each takes 256 bytes, so four are a thousandth.
+    for (account, in_all) in [("A", 4096), ("B", 4100)] {
+        let lines = (0..5000).map(|number| format!("RS+ {account} {number:0128}\r\n"));
+        peer.tell(&lines.collect::<String>());
+        assert_eq!(subscriptions(&mesh), in_all);
+    }
 }
 
 #[test]

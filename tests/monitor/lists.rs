@@ -221,3 +221,21 @@ fn the_last_closed_connections_are_listed() {
         assert_eq!(connections(&server, "state=open").len(), 0);
     }
 }
+
+#[test]
+fn a_list_of_subscriptions_is_limited_in_bytes() {
+    let server = monitored(1);
+    let mut client = join(server.address());
+    // Each takes 24,000 bytes as JSON, so 2,796 are 64 MiB.
+    let subject = "\u{1}".repeat(4000);
+    for sid in 0..2800 {
+        let line = format!("SUB {subject} {sid}\r\n");
+        client.send(line.as_bytes()).expect("the server reads");
+    }
+    client.send(b"PING\r\n").expect("the server reads");
+    client.expect_line("PONG");
+    for (page, status) in [("/connz?subs=1", 503), ("/subsz?subs=1&limit=10", 200)] {
+        let answer = get(server.monitor(), page).expect("the server replies");
+        assert_eq!(answer.status, status, "{page}");
+    }
+}

@@ -309,3 +309,21 @@ fn what_many_subscriptions_elsewhere_cost_is_known_here() {
     interest.peer_wants(shard_id(2), layer, pattern("a.*"), b"", 0);
     assert!(interest.popularity.is_empty());
 }
+
+#[test]
+fn the_groups_of_a_pattern_are_listed_in_parts_while_others_go() {
+    const GROUPS: usize = 2000;
+    let mut interest = Interest::new(Arc::default(), 3);
+    let mut ids: Vec<SubscriptionId> = (0..GROUPS)
+        .map(|number| ask(&mut interest, "a", &number.to_string()).expect("few"))
+        .collect();
+    ids.reverse();
+    let (mut cursor, mut listed, mut steps) = (Cursor::default(), BTreeSet::new(), 0);
+    let mut note = |entry: Entry<'_>, _| _ = listed.insert(entry.queue.to_vec());
+    while Ledger(&interest).step(&mut cursor, &mut note) {
+        steps += 1;
+        interest.unsubscribe(ids.pop().expect("more"), &mut |_| {});
+    }
+    assert!(steps > 4, "{steps}");
+    assert!((steps..GROUPS).all(|number| listed.contains(number.to_string().as_bytes())));
+}

@@ -6,7 +6,8 @@
 //! - Interest of leaf nodes behind the other server. It begins and ends for each origin, and the
 //!   shard's interest has the sum.
 //!
-//! Invariant: both together take at most `max_interest` bytes. Further interest is ignored.
+//! Invariant: both together take at most `max_interest` bytes. Further interest is ignored,
+//! unless its account has very little: accounts share a link, and one must not silence the others.
 
 use crate::base::budget::price;
 use crate::base::ids::{AccountId, Slot};
@@ -21,6 +22,9 @@ use std::ops::Bound;
 const ENTRY_BYTES: usize = 128;
 const TOKEN_BYTES: usize = 64;
 
+/// Each account may have one part in so many of `max_interest`, even on a link that is full.
+const ASSURED_PART: usize = 1024;
+
 #[derive(Debug)]
 pub(super) struct Wishes {
     applied: LinkInterest,
@@ -28,6 +32,8 @@ pub(super) struct Wishes {
     /// For accounts that have come: the last kept name that has been applied.
     to_apply: Vec<Name>,
     bytes: usize,
+    /// What is applied, by account.
+    bytes_of: BTreeMap<AccountId, usize>,
     pub(super) bytes_max: usize,
 }
 
@@ -57,6 +63,7 @@ impl Wishes {
             kept: BTreeMap::new(),
             to_apply: Vec::new(),
             bytes: 0,
+            bytes_of: BTreeMap::new(),
             bytes_max,
         }
     }
@@ -136,14 +143,18 @@ impl Wishes {
         };
         let names = wish.pattern.as_bytes().len() + wish.queue.len();
         let bytes = ENTRY_BYTES + names + tokens * TOKEN_BYTES;
-        let is_full = weight > 0 && self.bytes + bytes > self.bytes_max;
+        let own = self.bytes_of.entry(wish.account).or_default();
+        let is_assured = *own + bytes <= self.bytes_max / ASSURED_PART;
+        let is_full = weight > 0 && self.bytes + bytes > self.bytes_max && !is_assured;
         if is_full && self.applied.weight(router.interest(), wish) == 0 {
             return Err(TOO_MANY_BYTES);
         }
         let was_there = Linking(router).want(&mut self.applied, wish, weight);
         let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
-        self.bytes += bytes * usize::from(weight > 0);
-        self.bytes -= bytes * usize::from(was_there);
+        for sum in [own, &mut self.bytes] {
+            *sum += bytes * usize::from(weight > 0);
+            *sum -= bytes * usize::from(was_there);
+        }
         Ok(())
     }
 
