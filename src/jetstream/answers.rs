@@ -5,6 +5,7 @@
 //! holds them, in one buffer: an acknowledgement costs no allocation.
 
 use super::store::Position;
+use crate::base::budget::price;
 use std::collections::VecDeque;
 
 /// The answers of one stream that have not left yet.
@@ -22,6 +23,16 @@ pub struct Answer<'a> {
     pub to: &'a [u8],
     pub headers: &'a [u8],
     pub payload: &'a [u8],
+}
+
+impl Answer<'_> {
+    /// The steps that it took to write. One with headers is a status, or a copy of a message.
+    pub(super) fn price(&self) -> usize {
+        match self.headers.is_empty() {
+            true => self.payload.len() * price::JSON_BYTE,
+            false => 0,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -7,6 +7,7 @@
 //! | `stream` | one stream: publishes, and requests about its messages |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `store` | the log of a stream |
+//! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
 //! | `answers` | what waits until the log is durable |
 //! | `schedule` | when scheduled messages are due |
@@ -25,6 +26,7 @@ pub mod consumer;
 pub mod errors;
 pub mod home;
 pub mod json;
+mod patterns;
 pub mod registrar;
 pub mod schedule;
 pub mod store;

@@ -87,6 +87,8 @@ struct Clients<'a> {
 
 impl Interest for Clients<'_> {
     fn exists(&mut self, subject: &[u8]) -> bool {
+        self.router
+            .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
         self.router.is_wanted(self.account, subject)
     }
 
@@ -205,6 +207,7 @@ impl AccountHome {
         };
         self.home
             .take(InterestId(id), &publication, time, &mut clients);
+        context.router.charge(self.home.take_steps());
     }
 
     /// Lets the streams work, as far as the budget and the lanes allow.
@@ -221,6 +224,7 @@ impl AccountHome {
             };
             self.home.run(time, &mut clients);
             self.speak(context);
+            context.router.charge(self.home.take_steps());
             if self.home.next_time() > context.now {
                 break;
             }

@@ -34,6 +34,42 @@ pub struct Page {
     pub limit: usize,
 }
 
+impl Page {
+    /// The page if it has only `count` entries. Some clients add the limit to their offset, so a
+    /// page that ends early must say so.
+    pub fn cut_to(self, count: usize) -> Page {
+        let is_cut = count < self.limit.min(self.total.saturating_sub(self.offset));
+        let limit = if is_cut { count } else { self.limit };
+        Page { limit, ..self }
+    }
+}
+
+/// Bytes of the configurations in one list. Clients ask for the rest with the next page.
+const LIST_BYTES: usize = 1 << 20;
+/// What each text of a configuration counts beside its own bytes: it is copied and freed.
+const TEXT_BYTES: usize = 32;
+
+/// How many configurations of these sizes one list has. At least one, so that clients that ask for
+/// the next page get further.
+pub fn fitting(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0;
+    let fits = |(place, size): &(usize, usize)| {
+        bytes += size;
+        *place == 0 || bytes <= LIST_BYTES
+    };
+    sizes.enumerate().take_while(fits).count()
+}
+
+/// The size of the parts of a configuration that can be long, for [`fitting`].
+pub fn listed_bytes<'a>(
+    texts: impl IntoIterator<Item = &'a String>,
+    metadata: &'a BTreeMap<String, String>,
+) -> usize {
+    let metadata = metadata.iter().flat_map(|(key, value)| [key, value]);
+    let all = texts.into_iter().chain(metadata);
+    all.map(|text| TEXT_BYTES + text.len()).sum()
+}
+
 /// The answer to `STREAM.NAMES` and `STREAM.LIST`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct List<T> {
@@ -88,8 +124,9 @@ pub struct StreamState {
     pub last_time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub num_subjects: u64,
-    #[serde(skip_serializing_if = "is_default")]
-    pub subjects: BTreeMap<String, u64>,
+    /// In their order, each with its number of messages.
+    #[serde(skip_serializing_if = "is_default", serialize_with = "as_object")]
+    pub subjects: Vec<(String, u64)>,
     #[serde(skip_serializing_if = "is_default")]
     pub num_deleted: u64,
     #[serde(skip_serializing_if = "is_default")]
@@ -195,4 +232,8 @@ pub struct ApiCounts {
     pub level: u32,
     pub total: u64,
     pub errors: u64,
+}
+
+fn as_object<S: serde::Serializer>(pairs: &[(String, u64)], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_map(pairs.iter().map(|(name, count)| (name, count)))
 }

@@ -4,12 +4,14 @@ use super::{
     AccountLimits, Compression, Discard, PersistMode, Retention, ServerLimits, Storage,
     StreamConfig, defaults, metadata, transforms,
 };
+use crate::base::budget::Meter;
 use crate::base::go_text::go_quote;
 use crate::config::duration::GoDuration;
 use crate::jetstream::errors::{
     ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG,
 };
 use crate::jetstream::json::Nanos;
+use crate::jetstream::patterns::{self, Comparison, Patterns};
 use crate::jetstream::store::CHOSEN_SEQUENCE_MAX;
 use crate::subject::{Pattern, intersection, is_subset};
 
@@ -217,7 +219,12 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     if config.subjects.len() > SUBJECTS_MAX {
         return refuse("more than 1024 subjects are not supported by this server");
     }
-    for (index, subject) in config.subjects.iter().enumerate() {
+    let subjects = || config.subjects.iter().map(String::as_str);
+    patterns::check_size(subjects())?;
+    // The bytes of the request pay for this.
+    let meter = Meter::default();
+    let (all, comparison) = (Patterns::numbered(subjects()), Comparison::new(&meter));
+    for (subject, place) in subjects().zip(0..) {
         if !is_valid(subject) {
             return refuse("invalid subject");
         }
@@ -249,11 +256,14 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 }
             }
         }
-        for other in &config.subjects[index + 1..] {
-            if overlap(subject, other) {
-                let (subject, other) = (go_quote(subject), go_quote(other));
-                return refuse(&format!("subject {subject} overlaps with {other}"));
-            }
+        let mut later = Vec::new();
+        all.any_overlapping(subject.as_bytes(), comparison, |other| {
+            later.extend((other > place).then_some(other as usize));
+            Ok(false)
+        })?;
+        if let Some(other) = later.into_iter().min() {
+            let (subject, other) = (go_quote(subject), go_quote(&config.subjects[other]));
+            return refuse(&format!("subject {subject} overlaps with {other}"));
         }
     }
     Ok(())

@@ -74,7 +74,10 @@ impl Consumer {
             }
         }
         if has_new_receiver {
-            self.expire_all(time, outputs);
+            // The new receiver gets everything that the old one has not acknowledged.
+            let waiting = self.pending.iter().filter(|entry| !entry.is_due());
+            self.inherited = waiting.map(|entry| entry.sequence).collect();
+            self.inherited.reverse();
         }
         if has_new_pause {
             let event = match self.paused_until {
@@ -99,14 +102,6 @@ impl Consumer {
             Some(time.now.after(Duration::from_nanos(left)))
         });
         *self.config = config;
-    }
-
-    /// A new receiver gets everything that the old one has not acknowledged.
-    fn expire_all(&mut self, time: Moment, outputs: &mut Vec<Output>) {
-        let all: Vec<Sequence> = self.pending.iter().map(|entry| entry.sequence).collect();
-        for sequence in all {
-            self.deliver_again(sequence, time.now, outputs);
-        }
     }
 
     /// Begins again: behind the ack floor, or at `from` where the deliver policy allows it. Returns
@@ -140,6 +135,7 @@ impl Consumer {
             (Some(_), _) => return refuse("not allowed"),
         };
         self.pending = Default::default();
+        self.inherited = Vec::new();
         self.given_up.clear();
         self.cursor.restart(next);
         self.delivered = Progress {

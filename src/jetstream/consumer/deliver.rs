@@ -90,6 +90,7 @@ impl Consumer {
         let mut steps = REQUESTS_A_SLICE;
         let mut ended = Vec::new();
         self.not_before = None;
+        let slice = log.slice();
         for _ in 0..MESSAGES_A_SLICE {
             let has_receiver = match &self.side {
                 Side::Pull(requests) => !requests.is_empty(),
@@ -136,7 +137,7 @@ impl Consumer {
             say_ended(&mut ended, outputs);
             self.ask_if_half_full(size, time.now, outputs);
             bytes += size;
-            if bytes >= BYTES_A_SLICE {
+            if bytes >= BYTES_A_SLICE || log.meter.has_reached(slice) {
                 break;
             }
         }

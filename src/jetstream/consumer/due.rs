@@ -43,9 +43,14 @@ impl Consumer {
         if self.paused_until.take_if(|until| *until <= now).is_some() {
             say(outputs, Action::Event(Event::Resumed));
         }
-        let mut due = Vec::new();
-        self.pending
-            .due(now, &self.waits, EXPIRIES_A_SLICE, &mut due);
+        let later = self.inherited.len().saturating_sub(EXPIRIES_A_SLICE);
+        let mut due: Vec<_> = self.inherited.drain(later..).rev().collect();
+        if due.is_empty() {
+            self.pending
+                .due(now, &self.waits, EXPIRIES_A_SLICE, &mut due);
+        } else if later == 0 {
+            self.inherited = Vec::new();
+        }
         for sequence in &due {
             self.deliver_again(*sequence, now, outputs);
         }

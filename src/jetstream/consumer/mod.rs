@@ -102,6 +102,8 @@ pub struct Consumer {
     delivered: Progress,
     floor: Progress,
     pending: Pending,
+    /// Pending messages of an earlier receiver that the present one has yet to get, last first.
+    inherited: Vec<Sequence>,
     /// Messages that were delivered as often as allowed. Streams that keep messages for their
     /// consumers keep these until they are removed by hand.
     given_up: SequenceSet,
@@ -211,6 +213,7 @@ impl Consumer {
             delivered: Progress::default(),
             floor: Progress::default(),
             pending: Pending::default(),
+            inherited: Vec::new(),
             given_up: SequenceSet::default(),
             notes: Notes::default(),
             side,

@@ -37,6 +37,13 @@ pub(super) struct Unacked {
     news: Links,
 }
 
+impl Unacked {
+    /// Whether it is about to be delivered again.
+    pub(super) fn is_due(&self) -> bool {
+        self.place == Place::Delivery
+    }
+}
+
 /// What a message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {

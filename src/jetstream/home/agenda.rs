@@ -1,8 +1,10 @@
 //! What the streams of a home have to do next. *Hot path.*
 
+use super::StreamId;
 use super::line::Line;
 use crate::base::clock::Now;
-use std::collections::BTreeSet;
+use crate::jetstream::store::FileOrder;
+use std::collections::{BTreeSet, VecDeque};
 
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
@@ -14,6 +16,8 @@ pub(super) struct Agenda {
     pub(super) speaking: Line,
     /// Streams that may have file orders.
     pub(super) changed: Line,
+    /// Those that were taken out of a stream, and not given out yet.
+    pub(super) orders: VecDeque<(StreamId, FileOrder)>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: Line,
     /// The server stops, so no change waits for more to write with it.

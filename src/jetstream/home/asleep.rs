@@ -180,7 +180,7 @@ impl Home {
             let mut orders = Vec::new();
             waking.opening.take_orders(&mut orders);
             let orders = orders.into_iter().map(|order| (id, order));
-            self.orders.extend(orders);
+            self.agenda.orders.extend(orders);
             match step {
                 Step::More => {
                     self.sleepers.busy.insert(id);

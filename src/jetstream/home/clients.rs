@@ -1,6 +1,8 @@
 //! What clients say to consumers: acks and answers to flow control. *Hot path.*
 
 use super::Home;
+use super::requests::REQUEST_BYTES_MAX;
+use crate::base::budget::price;
 use crate::jetstream::consumer::{Interest, read_ack, read_flow_control};
 use crate::jetstream::stream::{Publication, Stream};
 use crate::protocol::headers;
@@ -12,7 +14,15 @@ const LAST_STREAM: &[u8] = b"Nats-Last-Stream";
 impl Home {
     /// Returns whether a consumer has taken the ack.
     pub(super) fn ack(&mut self, message: &Publication<'_>, clients: &mut dyn Interest) -> bool {
-        let time = self.time;
+        let (time, len) = (self.time, message.payload.len());
+        if len > REQUEST_BYTES_MAX {
+            return false;
+        }
+        // Anything but a plain ack may have JSON, or be a pull request.
+        if len > b"+ACK".len() {
+            self.meter
+                .count(price::STREAM_REQUEST + len * price::JSON_BYTE);
+        }
         let mut is_taken = false;
         if let Some((address, numbers)) = read_ack(message.subject.as_bytes()) {
             self.tell_consumer([address.stream, address.consumer], |stream, name| {

@@ -2,6 +2,7 @@
 //! in order: without its message ids, a stream would store duplicates. *At the start.*
 
 use super::{Home, InterestId};
+use crate::base::budget::price;
 use crate::jetstream::consumer::Interest;
 use crate::jetstream::stream::Publication;
 use crate::subject::Subject;
@@ -98,7 +99,11 @@ impl Home {
         if !self.early.is_due() {
             return;
         }
+        let slice = self.meter.after(price::SLICE);
         for _ in 0..LETTERS_A_SLICE {
+            if self.meter.has_reached(slice) {
+                return;
+            }
             let Some(letter) = self.early.letters.pop_front() else {
                 return;
             };

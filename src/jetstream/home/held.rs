@@ -7,6 +7,7 @@ use crate::jetstream::capacity::Capacity;
 use crate::jetstream::config::{AccountLimits, Storage, StreamConfig};
 use crate::jetstream::consumer::{Interest, Moment};
 use crate::jetstream::store::FileOrder;
+use crate::jetstream::stream::BATCHES_BYTES_MAX;
 use crate::jetstream::stream::{Publication, Rest, Room, Stream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,8 @@ pub(super) struct Held {
     counted: u64,
     /// The same for its cache.
     pub(super) cached: u64,
+    /// The same for its open batches.
+    in_batches: usize,
 }
 
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
@@ -47,11 +50,12 @@ impl Held {
             retry_at: Now::NEVER,
             counted: 0,
             cached: 0,
+            in_batches: 0,
         }
     }
 
     /// Does one slice of work. Returns whether there is more that can be done now.
-    pub(super) fn run(&mut self, time: Moment, clients: &mut dyn Interest) -> bool {
+    pub(super) fn run(&mut self, room: &Room, time: Moment, clients: &mut dyn Interest) -> bool {
         if self.retry_at <= time.now {
             self.retry_at = Now::NEVER;
             self.stream.log_mut().retry();
@@ -60,7 +64,7 @@ impl Held {
             self.stream.save(&name);
         }
         let rests = [
-            self.stream.run(time),
+            self.stream.run(room, time),
             self.stream.run_consumers(time, clients),
         ];
         rests.contains(&Rest::More)
@@ -117,6 +121,8 @@ impl Held {
 pub(super) struct Usage {
     memory: Use,
     storage: Use,
+    /// Bytes of open batches.
+    in_batches: usize,
     pub(super) cache: HomeCache,
     /// All accounts share it.
     capacity: Arc<Capacity>,
@@ -143,6 +149,7 @@ impl Usage {
         let mut usage = Usage {
             memory: none(),
             storage: none(),
+            in_batches: 0,
             cache: HomeCache::new(Arc::clone(&capacity)),
             capacity,
         };
@@ -164,11 +171,13 @@ impl Usage {
         }
     }
 
-    /// What is left for a message to a stream.
-    pub(super) fn room(&mut self, config: &StreamConfig, message: &Publication<'_>) -> Room {
-        let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        let content: usize = parts.iter().map(|part| part.len()).sum();
-        let needed = (content + MESSAGE_BYTES) as u64;
+    /// What is left for a message to a stream, or without one for those that the stream makes.
+    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Room {
+        let config = held.stream.config();
+        let needed = message.map_or(0, |message| {
+            let parts = [message.subject.as_bytes(), message.headers, message.payload];
+            (MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
+        });
         let (used, pool) = match config.storage {
             Storage::Memory => (&mut self.memory, &self.capacity.memory),
             Storage::File => (&mut self.storage, &self.capacity.storage),
@@ -177,15 +186,18 @@ impl Usage {
         if left < needed {
             used.taken += pool.lease(needed - left);
         }
-        // The message may end a batch, of which all messages are stored now.
-        let for_batch = match config.allow_atomic || config.allow_batched {
+        // More than the message may be stored: its whole batch, a counter's value, another subject.
+        let has_batches = config.allow_atomic || config.allow_batched;
+        let may_grow = config.allow_msg_counter || config.subject_transform.is_some();
+        let beyond_lease = match message.is_none() || has_batches || may_grow {
             true => pool.free(),
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
         Room {
             account: used.max.saturating_sub(used.bytes),
-            server: leased.saturating_add(for_batch),
+            server: leased.saturating_add(beyond_lease),
+            batches: BATCHES_BYTES_MAX.saturating_sub(self.in_batches - held.in_batches),
         }
     }
 
@@ -208,6 +220,8 @@ impl Usage {
         let used = self.of(held.stream.config().storage);
         used.bytes = used.bytes - held.counted + bytes;
         held.counted = bytes;
+        self.in_batches -= std::mem::replace(&mut held.in_batches, held.stream.batches_bytes());
+        self.in_batches += held.in_batches;
     }
 
     /// Counts streams with files that were not read.
@@ -219,6 +233,7 @@ impl Usage {
     pub(super) fn forget(&mut self, key: u32, held: &Held) {
         self.cache.forget(key, held);
         self.of(held.stream.config().storage).bytes -= held.counted;
+        self.in_batches -= held.in_batches;
     }
 
     pub(super) fn bytes(&self) -> [u64; 2] {

@@ -20,7 +20,7 @@
 //!
 //! Requests and acks for something that does not exist are answered as if they had no responder.
 //!
-//! Invariant: each call does a limited amount of work.
+//! Invariant: each call does a limited amount of work. [`Home::take_steps`] says how much.
 
 mod advisories;
 mod agenda;
@@ -45,6 +45,7 @@ use super::consumer::{Interest, Moment};
 use super::registrar::Registrar;
 use super::store::{Checkpoint, FileOrder, FileResult, Opened, Position, Ticket};
 use super::stream::{Outgoing, Publication, Resting, Stream};
+use crate::base::budget::{Meter, price};
 use crate::base::clock::Now;
 use crate::base::rng::Rng;
 use crate::base::secrets::Secrets;
@@ -56,7 +57,7 @@ use early::Early;
 use endings::{Endings, Last};
 use held::{Held, Usage};
 use interests::{Interests, Wanted};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -101,10 +102,11 @@ pub struct Home {
     api: ApiCounts,
     audits: Audits,
     agenda: Agenda,
-    orders: VecDeque<(StreamId, FileOrder)>,
+    /// Its own work, and what it has taken out of the meters of streams.
+    meter: Meter,
 }
 
-/// Streams that do a slice of their work in one call.
+/// Streams that are run in one call, as long as they have little to do.
 const STREAMS_A_SLICE: usize = 4;
 
 impl Home {
@@ -137,13 +139,18 @@ impl Home {
             },
             audits: Audits::default(),
             agenda: Agenda::default(),
-            orders: VecDeque::new(),
+            meter: Meter::default(),
         }
     }
 
     /// The next subscription to begin or to end.
     pub fn next_interest(&mut self) -> Option<InterestChange> {
         self.interests.next_change()
+    }
+
+    /// The work since the last call in steps of a budget, beyond that of an ordinary message.
+    pub fn take_steps(&mut self) -> usize {
+        self.meter.take()
     }
 
     /// Takes what a subscription has got.
@@ -176,7 +183,7 @@ impl Home {
         let has_stream = match self.interests.get(id) {
             Some(Wanted::Messages(key)) => match self.streams.get_mut(key) {
                 Some(held) => {
-                    let room = self.usage.room(held.stream.config(), message);
+                    let room = self.usage.room(held, Some(message));
                     held.stream.publish(message, &room, self.time);
                     self.touch(key);
                     true
@@ -212,6 +219,7 @@ impl Home {
             headers,
             payload,
         };
+        self.meter.count(answer.price());
         self.answers.push(Position::default(), answer);
     }
 
@@ -236,6 +244,7 @@ impl Home {
         }
         if let Some(held) = self.streams.get_mut(key) {
             self.usage.update(held);
+            self.meter.count(held.stream.log().meter.take());
         }
     }
 
@@ -248,11 +257,15 @@ impl Home {
             self.agenda.wakes.pop_first();
             self.agenda.busy.add(key);
         }
+        let slice = self.meter.after(price::SLICE);
         for _ in 0..STREAMS_A_SLICE {
             let Some(key) = self.agenda.busy.take() else {
                 break;
             };
             self.run_stream(key, clients);
+            if self.meter.has_reached(slice) {
+                break;
+            }
         }
         self.wake_some();
         self.handle_early(clients);
@@ -260,6 +273,9 @@ impl Home {
         self.endings.free_some();
         self.usage.settle();
         self.usage.cache.run(&mut self.streams, time.now);
+        if self.next_own_time() <= time.now {
+            self.meter.count(price::SLICE);
+        }
     }
 
     fn run_stream(&mut self, key: u32, clients: &mut dyn Interest) {
@@ -268,7 +284,8 @@ impl Home {
             return;
         };
         self.usage.cache.update(key, held);
-        if held.run(time, clients) {
+        let room = self.usage.room(held, None);
+        if held.run(&room, time, clients) {
             self.agenda.busy.add(key);
         }
         self.usage.cache.update(key, held);
@@ -279,6 +296,7 @@ impl Home {
             self.agenda.unheard.add(key);
         }
         self.usage.update(held);
+        self.meter.count(held.stream.log().meter.take());
         self.agenda.wakes.remove(&(held.wake, key));
         held.wake = held.next_time(time);
         if held.wake < Now::NEVER {
@@ -291,7 +309,7 @@ impl Home {
 
     /// When [`Home::run`] has something to do.
     pub fn next_time(&self) -> Now {
-        if !self.agenda.busy.is_empty() || self.early.is_due() || self.sleepers.are_busy() {
+        if !self.agenda.busy.is_empty() {
             return Now::ZERO;
         }
         let wake = self
@@ -299,8 +317,15 @@ impl Home {
             .wakes
             .first()
             .map_or(Now::NEVER, |(wake, _)| *wake);
-        wake.min(self.endings.next_time())
-            .min(self.usage.cache.next_time())
+        wake.min(self.next_own_time())
+    }
+
+    /// The same, apart from the work of streams.
+    fn next_own_time(&self) -> Now {
+        if self.early.is_due() || self.sleepers.are_busy() {
+            return Now::ZERO;
+        }
+        self.endings.next_time().min(self.usage.cache.next_time())
     }
 
     /// The next message for clients of the account.
@@ -345,7 +370,7 @@ impl Home {
             true => Now::NEVER,
             false => self.time.now,
         };
-        while self.orders.is_empty() {
+        while self.agenda.orders.is_empty() {
             let id = if let Some(key) = self.agenda.changed.take() {
                 let Some(held) = self.streams.get_mut(key) else {
                     continue;
@@ -360,10 +385,11 @@ impl Home {
             } else {
                 self.endings.take_orders(&mut orders)?
             };
-            self.orders
+            self.agenda
+                .orders
                 .extend(orders.drain(..).map(|order| (id, order)));
         }
-        self.orders.pop_front()
+        self.agenda.orders.pop_front()
     }
 
     /// The server stops: all changes are written, and the progress of consumers.

@@ -2,12 +2,17 @@
 //! gets.*
 
 use super::Home;
+use crate::base::budget::price;
 use crate::jetstream::advisory::{Action, Advisory};
 use crate::jetstream::api::{Call, Kind, Place};
 use crate::jetstream::consumer::Interest;
-use crate::jetstream::errors::ApiError;
+use crate::jetstream::errors::{ApiError, INVALID_JSON};
 use crate::jetstream::registrar::{Decision, Order, Registrar, Used};
 use crate::jetstream::stream::{Publication, Request, refusal};
+
+/// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,
+/// and cannot be interrupted. nats-server takes `max_payload`.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 impl Home {
     /// Returns `false` if the request is for a stream that is asleep.
@@ -21,6 +26,11 @@ impl Home {
         let Some(call) = Call::of(without_domain.as_deref().unwrap_or(subject)) else {
             return true;
         };
+        if message.payload.len() > REQUEST_BYTES_MAX {
+            self.refuse_large(&call, message.reply);
+            return true;
+        }
+        self.meter.count(message.payload.len() * price::JSON_BYTE);
         let stream = self.by_name.get(call.stream).copied();
         if stream.is_none() && self.sleepers.named(call.stream).is_some() {
             return false;
@@ -47,6 +57,16 @@ impl Home {
         let is_refused_get = call.kind == Kind::MessageGet && self.api.errors > errors_before;
         self.api.total += u64::from(call.is_counted() || is_refused_get);
         true
+    }
+
+    fn refuse_large(&mut self, call: &Call<'_>, reply: &[u8]) {
+        if call.is_of_asset() {
+            return self.answer(reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
+        }
+        let text = format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
+        self.api.total += 1;
+        self.api.errors += 1;
+        self.answer(reply, b"", &refusal(call, INVALID_JSON.with(text)));
     }
 
     /// The usual subject of a request that names the server's domain.
@@ -88,6 +108,7 @@ impl Home {
         let call = &request.call;
         let now = self.time.wall;
         let decision = self.registrar.decide(request, &self.server, now);
+        self.meter.count(self.registrar.meter.take());
         let payload = match decision {
             Decision::Answer(answer) => answer,
             Decision::Refuse(error) => self.refused(request, error),
@@ -98,6 +119,7 @@ impl Home {
             Decision::AccountInfo => {
                 let [memory, storage] = self.usage.bytes();
                 let held = self.streams.iter().map(|(_, held)| held);
+                self.meter.count(self.streams.len() * price::NODE);
                 let consumers: usize = held.map(|held| held.stream.consumers().len()).sum();
                 let used = Used {
                     memory,

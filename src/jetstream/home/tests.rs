@@ -1,5 +1,7 @@
 //! An account with clients and a disk: what the dialogues with nats-server do not show.
 
+mod bounds;
+
 use super::*;
 use crate::jetstream::api::ConsumerInfo;
 use crate::jetstream::capacity::Capacity;
@@ -752,15 +754,15 @@ fn reports_that_wait_have_a_limit() {
     world.clients.0.insert("$JS.EVENT.ADVISORY.API".to_owned());
     world.is_disk_idle = true;
     world.send("a.1", "", "x");
-    // Seven requests of one megabyte fit into the eight megabytes that may wait.
-    let body = format!("{{{}}}", " ".repeat(1 << 20));
-    for _ in 0..9 {
+    // 33 of these requests fit into the 8 MiB that may wait.
+    let body = format!("{{{}}}", " ".repeat(250_000));
+    for _ in 0..35 {
         world.send("$JS.API.STREAM.INFO.S", "", &body);
     }
     world.is_disk_idle = false;
     let heard = world.heard();
     let reports = heard.iter().filter(|heard| heard.starts_with("$JS.EVENT."));
-    assert_eq!((heard.len(), reports.count()), (1 + 9 + 7, 7));
+    assert_eq!((heard.len(), reports.count()), (1 + 35 + 33, 33));
     assert_eq!(
         world.ask("$JS.API.STREAM.INFO.S", "").len(),
         2,

@@ -16,7 +16,9 @@ use super::capacity::Capacity;
 use super::config::{self, AccountLimits, Storage, StreamConfig};
 use super::errors::{self, ApiError};
 use super::json::{self, Time};
+use super::patterns::Comparison;
 use super::stream::Request;
+use crate::base::budget::{Meter, price};
 use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -26,8 +28,6 @@ use std::sync::Arc;
 const NAMES_SHOWN: usize = 1024;
 /// Streams in one answer.
 const STREAMS_SHOWN: usize = 256;
-/// Bytes of their configurations. Clients ask for the rest with the next page.
-const LIST_BYTES: usize = 1 << 20;
 
 /// The streams of one account.
 #[derive(Debug, Default)]
@@ -39,6 +39,8 @@ pub struct Registrar {
     reserved: Reserved,
     /// All accounts share it.
     capacity: Arc<Capacity>,
+    /// The work that depends on the number of streams.
+    pub meter: Meter,
 }
 
 /// A stream as the registrar knows it.
@@ -94,7 +96,9 @@ impl Registrar {
     /// are free.
     pub fn restore(&mut self, entry: Entry) -> bool {
         let name = entry.config.name.clone();
-        let is_free = !self.streams.contains_key(&name) && self.claims.add(&entry.config.subjects);
+        let (subjects, comparison) = (&entry.config.subjects, Comparison::unlimited(&self.meter));
+        let is_free =
+            !self.streams.contains_key(&name) && self.claims.add(subjects, comparison).is_ok();
         if is_free {
             self.change_reservation(entry.config.storage, 0, reservation(&entry.config));
             self.streams.insert(name, entry);
@@ -174,9 +178,8 @@ impl Registrar {
                 false => Err(errors::STREAM_NAME_IN_USE),
             };
         }
-        if !self.claims.add(&config.subjects) {
-            return Err(errors::STREAM_SUBJECT_OVERLAP);
-        }
+        self.claims
+            .add(&config.subjects, Comparison::new(&self.meter))?;
         if let Err(error) = self.reserve(&config, 0) {
             self.claims.remove(&config.subjects);
             return Err(error);
@@ -202,10 +205,13 @@ impl Registrar {
         let old_subjects = old.config.subjects.clone();
         self.reserve(&config, before)?;
         self.claims.remove(&old_subjects);
-        if !self.claims.add(&config.subjects) {
-            self.claims.add(&old_subjects);
+        if let Err(error) = self
+            .claims
+            .add(&config.subjects, Comparison::new(&self.meter))
+        {
+            self.claims.put_back(&old_subjects);
             self.change_reservation(config.storage, reservation(&config), before);
-            return Err(errors::STREAM_SUBJECT_OVERLAP);
+            return Err(error);
         }
         if let Some(entry) = self.streams.get_mut(name) {
             entry.config = config.clone();
@@ -218,7 +224,7 @@ impl Registrar {
         if let Some(entry) = self.streams.get_mut(&old.name) {
             self.claims.remove(&entry.config.subjects);
             // They were free before the update, and no other request came between.
-            self.claims.add(&old.subjects);
+            self.claims.put_back(&old.subjects);
             let (refused, kept) = (reservation(&entry.config), reservation(&old));
             let storage = old.storage;
             entry.config = old;
@@ -264,21 +270,10 @@ impl Registrar {
 
     fn page(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
         let (page, mut names) = self.select(request, server, STREAMS_SHOWN)?;
-        let mut bytes = 0;
-        let mut fits = |name: &String| {
-            let before = bytes;
-            bytes += self
-                .streams
-                .get(name)
-                .map_or(0, |entry| shown_bytes(&entry.config));
-            // At least one, so that clients that ask for the next page get further.
-            before == 0 || bytes <= LIST_BYTES
-        };
-        let count = names
-            .iter()
-            .map_while(|name| fits(name).then_some(()))
-            .count();
+        let configs = names.iter().filter_map(|name| self.streams.get(name));
+        let count = api::fitting(configs.map(|entry| shown_bytes(&entry.config)));
         names.truncate(count);
+        let page = page.cut_to(count);
         Ok(Decision::List { page, names })
     }
 
@@ -302,6 +297,7 @@ impl Registrar {
         let subject = &options.subject;
         let is_asked_for = |entry: &Entry| {
             let mut subjects = entry.config.subjects.iter();
+            self.meter.count(subjects.len() * price::NODE);
             subject.is_empty() || subjects.any(|own| config::overlap(own, subject))
         };
         let all = self.streams.iter().filter(|(_, entry)| is_asked_for(entry));
@@ -386,10 +382,7 @@ impl Registrar {
 
 /// The bytes of a configuration that clients choose.
 fn shown_bytes(config: &StreamConfig) -> usize {
-    let subjects = config.subjects.iter().map(String::len);
-    let metadata = config.metadata.iter();
-    let metadata = metadata.map(|(key, value)| key.len() + value.len());
-    config.name.len() + config.description.len() + subjects.chain(metadata).sum::<usize>()
+    config.description.len() + api::listed_bytes(&config.subjects, &config.metadata)
 }
 
 /// The bytes that a stream reserves.

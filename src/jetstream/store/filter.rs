@@ -8,6 +8,7 @@ pub struct Filter {
     /// None: all subjects.
     patterns: Vec<Box<[u8]>>,
     is_literal: bool,
+    bytes: usize,
 }
 
 impl Filter {
@@ -25,6 +26,7 @@ impl Filter {
             }
             filter.is_literal = filter.is_all() && pattern.is_literal();
             filter.patterns.push(pattern.as_bytes().into());
+            filter.bytes += pattern.as_bytes().len();
         }
         filter
     }
@@ -39,7 +41,12 @@ impl Filter {
         only.map(|subject| &**subject)
     }
 
-    pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
+    /// The length of all patterns together.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn patterns(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.patterns.iter().map(|pattern| &**pattern)
     }
 

@@ -5,7 +5,7 @@
 
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
-use super::search::{Matches, Verdicts};
+use super::search::{Matches, VISITS_A_STEP, Verdicts};
 use super::segment::{self, Entry, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
@@ -13,6 +13,7 @@ use super::{
     Count, Filter, Found, LogState, Lookup, NewMessage, Removal, Removed, Sequence, Storage,
     Stored, SubjectId, SubjectState, record,
 };
+use crate::base::budget::{Mark, Meter, price};
 use crate::subject::Subject;
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,6 +33,8 @@ pub struct Log {
     pub(super) segment_bytes_max: usize,
     /// `None` in memory.
     pub(super) files: Option<Box<Files>>,
+    /// The work of searches. The stream adds its own.
+    pub meter: Meter,
 }
 
 /// Messages that one slice visits for their headers.
@@ -69,7 +72,14 @@ impl Log {
             changes: 0,
             segment_bytes_max: segment::BYTES_MAX,
             files,
+            meter: Meter::default(),
         }
+    }
+
+    /// Where a slice of work ends that begins now. Each search is one slice at most, so a loop
+    /// over searches must stop there.
+    pub fn slice(&self) -> Mark {
+        self.meter.after(price::SLICE)
     }
 
     pub fn storage(&self) -> Storage {
@@ -89,7 +99,7 @@ impl Log {
     /// drop a large log at once takes long.
     pub fn free_some(&mut self) -> bool {
         self.segments.pop_front();
-        self.segments.is_empty()
+        self.subjects.free_some() && self.segments.is_empty()
     }
 
     /// Bytes of all messages, as nats-server counts them.
@@ -117,6 +127,7 @@ impl Log {
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         let sequence = self.next;
         let id = self.subjects.add(message.subject, sequence);
+        self.count_subject_changes();
         let segment = self.open_segment(record::message_bytes(message));
         let number = segment.number();
         let closed = segment.append(message, sequence, id);
@@ -205,7 +216,7 @@ impl Log {
                 _ => return Found::End,
             }
         }
-        let mut matches = Matches::new(&self.subjects, filter);
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
         for (sequence, entry) in self.segments.after(from) {
             if matches.includes(entry.subject()) {
                 return Found::Message(sequence);
@@ -237,7 +248,7 @@ impl Log {
         {
             return Some(at_once);
         }
-        let mut matches = Matches::new(&self.subjects, filter);
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
         for (sequence, entry) in self.segments.after(count.next) {
             if matches.is_over() {
                 count.next = sequence;
@@ -261,6 +272,7 @@ impl Log {
             let start = self.segments.nearest(from);
             let alive = self.segments.iter().skip(start + 1).map(Segment::alive);
             let in_first = self.segments[start].from(from).count();
+            self.meter.count(in_first / VISITS_A_STEP);
             return Some((in_first + alive.sum::<usize>()) as u64);
         }
         let mut subjects = Vec::new();
@@ -320,11 +332,14 @@ impl Log {
         }
         found.truncate(before);
         let (ids, end) = self.subjects.slice(*at, SUBJECTS_SLICE);
-        let mut name = Vec::new();
-        found.extend(ids.filter(|id| {
-            self.subjects.name(*id, &mut name);
-            filter.matches(&name)
-        }));
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        for id in ids {
+            if matches.is_over() {
+                *at = id.0;
+                return false;
+            }
+            found.extend(matches.includes(id).then_some(id));
+        }
         *at = end;
         self.subjects.is_end(end)
     }
@@ -332,12 +347,13 @@ impl Log {
     /// The subjects that match, if few nodes must be visited for them.
     fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
         let before = found.len();
-        let visits_max = SUBJECTS_SLICE as usize;
-        if filter.is_all() {
-            return self.subjects.matching(b">", visits_max, found);
-        }
-        let mut patterns = filter.patterns();
-        let are_all = patterns.all(|pattern| self.subjects.matching(pattern, visits_max, found));
+        // Enough for any number of patterns without wildcards.
+        let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
+        let mut visits = visits_max;
+        let everything = filter.is_all().then_some(&b">"[..]);
+        let mut patterns = filter.patterns().chain(everything);
+        let are_all = patterns.all(|pattern| self.subjects.matching(pattern, &mut visits, found));
+        self.meter.count((visits_max - visits) * price::NODE);
         // Patterns may overlap.
         found[before..].sort_unstable();
         found.dedup();
@@ -372,21 +388,34 @@ impl Log {
         self.messages -= 1;
         self.bytes -= bytes;
         if let Some(end) = self.subjects.remove(id, sequence) {
-            let is_it = |found: &(Sequence, &Entry)| found.1.subject() == id;
+            let mut visits = 0;
+            let is_it = |found: &(Sequence, &Entry)| {
+                visits += 1;
+                found.1.subject() == id
+            };
             let next = match end {
                 Unknown::First => self.segments.after(sequence).find(is_it),
                 Unknown::Last => self.segments.before(sequence).find(is_it),
             };
+            self.meter.count(visits / VISITS_A_STEP);
             if let Some((next, _)) = next {
                 self.subjects.found(id, end, next);
             }
         }
+        self.count_subject_changes();
         self.look_at(index);
         Some(Removed {
             sequence,
             subject: id,
             bytes,
         })
+    }
+
+    /// A node of the subjects that comes or goes costs more than one that is visited.
+    #[inline]
+    fn count_subject_changes(&mut self) {
+        let changes = std::mem::take(&mut self.subjects.changes);
+        self.meter.count(changes * 2 * price::NODE);
     }
 
     /// Counts a piece that was closed, so that its memory can be freed.

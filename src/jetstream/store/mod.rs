@@ -14,6 +14,7 @@
 //!   change that it states. It leaves when [`Log::durable`] has reached this position.
 //! - Long work is done in slices. [`Found::More`], or `None` where it says so, means: call again in
 //!   a later slice, with the same value.
+//! - Searches count their work in [`Log::meter`]. A loop over searches ends at [`Log::slice`].
 //! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
 //!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
 //!   [`Opening`] makes a log of the files that are there.

@@ -2,6 +2,7 @@
 
 use super::subjects::Subjects;
 use super::{Filter, Sequence, SubjectId};
+use crate::base::budget::{Meter, price};
 
 /// A count of the messages from a sequence on. [`super::Log::count`] works on it in slices.
 ///
@@ -82,7 +83,8 @@ impl Count {
     }
 }
 
-/// Tells whether subjects match a filter. It remembers some answers, and counts its work.
+/// Tells whether subjects match a filter. It remembers some answers. Its work goes to the meter
+/// when it is dropped.
 pub(super) struct Matches<'a> {
     subjects: &'a Subjects,
     filter: &'a Filter,
@@ -90,19 +92,25 @@ pub(super) struct Matches<'a> {
     name: Vec<u8>,
     /// Subjects with their answers.
     known: [(SubjectId, bool); KNOWN],
+    /// In visits of a message.
     work: usize,
+    meter: &'a Meter,
 }
 
 const KNOWN: usize = 16;
 
-/// What a comparison of a name costs, where a remembered answer costs 1.
-const NAME_WORK: usize = 32;
+/// Messages that a search passes in one step of a budget.
+pub(super) const VISITS_A_STEP: usize = 4;
 
-/// The work of one slice: some 100 µs.
-const SLICE_WORK: usize = 1 << 16;
+/// What it costs to compare a name with one pattern, beside the bytes of the name. A remembered
+/// answer costs 1.
+const NAME_WORK: usize = 16;
+
+/// The work of one slice.
+const SLICE_WORK: usize = price::SLICE * VISITS_A_STEP;
 
 impl<'a> Matches<'a> {
-    pub(super) fn new(subjects: &'a Subjects, filter: &'a Filter) -> Matches<'a> {
+    pub(super) fn new(subjects: &'a Subjects, filter: &'a Filter, meter: &'a Meter) -> Matches<'a> {
         let literal = filter.literal();
         Matches {
             subjects,
@@ -110,7 +118,8 @@ impl<'a> Matches<'a> {
             literal: literal.map(|name| subjects.find(name).unwrap_or(SubjectId::NONE)),
             name: Vec::new(),
             known: [(SubjectId::NONE, false); KNOWN],
-            work: 0,
+            work: literal.map_or(0, <[u8]>::len),
+            meter,
         }
     }
 
@@ -131,8 +140,14 @@ impl<'a> Matches<'a> {
         if known.0 != id {
             self.subjects.name(id, &mut self.name);
             *known = (id, self.filter.matches(&self.name));
-            self.work += NAME_WORK;
+            self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
         }
         known.1
+    }
+}
+
+impl Drop for Matches<'_> {
+    fn drop(&mut self) {
+        self.meter.count(self.work / VISITS_A_STEP);
     }
 }

@@ -59,6 +59,8 @@ pub(super) struct Subjects {
     len: usize,
     /// A subject that has lost its last message, or `NONE`.
     emptied: u32,
+    /// Nodes that have come or gone, since the log took this count.
+    pub(super) changes: usize,
 }
 
 #[derive(Debug)]
@@ -72,6 +74,9 @@ struct Node {
 }
 
 const NONE: u32 = u32::MAX;
+
+/// Bytes that take as long to hash as a node takes to visit.
+const TOKEN_BYTES_A_VISIT: usize = 128;
 
 /// Messages of a subject, beside the first and the last, that are listed. At 8 bytes each, and a
 /// removal moves half of them at most.
@@ -87,7 +92,13 @@ impl Subjects {
             between: KeyMap::new(),
             len: 0,
             emptied: NONE,
+            changes: 0,
         }
+    }
+
+    /// Frees a part of the subjects of a log that has ended. Returns whether it was the last one.
+    pub(super) fn free_some(&mut self) -> bool {
+        self.nodes.drop_some()
     }
 
     /// The number of subjects with messages.
@@ -216,32 +227,37 @@ impl Subjects {
         }
     }
 
-    /// Adds the subjects that match `pattern` to `found`. Gives up after `visits_max` nodes and
-    /// returns `false`.
+    /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
+    /// long token more. Returns `false` if they do not suffice.
     pub(super) fn matching(
         &self,
         pattern: &[u8],
-        visits_max: usize,
+        visits: &mut usize,
         found: &mut Vec<SubjectId>,
     ) -> bool {
         let wanted: Vec<&[u8]> = tokens(pattern).collect();
         // Nodes whose children are looked at, each with the place of their token.
         let mut waiting = vec![(NONE, 0)];
-        let mut visits = 0;
         while let Some((parent, depth)) = waiting.pop() {
             let token = wanted.get(depth).copied().unwrap_or(b">");
             let is_last = depth + 1 >= wanted.len();
             let (is_rest, is_literal) = (token == b">", token != b">" && token != b"*");
             let mut at = match is_literal {
-                true => self.child(parent, token, self.hasher.hash_bytes(token)),
+                true => {
+                    *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
+                    self.child(parent, token, self.hasher.hash_bytes(token))
+                }
                 false => Some(self.first_child(parent)),
             };
+            if *visits == 0 {
+                return false;
+            }
             while let Some(node) = at.and_then(|at| self.nodes.get(at)) {
                 let id = at.unwrap_or(NONE);
-                visits += 1;
-                if visits > visits_max {
+                let Some(left) = visits.checked_sub(1) else {
                     return false;
-                }
+                };
+                *visits = left;
                 if is_last && node.state.count > 0 {
                     found.push(SubjectId(id));
                 }
@@ -281,6 +297,7 @@ impl Subjects {
     }
 
     fn insert(&mut self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
+        self.changes += 1;
         let next = self.first_child(parent);
         let key = self.nodes.insert(Node {
             token: SmallBytes::new(token),
@@ -317,6 +334,7 @@ impl Subjects {
             let Some(node) = self.nodes.remove(at) else {
                 return;
             };
+            self.changes += 1;
             let token_hash = self.hasher.hash_bytes(node.token.as_slice());
             self.edges.remove(edge_hash(node.parent, token_hash), at);
             if let Some(next) = self.nodes.get_mut(node.next) {
@@ -397,7 +415,7 @@ mod tests {
                 }
             }
             let mut found = Vec::new();
-            prop_assert!(subjects.matching(pattern.as_bytes(), 1000, &mut found));
+            prop_assert!(subjects.matching(pattern.as_bytes(), &mut 1000, &mut found));
             let mut found: Vec<String> = found.into_iter().map(|id| name(&subjects, id)).collect();
             found.sort();
             let wanted = |subject: &&String| matches(pattern.as_bytes(), subject.as_bytes());

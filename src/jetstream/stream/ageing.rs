@@ -69,7 +69,7 @@ impl Stream {
             if self.end_message(sequence) == Rest::Reading {
                 return Rest::Reading;
             }
-            self.lifetimes.pop();
+            self.lifetimes.removed(sequence);
         }
         Rest::More
     }

@@ -6,6 +6,7 @@
 
 use super::checked::Checked;
 use super::checks::Examination;
+use super::checks::SEARCH_STEPS;
 use super::headers::{Name, Wishes};
 use super::publish::{Accepted, Room};
 use super::view::View;
@@ -41,12 +42,11 @@ struct Letter {
     payload: Box<[u8]>,
 }
 
-/// The limits are nats-server's, but for the bytes: there, messages wait on the disk.
+/// The limits are nats-server's.
 const MESSAGES_MAX: u64 = 1000;
 const OPEN_MAX: usize = 50;
 const ID_BYTES_MAX: usize = 64;
 const IDLE_NANOS_MAX: u64 = 10_000_000_000;
-pub(super) const BYTES_MAX: usize = 64 << 20;
 
 /// What a message costs beside its content.
 const LETTER_BYTES: usize = 100;
@@ -128,6 +128,11 @@ impl Place {
 }
 
 impl Stream {
+    /// Bytes of the messages that wait for the end of their batch.
+    pub fn batches_bytes(&self) -> usize {
+        self.batches.bytes
+    }
+
     /// Takes a message of a batch. An error ends the batch.
     pub(super) fn take_batched(
         &mut self,
@@ -177,7 +182,7 @@ impl Stream {
         if end != End::No {
             return self.store_batch(&batch, id, room);
         }
-        if self.batches.bytes + batch.bytes > BYTES_MAX {
+        if self.batches.bytes + batch.bytes > room.batches {
             return Err(errors::ATOMIC_PUBLISH_TOO_MANY);
         }
         batch.ends = self.time.wall + IDLE_NANOS_MAX;
@@ -219,6 +224,9 @@ impl Stream {
             config: &self.config,
             log: &self.log,
             schedules: &self.schedules,
+            search_end: *view
+                .search_end
+                .get_or_insert_with(|| self.log.meter.after(SEARCH_STEPS)),
         };
         let (id, window) = (wishes.get(Name::Id), self.config.duplicate_window);
         let first = id.and_then(|id| self.ids.find(id, window, self.time.wall));

@@ -101,7 +101,7 @@ impl Stream {
             if let Some(lifetime) = checked.lifetime {
                 self.lifetimes.insert(sequence, new.time, lifetime);
             }
-            self.consumers.appended(subject, sequence);
+            self.consumers.appended(subject, sequence, &self.log.meter);
             self.make_room(subject);
         }
         if let Some(rollup) = checked.rollup {

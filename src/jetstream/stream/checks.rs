@@ -6,6 +6,7 @@ use super::counters::Number;
 use super::headers::{Name, Wishes};
 use super::lifetimes::Lifetime;
 use super::schedules::{self, Schedules};
+use crate::base::budget::{Mark, price};
 use crate::base::go_text::go_quote;
 use crate::jetstream::config::StreamConfig;
 use crate::jetstream::errors::{self, ApiError};
@@ -20,6 +21,8 @@ pub(super) struct Examination<'a> {
     pub(super) config: &'a StreamConfig,
     pub(super) log: &'a Log,
     pub(super) schedules: &'a Schedules,
+    /// Where [`SEARCH_STEPS`] are used up.
+    pub(super) search_end: Mark,
 }
 
 /// Where a message comes from.
@@ -47,9 +50,9 @@ const NOT_FOR_COUNTERS: [Name; 6] = [
     Name::ExpectedLastSubjectSequenceSubject,
 ];
 
-/// Slices of the search for the last message of a pattern. A publish cannot wait for more: this is
-/// a millisecond.
-const PATTERN_SLICES_MAX: usize = 16;
+/// Steps that a publish, or a whole atomic batch, may search for the last messages of patterns. It
+/// cannot be interrupted, and this takes some 10 ms.
+pub(super) const SEARCH_STEPS: usize = 96 * price::SLICE;
 
 impl Examination<'_> {
     /// What is checked before duplicates are looked for. Returns whether the message has a
@@ -123,7 +126,7 @@ impl Examination<'_> {
             return Ok(0);
         };
         let (filter, mut at, mut subjects) = (Filter::new([pattern]), 0, Vec::new());
-        for _ in 0..PATTERN_SLICES_MAX {
+        while !self.log.meter.has_reached(self.search_end) {
             if self.log.subjects(&filter, &mut at, &mut subjects) {
                 let states = subjects.iter().filter_map(|id| self.log.subject_state(*id));
                 return Ok(states.map(|state| state.last).max().unwrap_or(0));
@@ -151,6 +154,9 @@ impl Examination<'_> {
 
     /// Whether the message has a schedule.
     pub(super) fn schedule(&self) -> Result<bool, ApiError> {
+        if self.wishes.has(Name::Schedule) {
+            self.log.meter.count(price::SCHEDULE);
+        }
         schedules::check(self.message, self.wishes, self.config)
     }
 

@@ -86,7 +86,9 @@ impl Stream {
             Kind::ConsumerList => {
                 let infos = |stream: &Stream, page: &Page| {
                     let all = stream.consumers.iter().skip(page.offset).take(page.limit);
-                    let infos = all.filter_map(|consumer| stream.consumer_info(consumer.name()));
+                    let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
+                    let shown = all.take(count);
+                    let infos = shown.filter_map(|consumer| stream.consumer_info(consumer.name()));
                     infos.collect()
                 };
                 api::answer(answer, Ok(self.list(request, CONSUMERS_SHOWN, infos)?))
@@ -153,6 +155,7 @@ impl Stream {
             limit,
         };
         let consumers = select(self, &page);
+        let page = page.cut_to(consumers.len());
         Ok(ConsumerList { page, consumers })
     }
 
@@ -236,7 +239,7 @@ impl Stream {
         if self.config.retention == Retention::WorkQueue {
             let all = self.consumers.iter().map(|consumer| consumer.config());
             let others = all.filter(|other| other.name != new.name);
-            config::check_work_queue(&new, others)?;
+            config::check_work_queue(&new, others, &self.log.meter)?;
         }
         let counts = self
             .consumers
@@ -256,11 +259,12 @@ impl Stream {
         let default = Some(self.server.limits.default_max_consumers).filter(|max| *max > 0);
         let max = max.or(default);
         let max = max.and_then(|max| usize::try_from(max).ok());
-        if max.is_some_and(|max| counted.clone().count() >= max) {
+        let is_full = |max| self.consumers.len() >= max && counted.clone().count() >= max;
+        if max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
         match self.config.retention {
-            Retention::WorkQueue => config::check_work_queue(new, counted),
+            Retention::WorkQueue => config::check_work_queue(new, counted, &self.log.meter),
             _ => Ok(()),
         }
     }
@@ -385,6 +389,17 @@ fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), A
         return Err(errors::CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH);
     }
     Ok(())
+}
+
+/// Roughly what a configuration takes in a list.
+fn shown_bytes(config: &ConsumerConfig) -> usize {
+    let texts = config.filter_subjects.iter().chain(&config.priority_groups);
+    let others = [
+        &config.description,
+        &config.filter_subject,
+        &config.deliver_subject,
+    ];
+    api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
 }
 
 /// The level of nats-server's API that a consumer needs.

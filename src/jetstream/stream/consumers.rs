@@ -9,6 +9,7 @@ use super::purge::Release;
 use super::readers::Readers;
 use super::saved::config_of;
 use super::{Moment, Stream};
+use crate::base::budget::{Meter, price};
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
 use crate::jetstream::api::ConsumerInfo;
@@ -169,14 +170,14 @@ impl Consumers {
 
     /// A message was appended.
     #[inline]
-    pub(super) fn appended(&mut self, subject: &[u8], sequence: Sequence) {
+    pub(super) fn appended(&mut self, subject: &[u8], sequence: Sequence, meter: &Meter) {
         let Consumers {
             entries,
             readers,
             ready,
             ..
         } = self;
-        readers.visit(subject, |key| {
+        readers.visit(subject, meter, |key| {
             if let Some(entry) = entries.get_mut(key) {
                 entry.consumer.appended(sequence);
                 entry.make_ready(key, ready);
@@ -185,7 +186,14 @@ impl Consumers {
     }
 
     /// A message was removed.
-    pub(super) fn removed(&mut self, subject: &[u8], sequence: Sequence, why: Why, time: Moment) {
+    pub(super) fn removed(
+        &mut self,
+        subject: &[u8],
+        sequence: Sequence,
+        why: Why,
+        time: Moment,
+        meter: &Meter,
+    ) {
         let mut said = Vec::new();
         let Consumers {
             entries,
@@ -194,7 +202,7 @@ impl Consumers {
             events,
             ..
         } = self;
-        readers.visit(subject, |key| {
+        readers.visit(subject, meter, |key| {
             if let Some(entry) = entries.get_mut(key) {
                 entry.consumer.removed(sequence, why, time, &mut said);
                 entry.make_ready(key, ready);
@@ -209,16 +217,16 @@ impl Consumers {
     }
 
     /// Whether a consumer wants messages of this subject.
-    pub(super) fn want(&self, subject: &[u8]) -> bool {
+    pub(super) fn want(&self, subject: &[u8], meter: &Meter) -> bool {
         let mut is_wanted = false;
-        self.readers.visit(subject, |_| is_wanted = true);
+        self.readers.visit(subject, meter, |_| is_wanted = true);
         is_wanted
     }
 
     /// Whether a consumer must still deliver a message, or wait for its ack.
-    pub(super) fn need(&self, subject: &[u8], sequence: Sequence) -> bool {
+    pub(super) fn need(&self, subject: &[u8], sequence: Sequence, meter: &Meter) -> bool {
         let mut is_needed = false;
-        self.readers.visit(subject, |key| {
+        self.readers.visit(subject, meter, |key| {
             let entry = self.entries.get(key);
             is_needed |= entry.is_some_and(|entry| entry.consumer.needs(sequence));
         });
@@ -403,7 +411,11 @@ impl Stream {
         }
         self.consumers.wants_durable = false;
         let mut rest = Rest::Idle;
+        let slice = self.log.slice();
         for _ in 0..self.consumers.ready.len().min(CONSUMERS_A_SLICE) {
+            if self.log.meter.has_reached(slice) {
+                break;
+            }
             let Some(key) = self.consumers.ready.pop_front() else {
                 break;
             };
@@ -422,6 +434,12 @@ impl Stream {
                 false => self.consumers.unheard.remove(&key),
             };
             let own = entry.consumer.run(time, log, interest, &mut outputs);
+            // Deliveries are paid for when they leave. A price here would let publishers outrun
+            // them.
+            let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
+            if own == consumer::Rest::More && !outputs.iter().any(is_delivery) {
+                log.meter.count(price::SLICE / 2);
+            }
             if entry.consumer.note_due().is_some_and(|due| due <= time.now) {
                 entry.consumer.note(log, &mut outputs);
             }

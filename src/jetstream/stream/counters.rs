@@ -157,7 +157,8 @@ impl Stream {
     }
 
     /// Publishes what has waited for a value.
-    pub(super) fn publish_waiting(&mut self) -> Rest {
+    pub(super) fn publish_waiting(&mut self, room: &Room) -> Rest {
+        let bytes = self.log.bytes();
         for _ in 0..PUBLISHED_AT_ONCE {
             let Some(letter) = self.waiting.letters.pop_front() else {
                 return Rest::Idle;
@@ -176,7 +177,7 @@ impl Stream {
                 headers: &letter.headers,
                 payload: &letter.payload,
             };
-            self.publish_now(&message, &Room::UNLIMITED);
+            self.publish_now(&message, &room.after(bytes, self.log.bytes()));
         }
         Rest::More
     }

@@ -3,6 +3,7 @@
 use super::Stream;
 use super::get::{Search, filter, nanos};
 use super::job::Rest;
+use crate::base::budget::price;
 use crate::jetstream::api::MessageRequest;
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{
@@ -52,8 +53,8 @@ struct Lasts {
     are_all: bool,
     subjects: Vec<SubjectId>,
     /// The last message found so far of the subject at the end of `subjects`, where newer ones lie
-    /// beyond `up_to`.
-    older: Option<Sequence>,
+    /// beyond `up_to`, and where the search for it goes on.
+    older: Option<(Sequence, Sequence)>,
     /// Ascending as soon as all subjects are looked at.
     found: VecDeque<Sequence>,
     is_sorted: bool,
@@ -184,6 +185,7 @@ impl Stream {
         answers.write(rests_on, to, &headers, |bytes| {
             bytes.extend_from_slice(stored.payload());
         });
+        self.log.meter.count(price::LOOK_UP + size / price::COPIED);
         Outcome::Sent(size as u64)
     }
 }
@@ -222,8 +224,9 @@ impl Sent {
 
 impl Batch {
     fn run(&mut self, stream: &mut Stream, to: &[u8], no_headers: bool) -> Rest {
+        let slice = stream.log.slice();
         loop {
-            if stream.answers.bytes() > WAITING_BYTES_MAX {
+            if stream.answers.bytes() > WAITING_BYTES_MAX || stream.log.meter.has_reached(slice) {
                 return Rest::More;
             }
             let Some(pending) = self.pending else {
@@ -313,7 +316,11 @@ impl Lasts {
 
     fn run(&mut self, stream: &mut Stream, to: &[u8], no_headers: bool) -> Rest {
         if !self.is_sorted {
+            let slice = stream.log.slice();
             for _ in 0..LASTS_MAX {
+                if stream.log.meter.has_reached(slice) {
+                    break;
+                }
                 let Some(subject) = self.subjects.last().copied() else {
                     if self.are_all {
                         return self.begin(stream, to);
@@ -373,13 +380,17 @@ impl Lasts {
             let mut name = Vec::new();
             stream.log.subject_name(subject, &mut name);
             let only = Filter::new(Pattern::new(&name));
-            let from = self.older.map_or(state.first, |older| older + 1);
+            let (older, from) = self.older.take().unwrap_or((0, state.first));
             match stream.log.next(from, &only) {
                 Found::Message(sequence) if sequence <= self.up_to => {
-                    self.older = Some(sequence);
+                    self.older = Some((sequence, sequence + 1));
                     return false;
                 }
-                _ => self.older.take().unwrap_or(0),
+                Found::More(next) if next <= self.up_to => {
+                    self.older = Some((older, next));
+                    return false;
+                }
+                _ => older,
             }
         };
         if last > 0 && last >= self.from {

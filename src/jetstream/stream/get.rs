@@ -19,7 +19,10 @@ pub(super) enum Search {
     Last {
         filter: Filter,
         at: u32,
+        /// Of each slice, the subject with the newest message.
         subjects: Vec<SubjectId>,
+        /// How often it may still begin again, because one of these has lost its messages.
+        restarts: u8,
     },
     /// The subject is none.
     Nothing,
@@ -45,6 +48,7 @@ impl Search {
                 filter,
                 at: 0,
                 subjects: Vec::new(),
+                restarts: 3,
             },
             None => Search::Nothing,
         }
@@ -65,16 +69,24 @@ impl Search {
                 filter,
                 at,
                 subjects,
+                restarts,
             } => {
                 if let Some(subject) = filter.literal() {
                     let last = log.subject(subject).map(|(_, state)| state.last);
                     return last.map_or(Found::End, Found::Message);
                 }
-                if !log.subjects(filter, at, subjects) {
+                let last_of = |id: &SubjectId| log.subject_state(*id).map(|state| state.last);
+                let mut found = Vec::new();
+                let are_all = log.subjects(filter, at, &mut found);
+                subjects.extend(found.into_iter().max_by_key(last_of));
+                if !are_all {
                     return Found::More(0);
                 }
-                let states = subjects.iter().filter_map(|id| log.subject_state(*id));
-                let last = states.map(|state| state.last).max();
+                if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
+                    (*at, *subjects, *restarts) = (0, Vec::new(), *restarts - 1);
+                    return Found::More(0);
+                }
+                let last = subjects.iter().filter_map(last_of).max();
                 last.map_or(Found::End, Found::Message)
             }
             Search::Nothing => Found::End,

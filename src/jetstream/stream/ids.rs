@@ -3,22 +3,26 @@
 //! Ids can be long, so 16 bytes stand for each: two hashes with different secret keys. A client
 //! cannot make two ids collide, and by chance it does not happen.
 
+use crate::base::key_table::KeyTable;
 use crate::base::keyed::Keyed;
+use crate::base::slab::Slab;
 use crate::jetstream::json::Nanos;
 use crate::jetstream::store::Sequence;
-use hashbrown::HashMap;
 use std::collections::VecDeque;
 
 #[derive(Debug)]
 pub(super) struct MessageIds {
     keys: [Keyed; 2],
-    known: HashMap<u128, Known, Keyed>,
+    known: Slab<Known>,
+    /// The latest entry of each id. Unlike a `HashMap`, it does not stop the shard to grow.
+    latest: KeyTable,
     /// By time.
-    order: VecDeque<(u128, u64)>,
+    order: VecDeque<u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Known {
+    short: [u64; 2],
     sequence: Sequence,
     time: u64,
 }
@@ -30,7 +34,8 @@ impl MessageIds {
             Keyed::with_seed(!seed.rotate_left(17)),
         ];
         MessageIds {
-            known: HashMap::with_hasher(keys[0].clone()),
+            known: Slab::new(),
+            latest: KeyTable::new(),
             keys,
             order: VecDeque::new(),
         }
@@ -38,42 +43,53 @@ impl MessageIds {
 
     /// The message with this id, if it is not older than the window.
     pub(super) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
-        let known = self.known.get(&self.short(id))?;
+        let known = &self.known[self.key_of(self.short(id))?];
         (!is_old(known.time, window, now)).then_some(known.sequence)
     }
 
     pub(super) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
         let short = self.short(id);
-        self.known.insert(short, Known { sequence, time });
-        self.order.push_back((short, time));
+        if let Some(earlier) = self.key_of(short) {
+            self.latest.remove(short[0], earlier);
+        }
+        let key = self.known.insert(Known {
+            short,
+            sequence,
+            time,
+        });
+        self.latest.insert(short[0], key);
+        self.order.push_back(key);
     }
 
     /// Forgets ids that are older than the window, [`FORGOTTEN_AT_ONCE`] at most.
     pub(super) fn forget_old(&mut self, window: Nanos, now: u64) {
         for _ in 0..FORGOTTEN_AT_ONCE {
-            let Some((id, time)) = self.order.front().copied() else {
+            let is_over = |key: &u32| is_old(self.known[*key].time, window, now);
+            let Some(key) = self.order.front().copied().filter(is_over) else {
                 return;
             };
-            if !is_old(time, window, now) {
-                return;
-            }
             self.order.pop_front();
-            // The same id may have come again later.
-            if self.known.get(&id).is_some_and(|known| known.time == time) {
-                self.known.remove(&id);
+            self.latest.remove(self.known[key].short[0], key);
+            self.known.remove(key);
+            if self.order.len() < self.order.capacity() / 8 {
+                self.order.shrink_to(2 * self.order.len());
             }
         }
     }
 
     /// When the oldest id can be forgotten.
     pub(super) fn next_time(&self, window: Nanos) -> Option<u64> {
-        let (_, oldest) = self.order.front()?;
+        let oldest = self.known[*self.order.front()?].time;
         Some(oldest.saturating_add(length(window)))
     }
 
-    fn short(&self, id: &[u8]) -> u128 {
-        let [high, low] = [0, 1].map(|key| u128::from(self.keys[key].hash_bytes(id)));
-        high << 64 | low
+    fn key_of(&self, short: [u64; 2]) -> Option<u32> {
+        self.latest
+            .find(short[0], |key| self.known[key].short == short)
+    }
+
+    fn short(&self, id: &[u8]) -> [u64; 2] {
+        self.keys.each_ref().map(|key| key.hash_bytes(id))
     }
 }
 

@@ -3,6 +3,7 @@
 use super::Stream;
 use super::get::filter;
 use super::job::{Job, Rest};
+use crate::base::budget::price;
 use crate::jetstream::api::Lost;
 use crate::jetstream::api::{
     self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState,
@@ -25,14 +26,22 @@ pub(super) struct Show {
     at: u32,
     are_all: bool,
     found: Vec<SubjectId>,
+    /// How many subjects match.
+    total: usize,
+    /// The first of them by name, as many as may be before or on the page.
     subjects: BTreeMap<String, u64>,
+    /// How many of those have been passed over for the offset.
+    skipped: usize,
+    page: Vec<(String, u64)>,
+    page_bytes: usize,
     /// Where the search for sequences without a message goes on.
     gaps_from: Option<Sequence>,
     deleted: Vec<Sequence>,
 }
 
-/// Subjects in one answer.
+/// Subjects in one answer, and their bytes. nats-server limits only their number.
 const SUBJECTS_SHOWN: usize = 100_000;
+const SHOWN_BYTES_MAX: usize = 8 << 20;
 /// Subjects that are counted for an answer. nats-server has no limit.
 const SUBJECTS_MAX: usize = 1 << 20;
 /// Sequences in one answer. nats-server has no limit.
@@ -53,22 +62,31 @@ impl Show {
             are_all: filter.is_none(),
             filter,
             found: Vec::new(),
+            total: 0,
             subjects: BTreeMap::new(),
+            skipped: 0,
+            page: Vec::new(),
+            page_bytes: 0,
             gaps_from: request.deleted_details.then_some(0),
             deleted: Vec::new(),
         }
+    }
+
+    /// Whether the answer has a list, which may take much memory while it is made.
+    pub(super) fn has_list(&self) -> bool {
+        self.filter.is_some() || self.gaps_from.is_some()
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
         if self.kind != Kind::StreamInfo && stream.jobs.iter().any(Job::is_change) {
             return Rest::More;
         }
-        if !self.list_deleted(stream) || !self.count_subjects(stream) {
+        if !self.list_deleted(stream) || !self.count_subjects(stream) || !self.fill_page() {
             return Rest::More;
         }
         let payload = match self.kind {
             Kind::StreamInfo => {
-                let info = match self.subjects.len() > SUBJECTS_MAX {
+                let info = match self.total > SUBJECTS_MAX {
                     true => Err(STREAM_INFO_MAX_SUBJECTS),
                     false => Ok(self.info(stream)),
                 };
@@ -98,14 +116,14 @@ impl Show {
             leader: stream.server.name.clone(),
         });
         info.state.deleted = std::mem::take(&mut self.deleted);
-        let total = self.subjects.len();
-        let subjects = std::mem::take(&mut self.subjects).into_iter();
-        info.state.subjects = subjects.skip(self.offset).take(SUBJECTS_SHOWN).collect();
+        info.state.subjects = std::mem::take(&mut self.page);
+        let total = self.total;
         let page = Page {
             total,
             offset: self.offset,
             limit: SUBJECTS_SHOWN,
         };
+        let page = page.cut_to(info.state.subjects.len());
         Info {
             page: if total > 0 { page } else { Page::default() },
             info: Some(info),
@@ -144,9 +162,10 @@ impl Show {
             return true;
         };
         let mut name = Vec::new();
-        for _ in 0..STEPS {
+        let slice = stream.log.slice();
+        while !stream.log.meter.has_reached(slice) {
             let Some(id) = self.found.pop() else {
-                if self.are_all || self.subjects.len() > SUBJECTS_MAX {
+                if self.are_all || self.total > SUBJECTS_MAX {
                     return true;
                 }
                 self.are_all = stream.log.subjects(filter, &mut self.at, &mut self.found);
@@ -154,8 +173,28 @@ impl Show {
             };
             if let Some(state) = stream.log.subject_state(id) {
                 stream.log.subject_name(id, &mut name);
+                stream.log.meter.count(price::LOOK_UP + name.len());
                 let name = String::from_utf8_lossy(&name).into_owned();
-                self.subjects.insert(name, state.count);
+                self.total += usize::from(self.subjects.insert(name, state.count).is_none());
+                if self.subjects.len() > self.offset.saturating_add(SUBJECTS_SHOWN) {
+                    self.subjects.pop_last();
+                }
+            }
+        }
+        false
+    }
+
+    /// Does one slice of taking the page out of the counted subjects. Returns whether none is left.
+    fn fill_page(&mut self) -> bool {
+        for _ in 0..STEPS {
+            let Some((name, count)) = self.subjects.pop_first() else {
+                return true;
+            };
+            if self.skipped < self.offset {
+                self.skipped += 1;
+            } else if self.page_bytes < SHOWN_BYTES_MAX {
+                self.page_bytes += name.len();
+                self.page.push((name, count));
             }
         }
         false

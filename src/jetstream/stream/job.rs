@@ -63,9 +63,33 @@ impl Stream {
         }
     }
 
+    /// The same for an answer that shows the stream. One with a list waits for those before it.
+    pub(super) fn begin_showing(&mut self, mut show: Show) {
+        if !show.has_list() {
+            self.begin(Job::Show(Box::new(show)));
+        } else if !self.listings.is_empty() || show.run(self) != Rest::Idle {
+            self.listings.push_back(show);
+        }
+    }
+
+    /// Whether so many jobs wait that a request of this size is refused.
+    pub(super) fn is_too_busy_for(&self, request_bytes: usize) -> bool {
+        let waiting = self.jobs.len() + self.listings.len();
+        waiting * (JOB_BYTES + request_bytes) >= JOBS_BYTES_MAX
+    }
+
     /// Does one slice of each job.
     pub(super) fn run_jobs(&mut self) -> Rest {
-        let mut rest = Rest::Idle;
+        if let Some(mut show) = self.listings.pop_front()
+            && show.run(self) != Rest::Idle
+        {
+            self.listings.push_front(show);
+        }
+        let mut rest = if self.listings.is_empty() {
+            Rest::Idle
+        } else {
+            Rest::More
+        };
         for _ in 0..self.jobs.len().min(JOBS_A_SLICE) {
             let Some(mut job) = self.jobs.pop_front() else {
                 break;
@@ -87,3 +111,8 @@ impl Stream {
 
 /// Each takes some 100 µs at most.
 const JOBS_A_SLICE: usize = 2;
+
+/// A request is refused if as many of its size as there are jobs would take so many bytes. That
+/// leaves room for 8,192 small ones. Each counts [`JOB_BYTES`] beside its own.
+const JOBS_BYTES_MAX: usize = 8 << 20;
+const JOB_BYTES: usize = 1024;

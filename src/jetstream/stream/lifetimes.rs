@@ -4,8 +4,7 @@
 
 use crate::config::duration::parse_duration;
 use crate::jetstream::store::Sequence;
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a message stays.
@@ -33,8 +32,9 @@ impl Lifetime {
 /// When messages end.
 #[derive(Debug, Default)]
 pub(super) struct Lifetimes {
-    /// Those that were removed before stay in the list until then.
-    ends: BinaryHeap<Reverse<(u64, Sequence)>>,
+    /// The messages that end, by time and by sequence.
+    ends: BTreeSet<(u64, Sequence)>,
+    end_of: BTreeMap<Sequence, u64>,
     /// Messages without an end, in spite of the age limit.
     endless: BTreeSet<Sequence>,
     /// All messages before this one are endless.
@@ -50,26 +50,22 @@ impl Lifetimes {
             Lifetime::Unlimited => {}
             Lifetime::Seconds(seconds) => {
                 let ends = stored.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND));
-                self.ends.push(Reverse((ends, sequence)));
+                self.ends.insert((ends, sequence));
+                self.end_of.insert(sequence, ends);
             }
             Lifetime::Never => _ = self.endless.insert(sequence),
         }
     }
 
-    /// The next message that has ended. It stays in the list until [`Lifetimes::pop`].
+    /// The next message that has ended. It stays in the list until [`Lifetimes::removed`].
     pub(super) fn ended(&self, now: u64) -> Option<Sequence> {
-        let Reverse((ends, sequence)) = *self.ends.peek()?;
+        let (ends, sequence) = *self.ends.first()?;
         (ends <= now).then_some(sequence)
-    }
-
-    /// Takes out the message that ends first.
-    pub(super) fn pop(&mut self) {
-        self.ends.pop();
     }
 
     /// When the next message ends.
     pub(super) fn next_time(&self) -> Option<u64> {
-        self.ends.peek().map(|Reverse((ends, _))| *ends)
+        self.ends.first().map(|(ends, _)| *ends)
     }
 
     pub(super) fn is_endless(&self, sequence: Sequence) -> bool {
@@ -81,6 +77,11 @@ impl Lifetimes {
     pub(super) fn removed(&mut self, sequence: Sequence) {
         if !self.endless.is_empty() {
             self.endless.remove(&sequence);
+        }
+        if !self.end_of.is_empty()
+            && let Some(ends) = self.end_of.remove(&sequence)
+        {
+            self.ends.remove(&(ends, sequence));
         }
     }
 }
@@ -117,9 +118,9 @@ mod tests {
         assert_eq!(lifetimes.next_time(), Some(2 * NANOS_PER_SECOND));
         assert_eq!(lifetimes.ended(2 * NANOS_PER_SECOND - 1), None);
         assert_eq!(lifetimes.ended(2 * NANOS_PER_SECOND), Some(2));
-        lifetimes.pop();
+        lifetimes.removed(2);
         assert_eq!(lifetimes.ended(u64::MAX), Some(1));
-        lifetimes.pop();
+        lifetimes.removed(1);
         assert_eq!(lifetimes.next_time(), None);
         assert!(lifetimes.is_endless(3));
         lifetimes.removed(3);

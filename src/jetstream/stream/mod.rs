@@ -50,6 +50,7 @@ use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
 use super::errors::ApiError;
 use super::json::{self, Time};
 use super::store::{Filter, Log, LogState, Position, Removal, Sequence};
+use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::secrets::Secrets;
 use crate::subject::Subject;
@@ -57,6 +58,7 @@ use batches::Batches;
 use counters::Waiting;
 use fast::FastBatches;
 use ids::MessageIds;
+use info::Show;
 use job::Job;
 use lifetimes::Lifetimes;
 use outgoing::Draft;
@@ -69,7 +71,7 @@ use std::rc::Rc;
 pub use consumers::{Consumers, FromConsumer};
 pub use job::Rest;
 pub use outgoing::Outgoing;
-pub use publish::Room;
+pub use publish::{BATCHES_BYTES_MAX, Room};
 pub use request::{Request, refusal};
 pub use resting::Resting;
 pub use saved::is_readable;
@@ -111,6 +113,10 @@ pub struct Stream {
     /// Answers that have a durable message only. They overtake the others.
     reads: Answers,
     jobs: VecDeque<Job>,
+    /// Answers with long lists. Only the first one is worked on.
+    listings: VecDeque<Show>,
+    /// Whether a job still reads what was there before a restart.
+    is_remembering: bool,
     consumers: Consumers,
     /// Of the present call.
     time: Moment,
@@ -167,6 +173,8 @@ impl Stream {
             answers: Answers::default(),
             reads: Answers::default(),
             jobs: VecDeque::new(),
+            listings: VecDeque::new(),
+            is_remembering: false,
             consumers: Consumers::default(),
             time: Moment {
                 now: Now::ZERO,
@@ -253,9 +261,18 @@ impl Stream {
         Ok(())
     }
 
-    /// Does one slice of the work that is left.
-    pub fn run(&mut self, time: Moment) -> Rest {
+    /// Does one slice of the work that is left. `room` is for the messages that it stores.
+    pub fn run(&mut self, room: &Room, time: Moment) -> Rest {
         self.time = time;
+        let rest = self.run_slice(room);
+        if rest == Rest::More {
+            self.log.meter.count(price::SLICE);
+        }
+        rest
+    }
+
+    fn run_slice(&mut self, room: &Room) -> Rest {
+        let time = self.time;
         self.ids.forget_old(self.config.duplicate_window, time.wall);
         self.batches.forget_old(time.wall);
         self.fast_batches.forget_old(time.wall);
@@ -265,8 +282,8 @@ impl Stream {
         }
         let rests = [
             self.trim(),
-            self.publish_scheduled(),
-            self.publish_waiting(),
+            self.publish_scheduled(room),
+            self.publish_waiting(room),
         ];
         if rests.contains(&Rest::More) {
             return Rest::More;
@@ -302,7 +319,8 @@ impl Stream {
     /// Whether a consumer wants messages of this subject. Streams with interest retention keep no
     /// others.
     fn has_interest(&self, subject: &[u8]) -> bool {
-        self.config.retention != Retention::Interest || self.consumers.want(subject)
+        self.config.retention != Retention::Interest
+            || self.consumers.want(subject, &self.log.meter)
     }
 
     /// Removes a message, and tells the consumers. Returns whether it was there.
@@ -314,7 +332,8 @@ impl Stream {
         self.schedules.removed(sequence);
         if !self.consumers.is_empty() {
             self.log.subject_name(removed.subject, &mut self.name);
-            self.consumers.removed(&self.name, sequence, why, self.time);
+            self.consumers
+                .removed(&self.name, sequence, why, self.time, &self.log.meter);
         }
         true
     }
@@ -331,6 +350,7 @@ impl Stream {
             headers,
             payload,
         };
+        self.log.meter.count(answer.price());
         if !to.is_empty() {
             self.answers.push(self.log.end(), answer);
         }
@@ -347,6 +367,7 @@ impl Stream {
             headers,
             payload,
         };
+        self.log.meter.count(answer.price());
         self.reads.push(Position::default(), answer);
     }
 }

@@ -2,10 +2,13 @@
 //!
 //! A client learns of the first mistake only, so the order is a part of the protocol.
 
+use super::checks::SEARCH_STEPS;
 use super::checks::{Examination, Origin};
 use super::fast;
 use super::headers::{Name, Wishes};
+use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Stream};
+use crate::base::budget::price;
 use crate::jetstream::config;
 use crate::jetstream::consumer::Moment;
 use crate::jetstream::errors::{self, ApiError};
@@ -14,18 +17,38 @@ use crate::jetstream::store::{FileError, MESSAGE_BYTES_MAX, Position, Sequence, 
 use crate::subject::Subject;
 use serde::Serialize;
 
+/// Bytes of the open atomic batches of one account. nats-server has them on the disk.
+pub const BATCHES_BYTES_MAX: usize = 64 << 20;
+
+/// Tokens of a stored subject. Each may take a node of 64 bytes, which no limit of the stream
+/// counts. nats-server has no limit.
+const STORED_TOKENS_MAX: usize = 256;
+
 /// What the account and the server have left for messages of this stream's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     pub account: u64,
     pub server: u64,
+    /// For the messages of this stream's open batches.
+    pub batches: usize,
 }
 
 impl Room {
     pub const UNLIMITED: Room = Room {
         account: u64::MAX,
         server: u64::MAX,
+        batches: BATCHES_BYTES_MAX,
     };
+
+    /// What is left when a stream has grown from `before` bytes to `now`.
+    pub(super) fn after(&self, before: u64, now: u64) -> Room {
+        let grown = now.saturating_sub(before);
+        Room {
+            account: self.account.saturating_sub(grown),
+            server: self.server.saturating_sub(grown),
+            ..*self
+        }
+    }
 }
 
 /// What has become of a message that was not refused.
@@ -70,12 +93,17 @@ impl Stream {
     /// [`Stream::run`].
     pub fn publish(&mut self, message: &Publication<'_>, room: &Room, time: Moment) {
         self.time = time;
-        if self.log.waiting_bytes() > WAITING_BYTES_MAX {
+        if self.is_disk_behind() {
             return self.refuse_busy(message);
         }
         if !self.config.allow_msg_counter || !self.wait_for_value(message) {
             self.publish_now(message, room);
         }
+    }
+
+    /// Whether so much waits to be written that no message is taken.
+    pub(super) fn is_disk_behind(&self) -> bool {
+        self.log.waiting_bytes() > WAITING_BYTES_MAX
     }
 
     pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Room) {
@@ -139,8 +167,7 @@ impl Stream {
             seq: 0,
         };
         let payload = json::write(&refusal);
-        let headers = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
-        self.inform(message.reply, headers, &payload);
+        self.inform(message.reply, TOO_MANY_REQUESTS, &payload);
     }
 
     pub(super) fn accept(
@@ -149,12 +176,18 @@ impl Stream {
         room: &Room,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
+        self.log.meter.count(self.rewrites.price(message.subject));
         let stored = self.rewrites.stored(message.subject, &mut self.names);
         let mut message = *message;
         if let Some(subject) = stored.as_deref().and_then(Subject::new) {
             message.subject = subject;
         }
         let message = &message;
+        let is_long = message.subject.as_bytes().len() > STORED_TOKENS_MAX;
+        if is_long && message.subject.tokens().nth(STORED_TOKENS_MAX).is_some() {
+            let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
+            return Err(errors::STREAM_STORE_FAILED.with(text));
+        }
         // Batches have checks of their own, of which this is the first.
         let wishes = Wishes::of(message.headers);
         let now = self.time.wall;
@@ -183,6 +216,7 @@ impl Stream {
             config: &self.config,
             log: &self.log,
             schedules: &self.schedules,
+            search_end: self.log.meter.after(SEARCH_STEPS),
         };
         let has_schedule = origin == Origin::Client && examination.check()?;
         let id = wishes.get(Name::Id);
@@ -204,6 +238,7 @@ impl Stream {
             .map(|value| format!("{{\"val\":\"{value}\"}}"));
         let mut message = *message;
         if let Some(counter) = &counter {
+            self.log.meter.count(counter.len() * price::JSON_BYTE);
             message.payload = counter.as_bytes();
         }
 

@@ -16,8 +16,8 @@ pub(super) struct Purge {
     next: Sequence,
     /// Exclusive.
     end: Sequence,
-    /// So many of the newest ones stay. They are counted first.
-    keep: Option<(u64, Count)>,
+    /// So many of the newest ones stay. First all messages are counted, and those from `end` on.
+    keep: Option<(u64, [Count; 2])>,
     /// How many may still go.
     left: u64,
     purged: u64,
@@ -42,7 +42,7 @@ impl Purge {
         Purge {
             next: state.first,
             end,
-            keep: (keep > 0).then(|| (keep, Count::new(state.first))),
+            keep: (keep > 0).then(|| (keep, [state.first, end].map(Count::new))),
             left: u64::MAX,
             purged: 0,
             to: Some(to),
@@ -64,17 +64,21 @@ impl Purge {
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if let Some((keep, count)) = &mut self.keep {
+        if let Some((keep, [all, newer])) = &mut self.keep {
             // Those that came since the request do not count.
-            let newer = stream.log.count(&mut Count::new(self.end), &self.filter);
-            let all = stream.log.count(count, &self.filter);
+            let newer = stream.log.count(newer, &self.filter);
+            let all = stream.log.count(all, &self.filter);
             let Some((all, newer)) = all.zip(newer) else {
                 return Rest::More;
             };
-            self.left = (all - newer).saturating_sub(*keep);
+            self.left = all.saturating_sub(newer).saturating_sub(*keep);
             self.keep = None;
         }
+        let slice = stream.log.slice();
         for _ in 0..stream.removed_at_once() {
+            if stream.log.meter.has_reached(slice) {
+                break;
+            }
             if self.left == 0 || self.next >= self.end {
                 return self.finish(stream);
             }
@@ -125,7 +129,11 @@ impl TrimSubjects {
         let Some(max) = StreamConfig::limit(stream.config.max_msgs_per_subject) else {
             return Rest::Idle;
         };
+        let slice = stream.log.slice();
         for _ in 0..stream.removed_at_once() {
+            if stream.log.meter.has_reached(slice) {
+                break;
+            }
             let Some(subject) = self.found.last() else {
                 if self.are_all {
                     return Rest::Idle;
@@ -169,7 +177,11 @@ impl Release {
             return Rest::Idle;
         }
         let mut subject = Vec::new();
+        let slice = stream.log.slice();
         for _ in 0..stream.removed_at_once() {
+            if stream.log.meter.has_reached(slice) {
+                break;
+            }
             if self.next > self.last {
                 return Rest::Idle;
             }
@@ -178,7 +190,7 @@ impl Release {
                     if let Some(id) = stream.log.subject_of(sequence) {
                         stream.log.subject_name(id, &mut subject);
                     }
-                    if !stream.consumers.need(&subject, sequence) {
+                    if !stream.consumers.need(&subject, sequence, &stream.log.meter) {
                         stream.remove(sequence, Removal::Plain, Why::Purge);
                     }
                     self.next = sequence + 1;

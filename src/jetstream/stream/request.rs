@@ -16,6 +16,8 @@ use crate::jetstream::json::{self, UnknownFields};
 use crate::jetstream::store::{Filter, Removal};
 use serde::de::DeserializeOwned;
 
+pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
+
 /// A request to a stream, and the subject for its answer.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
@@ -30,10 +32,13 @@ impl Stream {
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.time = time;
         let kind = request.call.kind;
-        if matches!(kind, Kind::DirectGet | Kind::DirectGetLast) {
-            return self.get_directly(request);
-        }
+        let is_too_busy = self.is_too_busy_for(request.reply.len() + request.body.len());
         let result = match kind {
+            Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
+                return self.inform(request.reply, TOO_MANY_REQUESTS, b"");
+            }
+            Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
+            _ if is_too_busy && may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
             Kind::StreamInfo => self.show(request),
             Kind::StreamPurge => self.purge(request),
             Kind::MessageGet => self.get(request),
@@ -53,14 +58,14 @@ impl Stream {
     pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], time: Moment) {
         self.time = time;
         let show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
-        self.begin(Job::Show(Box::new(show)));
+        self.begin_showing(show);
     }
 
     fn show(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         let options: InfoRequest = self.options(request)?;
         let (call, reply) = (&request.call, request.reply);
         let show = Show::new(reply, call.kind, call.answer, &options);
-        self.begin(Job::Show(Box::new(show)));
+        self.begin_showing(show);
         Ok(())
     }
 
@@ -163,6 +168,15 @@ impl Stream {
 
     pub(super) fn read<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, ApiError> {
         json::read(body, self.server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
+    }
+}
+
+/// Whether a request may become a job.
+fn may_wait(request: &Request<'_>) -> bool {
+    match request.call.kind {
+        Kind::StreamInfo => json::has_options(request.body),
+        Kind::StreamPurge | Kind::MessageGet | Kind::ConsumerCreate | Kind::DurableCreate => true,
+        _ => false,
     }
 }
 

@@ -42,6 +42,12 @@ impl Rewrites {
         }
     }
 
+    /// The most steps of a budget that both transforms take.
+    pub(super) fn price(&self, subject: Subject<'_>) -> usize {
+        let both = self.stored.iter().chain(&self.published);
+        both.map(|one| one.price(subject.as_bytes().len())).sum()
+    }
+
     /// The subject that a message is stored under, if it is another one.
     pub(super) fn stored(&self, subject: Subject<'_>, random: &mut Secrets) -> Option<Vec<u8>> {
         let transform = self.stored.as_ref()?;

@@ -14,6 +14,7 @@ use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
 use super::room::REMOVED_AT_ONCE;
 use super::{Moment, Stream};
+use crate::base::budget::price;
 use crate::jetstream::api::Server;
 use crate::jetstream::config::StreamConfig;
 use crate::jetstream::consumer::config::ConsumerConfig;
@@ -76,18 +77,20 @@ impl Stream {
             consumers,
         };
         stream.jobs.push_back(Job::Remember(remember));
+        stream.is_remembering = true;
         Some(stream)
     }
 
     /// Whether all ids are read again, so that duplicates are noticed, and the messages for each
     /// consumer are counted.
     pub fn is_ready(&self) -> bool {
-        !self.jobs.iter().any(|job| matches!(job, Job::Remember(_)))
+        !self.is_remembering
     }
 
     /// Writes a state whole, because the log wants to forget its earlier records.
     pub fn save(&mut self, name: &[u8]) {
         if let Some(value) = self.saved(name) {
+            self.log.meter.count(value.len() * price::JSON_BYTE);
             self.log.put_state(name, &value);
         }
     }
@@ -186,7 +189,7 @@ impl Remember {
                 Found::Message(sequence) => sequence,
                 Found::More(next) => {
                     self.next = next;
-                    continue;
+                    return Rest::More;
                 }
                 Found::End => return self.count(stream),
             };
@@ -218,6 +221,7 @@ impl Remember {
 
     fn count(&mut self, stream: &mut Stream) -> Rest {
         let Some(name) = self.consumers.last() else {
+            stream.is_remembering = false;
             return Rest::Idle;
         };
         let consumer = stream.consumers.get_mut(name);

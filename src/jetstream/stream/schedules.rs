@@ -10,6 +10,7 @@ use super::lifetimes::Lifetime;
 use super::publish::Room;
 use super::purge::Purge;
 use super::{Publication, Stream};
+use crate::base::budget::price;
 use crate::jetstream::config::{StreamConfig, overlap};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::Time;
@@ -39,9 +40,6 @@ pub(super) struct Schedules {
     /// Whether a message that is due is on its way into memory.
     is_reading: bool,
 }
-
-/// Messages that one slice publishes.
-const PUBLISHED_AT_ONCE: usize = 64;
 
 /// When a message is tried again that the stream has refused.
 const RETRY_NANOS: u64 = 10_000_000_000;
@@ -195,6 +193,7 @@ pub(super) fn check(
 impl Stream {
     /// Notes when a message is due that was stored at `time`.
     pub(super) fn schedule(&mut self, sequence: Sequence, block: &[u8], time: u64) {
+        self.log.meter.count(price::SCHEDULE);
         let order = Order::read(block).ok();
         if let Some(next) = order.and_then(|order| order.schedule.next(time, self.time.wall)) {
             self.schedules.set(sequence, next);
@@ -227,9 +226,11 @@ impl Stream {
     }
 
     /// Publishes the scheduled messages that are due.
-    pub(super) fn publish_scheduled(&mut self) -> Rest {
+    pub(super) fn publish_scheduled(&mut self, room: &Room) -> Rest {
         self.schedules.is_reading = false;
-        for _ in 0..PUBLISHED_AT_ONCE {
+        let (slice, bytes) = (self.log.slice(), self.log.bytes());
+        while !self.log.meter.has_reached(slice) {
+            self.log.meter.count(price::LOOK_UP);
             let next = self.schedules.due.first().copied();
             let Some((due, sequence)) = next.filter(|(due, _)| *due <= self.time.wall) else {
                 return Rest::Idle;
@@ -239,7 +240,9 @@ impl Stream {
             if state.is_none_or(|state| state.last != sequence) {
                 // A later message without a schedule has ended this one.
                 self.schedules.removed(sequence);
-            } else if self.publish_due(sequence, due) == Rest::Reading {
+            } else if self.publish_due(sequence, due, &room.after(bytes, self.log.bytes()))
+                == Rest::Reading
+            {
                 self.schedules.is_reading = true;
                 return Rest::Reading;
             }
@@ -247,7 +250,7 @@ impl Stream {
         Rest::More
     }
 
-    fn publish_due(&mut self, sequence: Sequence, due: u64) -> Rest {
+    fn publish_due(&mut self, sequence: Sequence, due: u64, room: &Room) -> Rest {
         let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
         let (own, subject) = match self.log.get(sequence) {
             Lookup::Reading => return Rest::Reading,
@@ -285,7 +288,13 @@ impl Stream {
         // The next time comes first: the message may end its own schedule.
         let retry = self.time.wall + RETRY_NANOS;
         self.schedules.set(sequence, next.unwrap_or(retry));
-        let _ = self.accept(&message, &Room::UNLIMITED, Origin::Stream);
+        self.log
+            .meter
+            .count(price::SCHEDULE + 2 * payload.len() / price::COPIED);
+        if !self.is_disk_behind() {
+            // Without room this time is left out. A schedule for one time is tried again.
+            let _ = self.accept(&message, room, Origin::Stream);
+        }
         Rest::Idle
     }
 }

@@ -50,7 +50,7 @@ fn publish(stream: &mut Stream, subject: &str, headers: &str, payload: &str, now
 
 fn finish(stream: &mut Stream, now: u64) -> usize {
     let mut slices = 0;
-    while stream.run(at(now)) != Rest::Idle {
+    while stream.run(&Room::UNLIMITED, at(now)) != Rest::Idle {
         slices += 1;
     }
     slices
@@ -163,7 +163,15 @@ fn full_accounts_and_servers_refuse() {
             headers: b"",
             payload: b"hello",
         };
-        stream.publish(&message, &Room { account, server }, at(1));
+        stream.publish(
+            &message,
+            &Room {
+                account,
+                server,
+                ..Room::UNLIMITED
+            },
+            at(1),
+        );
         let answer = answer(&mut stream);
         assert!(answer.ends_with(end), "{answer}");
     }

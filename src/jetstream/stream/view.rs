@@ -4,6 +4,7 @@
 use super::checks::{Examination, Rollup};
 use super::headers::Name;
 use super::lifetimes::Lifetime;
+use crate::base::budget::Mark;
 use crate::jetstream::config::{Discard, StreamConfig};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::store::{NewMessage, Storage};
@@ -15,6 +16,8 @@ pub(super) struct View {
     ids: BTreeSet<Box<[u8]>>,
     messages: u64,
     pub(super) bytes: u64,
+    /// For all its messages together, from the first one on.
+    pub(super) search_end: Option<Mark>,
 }
 
 /// What the batch has for a subject.

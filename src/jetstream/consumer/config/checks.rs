@@ -3,15 +3,19 @@
 
 use super::defaults::SOURCE_HEARTBEAT;
 use super::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, Surroundings};
+use crate::base::budget::Meter;
 use crate::config::duration::GoDuration;
 use crate::jetstream::config::{Retention, is_asset_name};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::Nanos;
-use crate::subject::{Pattern, covers, intersection};
+use crate::jetstream::patterns::{self, Comparison, Patterns};
+use crate::subject::{Pattern, covers};
 
 const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
 const METADATA_BYTES_MAX: usize = 128 * 1024;
 const GROUP_NAME_BYTES_MAX: usize = 16;
+/// nats-server has no limit.
+const BACKOFF_MAX: usize = 1024;
 
 /// Checks a configuration whose defaults are filled in.
 ///
@@ -61,13 +65,15 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
 }
 
 /// The further rules for consumers of a work queue: each message belongs to one of them. `others`
-/// are the stream's other consumers, without direct and sourcing ones.
+/// are the stream's other consumers, without direct and sourcing ones. The work is counted in
+/// `meter`.
 ///
 /// # Errors
 /// The first broken rule.
 pub fn check_work_queue<'a>(
     config: &ConsumerConfig,
     mut others: impl Iterator<Item = &'a ConsumerConfig>,
+    meter: &Meter,
 ) -> Result<(), ApiError> {
     if config.direct || config.sourcing {
         return Ok(());
@@ -90,17 +96,17 @@ pub fn check_work_queue<'a>(
         config.filters().next().is_none(),
         &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
     )?;
-    let shares_messages = |other: &ConsumerConfig| {
-        let mut theirs = other.filters().peekable();
-        let common =
-            |theirs: &str, ours: &str| intersection(theirs.as_bytes(), ours.as_bytes()).is_some();
-        theirs.peek().is_none()
-            || theirs.any(|theirs| config.filters().any(|ours| common(theirs, ours)))
-    };
-    refuse_if(
-        shares_messages(first) || others.any(shares_messages),
-        &errors::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
-    )
+    let (ours, comparison) = (Patterns::numbered(config.filters()), Comparison::new(meter));
+    for other in std::iter::once(first).chain(others) {
+        let unfiltered = other.filters().next().is_none().then_some(">");
+        for theirs in other.filters().chain(unfiltered) {
+            refuse_if(
+                ours.any_overlapping(theirs.as_bytes(), comparison, |_| Ok(true))?,
+                &errors::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// The share of acks that are sampled, in percent.
@@ -153,6 +159,10 @@ fn check_replicas(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<
 }
 
 fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
+    if config.backoff.len() > BACKOFF_MAX {
+        let what = format!("more than {BACKOFF_MAX} backoff values");
+        return Err(patterns::unsupported(&what));
+    }
     refuse_if(
         config.backoff.iter().any(|wait| *wait < Nanos::ZERO),
         &errors::CONSUMER_BACKOFF_NEGATIVE,
@@ -272,13 +282,20 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
         config.filter_subjects.iter().any(String::is_empty),
         &errors::CONSUMER_EMPTY_FILTER,
     )?;
-    for (at, filter) in config.filters().enumerate() {
-        refuse_if(!is_subject(filter.as_bytes()), &invalid("invalid subject"))?;
-        let mut others = config.filters().enumerate();
+    patterns::check_size(config.filters())?;
+    // The bytes of the request pay for this.
+    let meter = Meter::default();
+    let comparison = Comparison::new(&meter);
+    let all = Patterns::numbered(config.filters());
+    let filters: Vec<&[u8]> = config.filters().map(str::as_bytes).collect();
+    for (filter, place) in filters.iter().zip(0..) {
+        refuse_if(!is_subject(filter), &invalid("invalid subject"))?;
+        let covers_it = |other: u32| {
+            comparison.look_at(filter)?;
+            Ok(other != place && covers(filters[other as usize], filter))
+        };
         refuse_if(
-            others.any(|(other_at, other)| {
-                at != other_at && covers(other.as_bytes(), filter.as_bytes())
-            }),
+            all.any_overlapping(filter, comparison, covers_it)?,
             &errors::CONSUMER_OVERLAPPING_SUBJECT_FILTERS,
         )?;
     }

@@ -1,6 +1,7 @@
 //! Configurations with the answers of nats-server 2.15.1, on streams with the subjects `a.>`.
 
 use super::*;
+use crate::base::budget::Meter;
 use crate::jetstream::config::ConsumerLimits;
 use crate::jetstream::json::{self, UnknownFields};
 
@@ -326,7 +327,7 @@ fn a_work_queue_gives_each_message_to_one_consumer() {
             Some(10100),
         ),
     ] {
-        let found = check_work_queue(&read(text), others.into_iter());
+        let found = check_work_queue(&read(text), others.into_iter(), &Meter::default());
         assert_eq!(found.err().map(|error| error.err_code), expected, "{text}");
     }
 }

@@ -1,0 +1,313 @@
+//! What one client can make a home do at once, or keep: each limit at its edge.
+
+use super::*;
+use crate::jetstream::home::requests::REQUEST_BYTES_MAX;
+use crate::jetstream::patterns::TOKENS_MAX;
+use crate::jetstream::stream::BATCHES_BYTES_MAX;
+use serde_json::{Value, json};
+
+const IN_MEMORY: &str = r#","storage":"memory","allow_direct":true,"allow_atomic":true"#;
+
+impl World {
+    /// A memory stream with a message for each of these subjects.
+    fn with_subjects(count: usize, subject: impl Fn(usize) -> String) -> World {
+        let mut world = World::new(AccountLimits::default());
+        world.create_stream(IN_MEMORY);
+        for number in 0..count {
+            world.send(&subject(number), "", "");
+        }
+        world.heard();
+        world
+    }
+
+    fn try_consumer(&mut self, name: &str, mut config: Value) -> String {
+        config["durable_name"] = name.into();
+        config["ack_policy"] = "explicit".into();
+        let body = json!({"stream_name": "S", "config": config}).to_string();
+        self.ask(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &body)
+            .concat()
+    }
+
+    /// The answer to a request to the API.
+    fn answer(&mut self, subject: &str, body: &Value) -> Value {
+        let answers = self.ask(&format!("$JS.API.{subject}"), &body.to_string());
+        let answer = answers.iter().find_map(|one| one.strip_prefix("inbox|||"));
+        serde_json::from_str(answer.expect("an answer")).expect("JSON")
+    }
+
+    /// Does all work for a request. Returns the steps of its longest slice, and of all together.
+    fn steps_of(&mut self, subject: &str, body: &str) -> (usize, usize) {
+        self.home.take_steps();
+        self.send(&format!("$JS.API.{subject}"), "", body);
+        let mut slices = vec![self.home.take_steps()];
+        while self.home.next_time() <= self.time.now {
+            self.home.run(self.time, &mut self.clients);
+            while self.home.next_message().is_some() {}
+            slices.push(self.home.take_steps());
+        }
+        let longest = slices.iter().copied().max().unwrap_or(0);
+        (longest, slices.into_iter().sum())
+    }
+}
+
+fn headers(lines: &[String]) -> String {
+    format!("NATS/1.0\r\n{}\r\n\r\n", lines.join("\r\n"))
+}
+
+#[test]
+fn searches_take_slices_and_count_their_work() {
+    const MESSAGES: usize = 60_000;
+    let mut world = World::with_subjects(MESSAGES, |number| format!("a.{number}.{}", number % 500));
+    let patterns: Vec<String> = (0..8).map(|number| format!("a.*.x{number}")).collect();
+    let consumer = json!({"stream_name": "S", "config": {
+        "durable_name": "c", "ack_policy": "none", "filter_subject": "a.*.7", "deliver_subject": "inbox"
+    }});
+    for (subject, body) in [
+        ("STREAM.INFO.S", json!({"subjects_filter": "a.*.x"})),
+        ("STREAM.MSG.GET.S", json!({"last_by_subj": "a.*.x"})),
+        ("DIRECT.GET.S", json!({"multi_last": patterns})),
+        (
+            "DIRECT.GET.S",
+            json!({"batch": 1000, "next_by_subj": "a.*.7"}),
+        ),
+        ("CONSUMER.CREATE.S.c", consumer),
+        ("STREAM.PURGE.S", json!({"filter": "a.*.7"})),
+    ] {
+        let (longest, all) = world.steps_of(subject, &body.to_string());
+        assert!(longest <= 8 * price::SLICE, "{body}: {longest} at once");
+        assert!(all >= 4 * MESSAGES, "{body}: only {all}");
+    }
+}
+
+#[test]
+fn a_batch_searches_no_longer_than_a_single_message() {
+    let mut world = World::with_subjects(20_000, |number| format!("a.{number}.y"));
+    let mut commit = |count: usize| {
+        for number in 1..=count {
+            let mut lines = vec![
+                format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {number}"),
+                "Nats-Expected-Last-Subject-Sequence: 0".to_owned(),
+                format!("Nats-Expected-Last-Subject-Sequence-Subject: a.*.z{number}"),
+            ];
+            lines.extend((number == count).then(|| "Nats-Batch-Commit: 1".to_owned()));
+            world.send(&format!("a.q.{number}"), &headers(&lines), "");
+        }
+        (world.home.take_steps(), world.heard().concat())
+    };
+    let (steps, answer) = commit(2);
+    assert!(
+        steps > 10 * price::SLICE && answer.contains(r#""count":2"#),
+        "{steps}: {answer}"
+    );
+    assert!(commit(100).1.contains("10163"));
+}
+
+#[test]
+fn the_last_message_up_to_a_sequence_is_found_behind_a_long_gap() {
+    const LAST: usize = 70_000;
+    let is_wanted = |number| number == 0 || number >= LAST - 1;
+    let mut world = World::with_subjects(LAST + 1, |number| match is_wanted(number) {
+        true => "a.wanted".to_owned(),
+        false => "a.other".to_owned(),
+    });
+    let body = json!({"multi_last": ["a.wanted"], "up_to_seq": LAST}).to_string();
+    let heard = world.ask("$JS.API.DIRECT.GET.S", &body);
+    assert!(
+        heard[0].contains(&format!("Nats-Sequence: {LAST}\r")),
+        "{heard:?}"
+    );
+}
+
+#[test]
+fn subjects_are_listed_by_page_and_one_list_after_the_other() {
+    const SUBJECTS: usize = 100_003;
+    let name = |number: usize| format!("a.{number:06}");
+    let mut world = World::with_subjects(SUBJECTS, |number| name(number * 7919 % SUBJECTS));
+    for offset in [1, SUBJECTS - 2] {
+        let body = json!({"subjects_filter": ">", "offset": offset});
+        world.send("$JS.API.STREAM.INFO.S", "", &body.to_string());
+    }
+    let answers = world.heard();
+    assert_eq!(answers.len(), 2);
+    for (answer, expected) in answers.iter().zip([1..100_001, SUBJECTS - 2..SUBJECTS]) {
+        let answer: Value = serde_json::from_str(&answer["inbox|||".len()..]).expect("JSON");
+        assert_eq!(answer["total"], SUBJECTS);
+        let shown = answer["state"]["subjects"].as_object().expect("subjects");
+        assert!(shown.keys().cloned().eq(expected.map(name)));
+    }
+}
+
+#[test]
+fn the_last_message_of_a_pattern_is_found_although_the_last_one_goes_meanwhile() {
+    let mut world = World::with_subjects(10_000, |number| format!("a.{number}.{}", number / 2));
+    world.send("$JS.API.DIRECT.GET.S", "", r#"{"last_by_subj":"a.*.0"}"#);
+    world.send("$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":2}"#);
+    assert!(world.heard().concat().contains("Nats-Subject: a.0.0"));
+}
+
+#[test]
+fn a_purge_that_keeps_some_ends_although_many_messages_come_meanwhile() {
+    const MESSAGES: usize = 10_000;
+    let mut world = World::with_subjects(MESSAGES, |number| format!("a.{number}"));
+    world.send("$JS.API.STREAM.PURGE.S", "", r#"{"filter":"a.*","keep":3}"#);
+    for number in 0..MESSAGES {
+        world.send(&format!("a.{number}"), "", "");
+    }
+    for _ in 0..1000 {
+        world.home.run(world.time, &mut world.clients);
+    }
+    assert!(world.home.next_time() > world.time.now, "it still counts");
+    assert!(world.heard().concat().contains(r#""purged":9997}"#));
+}
+
+#[test]
+fn requests_are_refused_while_too_many_wait() {
+    let mut world = World::with_subjects(10_000, |number| format!("a.{number}"));
+    let long = json!({"subjects_filter": "a.*"}).to_string() + &" ".repeat(128 << 10);
+    for _ in 0..100 {
+        world.send("$JS.API.STREAM.INFO.S", "", &long);
+    }
+    world.send("$JS.API.DIRECT.GET.S", "", &long);
+    world.send("$JS.API.DIRECT.GET.S.a.1", "", "");
+    let heard = world.heard();
+    let count = |text: &str| heard.iter().filter(|one| one.contains(text)).count();
+    assert_eq!(
+        (count(r#""total":10000"#), count(r#""err_code":10167"#)),
+        (64, 36)
+    );
+    assert_eq!((count("NATS/1.0 429"), count("Nats-Subject: a.1")), (1, 1));
+}
+
+#[test]
+fn requests_have_a_largest_size() {
+    let mut world = World::with_subjects(1, |_| "a.1".to_owned());
+    for (subject, answer, refusal) in [
+        ("STREAM.MSG.GET.S", r#""subject":"a.1""#, "not supported"),
+        ("DIRECT.GET.S", "Nats-Subject: a.1", "NATS/1.0 400"),
+    ] {
+        for (bytes, expected) in [
+            (REQUEST_BYTES_MAX, answer),
+            (REQUEST_BYTES_MAX + 1, refusal),
+        ] {
+            let body = r#"{"seq":1}"#;
+            let body = " ".repeat(bytes - body.len()) + body;
+            let heard = world.ask(&format!("$JS.API.{subject}"), &body).concat();
+            assert!(heard.contains(expected), "{bytes}: {heard}");
+        }
+    }
+}
+
+/// Nested nodes for such patterns overflowed the stack when they were dropped.
+#[test]
+fn the_deepest_patterns_come_and_go() {
+    let mut world = World::new(AccountLimits::default());
+    let deep = |tokens| "a".to_owned() + &".*".repeat(tokens - 1);
+    for (tokens, is_taken) in [(TOKENS_MAX + 1, false), (TOKENS_MAX, true)] {
+        let config = json!({"name": "S", "subjects": [deep(tokens)], "storage": "memory"});
+        let answer = world.answer("STREAM.CREATE.S", &config);
+        assert_eq!(answer["error"].is_null(), is_taken, "{}", answer["error"]);
+    }
+    for (tokens, is_taken) in [(TOKENS_MAX + 1, false), (TOKENS_MAX, true)] {
+        let answer = world.try_consumer("c", json!({"filter_subject": deep(tokens)}));
+        assert_eq!(!answer.contains("not supported"), is_taken);
+    }
+    assert_eq!(world.answer("STREAM.DELETE.S", &json!({}))["success"], true);
+}
+
+#[test]
+fn stored_subjects_and_backoffs_have_a_longest() {
+    let mut world = World::with_subjects(0, |_| String::new());
+    for (more, is_taken) in [(0, true), (1, false)] {
+        let answer = world.ask(&vec!["a"; 256 + more].join("."), "").concat();
+        assert_eq!(
+            !answer.contains("more than 256 tokens"),
+            is_taken,
+            "{answer}"
+        );
+        let answer = world.try_consumer("c", json!({"backoff": vec![1; 1024 + more]}));
+        assert_eq!(!answer.contains("error"), is_taken);
+    }
+}
+
+#[test]
+fn a_message_for_two_filters_of_a_consumer_is_pending_once() {
+    let mut world = World::with_subjects(0, |_| String::new());
+    world.create_consumer(r#","filter_subjects":["a.*.x","a.1.*"]"#);
+    world.ask("a.1.x", "");
+    assert_eq!(
+        world.answer("CONSUMER.INFO.S.c", &json!({}))["num_pending"],
+        1
+    );
+}
+
+#[test]
+fn a_list_of_consumers_ends_early_if_they_are_large() {
+    let mut world = World::with_subjects(0, |_| String::new());
+    for number in 0..12 {
+        let metadata = json!({"metadata": {"text": "x".repeat(100_000)}});
+        world.try_consumer(&format!("c{number}"), metadata);
+    }
+    for (offset, count, limit) in [(0, 10, 10), (10, 2, 256)] {
+        let list = world.answer("CONSUMER.LIST.S", &json!({"offset": offset}));
+        assert_eq!(list["consumers"].as_array().map(Vec::len), Some(count));
+        assert_eq!([&list["total"], &list["limit"]], [12, limit]);
+    }
+}
+
+#[test]
+fn a_new_receiver_gets_all_pending_messages_in_order() {
+    const MESSAGES: usize = 3000;
+    let mut world = World::with_subjects(MESSAGES, |number| format!("a.{number}"));
+    let to = |subject: &str| format!(r#","deliver_subject":"{subject}","max_ack_pending":-1"#);
+    world.clients.0.extend(["old", "new"].map(str::to_owned));
+    world.create_consumer(&to("old"));
+    world.clients.0.remove("old");
+    world.wait(2000);
+    let config = json!({"deliver_subject": "new", "max_ack_pending": -1});
+    let heard = world.try_consumer("c", config);
+    let acks = heard.split("$JS.ACK.S.c.2.").skip(1);
+    let sequences = acks.filter_map(|rest| rest.split('.').next()?.parse::<usize>().ok());
+    assert!(sequences.eq(1..=MESSAGES), "{:.600}", heard);
+}
+
+#[test]
+fn scheduled_messages_stay_within_the_limit_of_the_account() {
+    const LIMIT: i64 = 100_000;
+    let mut world = World::new(AccountLimits {
+        max_memory: LIMIT,
+        ..AccountLimits::default()
+    });
+    world.create_stream(r#","storage":"memory","allow_msg_schedules":true"#);
+    world.ask("a.source", &"x".repeat(10_000));
+    let lines = [
+        "Schedule: @every 1s",
+        "Schedule-Source: a.source",
+        "Schedule-Target: a.copy",
+    ];
+    let block = headers(&lines.map(|line| format!("Nats-{line}")));
+    for number in 0..30 {
+        world.send(&format!("a.{number}"), &block, "");
+    }
+    world.heard();
+    world.wait(1000);
+    let state = &world.answer("STREAM.INFO.S", &json!({}))["state"];
+    let bytes = state["bytes"].as_i64().expect("a number");
+    assert!((LIMIT - 11_000..=LIMIT).contains(&bytes), "{state}");
+}
+
+#[test]
+fn open_batches_of_all_streams_share_one_limit() {
+    let mut world = World::new(AccountLimits::default());
+    let half = "x".repeat(BATCHES_BYTES_MAX / 2 - 1000);
+    let first = headers(&["Nats-Batch-Id: b\r\nNats-Batch-Sequence: 1".to_owned()]);
+    let is_taken = |world: &mut World, name: &str| {
+        let config = json!({"name": name, "storage": "memory", "allow_atomic": true});
+        world.answer(&format!("STREAM.CREATE.{name}"), &config);
+        world.send(name, &first, &half);
+        !world.heard().concat().contains("10210")
+    };
+    let taken = ["A", "B", "C"].map(|name| is_taken(&mut world, name));
+    assert_eq!(taken, [true, true, false]);
+    world.ask("$JS.API.STREAM.DELETE.A", "");
+    assert!(is_taken(&mut world, "C"));
+}
