@@ -43,12 +43,18 @@ mod half_open_connections;
 mod half_payloads;
 #[path = "hostile/huge_headers.rs"]
 mod huge_headers;
+#[path = "hostile/import_loops.rs"]
+mod import_loops;
 #[path = "hostile/imports_of_many_accounts.rs"]
 mod imports_of_many_accounts;
 #[path = "hostile/key_updates.rs"]
 mod key_updates;
+#[path = "hostile/long_filters.rs"]
+mod long_filters;
 #[path = "hostile/malformed_stream_requests.rs"]
 mod malformed_stream_requests;
+#[path = "hostile/many_rules.rs"]
+mod many_rules;
 #[path = "hostile/new_subjects.rs"]
 mod new_subjects;
 #[path = "hostile/one_byte_at_a_time.rs"]
@@ -59,6 +65,8 @@ mod one_byte_records;
 mod other_servers;
 #[path = "hostile/overlapping_wildcards.rs"]
 mod overlapping_wildcards;
+#[path = "hostile/own_queue_members.rs"]
+mod own_queue_members;
 #[path = "hostile/page_floods.rs"]
 mod page_floods;
 #[path = "hostile/patterns_and_leave.rs"]
@@ -85,8 +93,12 @@ mod silent_callouts;
 mod slow_consumers;
 #[path = "hostile/slow_page_readers.rs"]
 mod slow_page_readers;
+#[path = "hostile/stream_filters.rs"]
+mod stream_filters;
 #[path = "hostile/stream_requests.rs"]
 mod stream_requests;
+#[path = "hostile/stream_searches.rs"]
+mod stream_searches;
 #[path = "hostile/stream_subjects.rs"]
 mod stream_subjects;
 #[path = "hostile/subscription_floods.rs"]
@@ -97,6 +109,8 @@ mod system_requests;
 mod token_logins;
 #[path = "hostile/trace_destinations.rs"]
 mod trace_destinations;
+#[path = "hostile/trace_events.rs"]
+mod trace_events;
 #[path = "hostile/trace_recipients.rs"]
 mod trace_recipients;
 #[path = "hostile/unfinished_handshakes.rs"]

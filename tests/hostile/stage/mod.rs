@@ -342,11 +342,10 @@ no_auth_user: home"#;
 
 const CALM: Duration = Duration::from_millis(100);
 const ATTACK_TIME: Duration = Duration::from_millis(300);
-const TRIES_MAX: u32 = 3;
+const TRIES_MAX: u32 = 5;
 /// How much an attack may add to a bystander's longest round trip. The goal is 10 ms on a quiet
 /// machine with a release build (`docs/security.md`). A test shares its cores with other programs.
-/// Without protection, bystanders waited for many seconds.
-const LONGEST_MORE: Duration = Duration::from_secs(1);
+const LONGEST_MORE: Duration = Duration::from_millis(100);
 /// How much it may add to the median.
 const MEDIAN_MORE: Duration = Duration::from_millis(50);
 /// How much the broker may grow, unless the attack has its own limit.

@@ -190,6 +190,28 @@ impl<'a> Target<'a> {
         });
     }
 
+    /// Sends `bytes` and waits until the broker has handled them, until the time is over. This is
+    /// for bytes that cost much: a flood of them would keep the broker busy long after that.
+    pub(crate) fn send_in_rounds(&self, mut client: RawClient, bytes: &[u8]) {
+        while self.goes_on() {
+            client.send(bytes).expect("the server reads");
+            self.settle(&mut client).expect("the server answers");
+        }
+    }
+
+    /// Sends each request and waits for its answer on `told`, all of them once at least.
+    pub(crate) fn ask_again_and_again(&self, requests: &[String]) {
+        let mut client = self.join();
+        client.subscribe("told");
+        while self.goes_on() {
+            for request in requests {
+                let words = format!("{request}\r\n");
+                client.send(words.as_bytes()).expect("the server reads");
+                client.message().expect("an answer");
+            }
+        }
+    }
+
     /// Reads from all `listeners` while `attack` runs, at most until the time is over.
     pub(crate) fn while_listening(&self, listeners: &[RawClient], attack: impl FnOnce()) {
         let again = |client: &RawClient| client.stream().try_clone().expect("a second handle");
