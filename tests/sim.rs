@@ -107,6 +107,14 @@ fn the_promises_hold() {
     println!("{run} seeds from {first}: {seen:#?}");
 }
 
+/// A client without echo moved, and then got its own message as a member of a queue group.
+#[test]
+fn seeds_that_have_found_mistakes_pass() {
+    for seed in [205_926_363_960_635, 8_266_548_991_126] {
+        run_or_panic(seed);
+    }
+}
+
 /// Runs a seed, and names it if it fails. A panic of the broker is a failure too.
 fn run_or_panic(seed: u64) -> Work {
     let outcome = catch_unwind(AssertUnwindSafe(|| {

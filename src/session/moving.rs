@@ -12,6 +12,9 @@ pub enum Immovable {
     /// The client has not logged in, or its password is being compared.
     NotLoggedIn,
     TooManySubscriptions,
+    /// Its messages name it by shard and slot. One that is handed on within a queue group would not
+    /// know it on another shard, and reach it.
+    WithoutEcho,
     /// The server is about to stop.
     Stopping,
     /// It can move as soon as it has finished something.
@@ -29,6 +32,7 @@ impl fmt::Display for Immovable {
                 f,
                 "client has more than {MOVED_SUBSCRIPTIONS_MAX} subscriptions"
             ),
+            Immovable::WithoutEcho => f.write_str("client has turned echo off"),
             Immovable::Stopping => f.write_str("server is stopping"),
             Immovable::Busy => f.write_str(
                 "client is busy: it is paused, does not read, has a subscription that ends by itself, \

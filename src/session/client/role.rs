@@ -164,6 +164,8 @@ impl Role for Client {
     fn may_move(&self) -> Result<(), Immovable> {
         if self.login.stage != Stage::Connected || self.intake.is_checking() {
             Err(Immovable::NotLoggedIn)
+        } else if !self.user.profile.options.echo {
+            Err(Immovable::WithoutEcho)
         } else if !self.intake.is_open() || self.revision.is_some() {
             Err(Immovable::Busy)
         } else {
