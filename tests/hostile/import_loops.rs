@@ -37,7 +37,8 @@ fn chains_that_fork() {
     let accounts = String::from_utf8_lossy(&accounts);
     let config = format!("accounts {{\n{accounts}A{LEVELS} {{ {EXPORTS} }} }}\nno_auth_user: u0");
     let attack = Attack::named("a request through 20 accounts that each import it twice");
-    attack.config(&config).run(|target| {
+    // nats-server takes these imports for a cycle, and does not start.
+    attack.config(&config).only_trunkline().run(|target| {
         target.send_in_rounds(target.join(), b"PUB s.a.b 0\r\n\r\n");
     });
 }

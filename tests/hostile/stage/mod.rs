@@ -80,7 +80,7 @@ impl Attack {
         self
     }
 
-    /// For a part that nats-server does not have.
+    /// For a part that nats-server does not have, or a configuration that it refuses.
     pub(crate) fn only_trunkline(mut self) -> Attack {
         self.is_comparable = false;
         self
