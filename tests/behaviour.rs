@@ -125,6 +125,8 @@ mod password_checks_do_not_block;
 mod permissions_are_explained;
 #[path = "behaviour/proxy_protocol.rs"]
 mod proxy_protocol;
+#[path = "behaviour/purges_skip_far.rs"]
+mod purges_skip_far;
 #[path = "behaviour/queue_group_one_copy.rs"]
 mod queue_group_one_copy;
 #[path = "behaviour/reload_certificates.rs"]

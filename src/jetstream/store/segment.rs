@@ -26,6 +26,9 @@ pub(super) struct Segment {
     /// All its sequences are at or above this one, and below the next segment's.
     pub(super) base: Sequence,
     entries: Vec<Entry>,
+    /// The sequences that are too far from the base for an entry, ascending. A purge can skip any
+    /// number of them in the middle of a wave, when no new segment can begin.
+    far: Vec<Sequence>,
     /// Entries before this one are removed.
     first: usize,
     alive: usize,
@@ -62,8 +65,8 @@ pub(super) struct SegmentFile {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) time: u64,
-    /// From the segment's base.
-    sequence: u32,
+    /// Of its sequence from the segment's base. From [`FAR`] on, it counts the far sequences.
+    distance: u32,
     pub(super) offset: u32,
     /// The length of the record. The highest bit says that it has headers.
     size: u32,
@@ -95,6 +98,7 @@ impl Copied {
 
 const REMOVED: u32 = u32::MAX;
 const HAS_HEADERS: u32 = 1 << 31;
+const FAR: u32 = 1 << 31;
 
 impl Entry {
     pub(super) fn subject(&self) -> SubjectId {
@@ -140,6 +144,7 @@ impl Segment {
         Segment {
             base,
             entries: Vec::new(),
+            far: Vec::new(),
             first: 0,
             alive: 0,
             alive_bytes: 0,
@@ -297,9 +302,13 @@ impl Segment {
         bytes: usize,
         has_headers: bool,
     ) {
+        let distance = self.distance_to(sequence);
+        if distance >= FAR {
+            self.far.push(sequence);
+        }
         self.entries.push(Entry {
             time,
-            sequence: u32::try_from(sequence - self.base).unwrap_or(u32::MAX),
+            distance,
             offset,
             size: length(bytes) | if has_headers { HAS_HEADERS } else { 0 },
             subject: id.0,
@@ -429,30 +438,46 @@ impl Segment {
     fn iterate(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = (Sequence, &Entry)> {
         let entries = self.entries.get(range).unwrap_or_default().iter();
         let alive = entries.filter(|entry| entry.is_alive());
-        alive.map(|entry| (self.base + u64::from(entry.sequence), entry))
+        alive.map(|entry| (self.sequence_of(entry), entry))
+    }
+
+    #[inline]
+    fn sequence_of(&self, entry: &Entry) -> Sequence {
+        match entry.distance.checked_sub(FAR) {
+            None => self.base + u64::from(entry.distance),
+            Some(place) => self.far[place as usize],
+        }
+    }
+
+    /// The least distance that an entry at or after `sequence` can have.
+    #[inline]
+    fn distance_to(&self, sequence: Sequence) -> u32 {
+        match u32::try_from(sequence.saturating_sub(self.base)) {
+            Ok(distance @ ..FAR) => distance,
+            // A segment has fewer messages than bytes.
+            _ => FAR + length(self.far.partition_point(|far| *far < sequence)),
+        }
     }
 
     fn index_of(&self, sequence: Sequence) -> Option<usize> {
         let index = self.lower_bound(sequence);
         let entry = self.entries.get(index)?;
-        let is_it = self.base + u64::from(entry.sequence) == sequence && entry.is_alive();
+        let is_it = self.sequence_of(entry) == sequence && entry.is_alive();
         is_it.then_some(index)
     }
 
     /// The index of the first entry at or after `sequence`.
     #[inline]
     fn lower_bound(&self, sequence: Sequence) -> usize {
-        let Ok(wanted) = u32::try_from(sequence.saturating_sub(self.base)) else {
-            return self.entries.len();
-        };
+        let wanted = self.distance_to(sequence);
         // Without holes the distance is the index.
         let guess = wanted as usize;
         let guessed = self.entries.get(guess);
-        if guessed.is_some_and(|entry| entry.sequence == wanted) {
+        if guessed.is_some_and(|entry| entry.distance == wanted) {
             return guess;
         }
         let end = self.entries.len().min(guess);
-        self.entries[..end].partition_point(|entry| entry.sequence < wanted)
+        self.entries[..end].partition_point(|entry| entry.distance < wanted)
     }
 
     /// Writes the records of a piece anew that are still needed.

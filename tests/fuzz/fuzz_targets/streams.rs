@@ -83,7 +83,8 @@ struct Input<'a> {
     /// The options of the first stream and its consumer.
     stream: Vec<Field<'a>>,
     consumer: Vec<Field<'a>>,
-    operations: Vec<Operation<'a>>,
+    /// Each with whether the next one follows at once, in the same write.
+    operations: Vec<(Operation<'a>, bool)>,
 }
 
 /// Limits the work of one input.
@@ -100,10 +101,13 @@ fuzz_target!(|input: Input<'_>| {
         world.request(call, 0, fields);
         world.settle();
     }
-    for operation in input.operations.iter().take(OPERATIONS_MAX) {
+    for (operation, is_followed) in input.operations.iter().take(OPERATIONS_MAX) {
         world.perform(operation);
-        world.settle();
+        if !is_followed {
+            world.settle();
+        }
     }
+    world.settle();
 });
 
 struct World {

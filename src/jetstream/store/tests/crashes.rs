@@ -94,6 +94,14 @@ impl Run {
         self.remember();
     }
 
+    /// Skips about as many sequences as 31 or 32 bits can count, or many more.
+    fn skip_far(&mut self) {
+        let bits = [31, 32, 50][self.rng.below(3) as usize];
+        self.model.last += (1 << bits) - u64::from(self.rng.below(30));
+        self.log.skip_to(self.model.last + 1);
+        self.remember();
+    }
+
     pub(super) fn store(&mut self, mut message: Message) {
         message.sequence = self.log.append(&message.as_new());
         self.model.last = message.sequence;
@@ -206,7 +214,8 @@ impl Run {
             states: opened.states,
             messages: Vec::new(),
         };
-        for sequence in state.first..=state.last {
+        let sequences = self.log.segments.after(0).map(|(sequence, _)| sequence);
+        for sequence in sequences.collect::<Vec<_>>() {
             model
                 .messages
                 .extend(self.message(sequence).map(Into::into));
@@ -277,6 +286,7 @@ fn nothing_durable_is_lost_in_a_crash() {
         let removals = 2 + run.rng.below(9);
         for _ in 0..run.rng.below(600) {
             match run.rng.below(30) {
+                0 if seed % 3 == 0 => run.skip_far(),
                 0..15 => run.change(removals),
                 15..18 => run.log.flush(),
                 18..22 => run.give_orders(),

@@ -106,7 +106,11 @@ impl Model {
     /// Compares everything that a log says without reading a message.
     pub(super) fn compare(&self, log: &Log, rng: &mut Rng) {
         assert_eq!(log.state(), self.state(log.storage()));
-        let from = random_up_to(rng, self.last + 2);
+        // Near a message, because nearly all sequences may have been skipped.
+        let place = rng.below(u32::try_from(self.messages.len() + 1).expect("few"));
+        let near = self.messages.get(place as usize);
+        let near = near.map_or(self.last, |message| message.sequence);
+        let from = (near + 2).saturating_sub(random_up_to(rng, 8));
         for pattern in PATTERNS {
             let first = self.matching(pattern, from).next().map(|m| m.sequence);
             let found = first.map_or(Found::End, Found::Message);
