@@ -107,10 +107,15 @@ fn the_promises_hold() {
     println!("{run} seeds from {first}: {seen:#?}");
 }
 
-/// A client without echo moved, and then got its own message as a member of a queue group.
 #[test]
 fn seeds_that_have_found_mistakes_pass() {
-    for seed in [205_926_363_960_635, 8_266_548_991_126] {
+    for seed in [
+        // A client without echo moved, and then got its own message as a member of a queue group.
+        205_926_363_960_635,
+        8_266_548_991_126,
+        // A client ended while it moved, and no shard counted the messages that it missed.
+        166_889_401_847_353,
+    ] {
         run_or_panic(seed);
     }
 }

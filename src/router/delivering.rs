@@ -315,7 +315,7 @@ impl<W: Watch> Delivering<'_, W> {
                 self.outboxes.shut_gate(slot);
                 is_taken
             }
-            Passage::Elsewhere => false,
+            Passage::OldShard | Passage::NewShard(_) => false,
             Passage::None => {
                 self.counters.refused_closing += 1;
                 self.watch.saw(slot, id, Some(Miss::Closed));

@@ -22,7 +22,12 @@ impl Router {
 /// other one.
 #[cold]
 pub(super) fn is_for_moving(answer: &Answer, outboxes: &Outboxes) -> bool {
-    let is_elsewhere = |slot| outboxes.passage(slot) == Passage::Elsewhere;
+    let is_elsewhere = |slot| match outboxes.passage(slot) {
+        Passage::OldShard => true,
+        // If the connection has ended there, that shard may have got no copy to count.
+        Passage::NewShard(shard) => answer.shards().contains(shard),
+        Passage::Here | Passage::None => false,
+    };
     match answer.recipients() {
         Recipients::None | Recipients::Shards(_) => false,
         Recipients::One { slot, .. } => is_elsewhere(*slot),

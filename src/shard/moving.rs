@@ -235,7 +235,7 @@ impl Sessions {
             from,
             session,
             subscriptions: records,
-            outbox: self.router.outboxes.leave(id, all),
+            outbox: self.router.outboxes.leave(id, to, all),
             settings: Arc::clone(&self.settings),
             settings_number: self.settings_number,
         }))

@@ -18,6 +18,8 @@ use crate::base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 pub(super) struct Gate {
     id: ConnectionId,
     lets_in: ShardSet,
+    /// What it says to the messages of the other shards.
+    otherwise: Passage,
 }
 
 /// An outbox, or a part of it, on its way to another shard.
@@ -29,8 +31,10 @@ pub struct MovedOutbox(Outbox);
 pub(in crate::router) enum Passage {
     /// The connection is about to be closed.
     None,
-    /// The connection gets the message from its other shard.
-    Elsewhere,
+    /// The connection gets the message from the shard that it has left.
+    OldShard,
+    /// It gets the message from this new shard, unless its subscription has ended there.
+    NewShard(ShardId),
     Here,
 }
 
@@ -42,16 +46,19 @@ impl Outboxes {
         std::mem::replace(&mut self.source, shard)
     }
 
-    /// The session of a connection leaves this shard. Messages still come for it, from `all`
-    /// shards. Returns an empty outbox that goes on counting.
-    pub fn leave(&mut self, id: ConnectionId, all: ShardSet) -> MovedOutbox {
+    /// The session of a connection leaves for the shard `to`. Messages still come for it, from
+    /// `all` shards. Returns an empty outbox that goes on counting.
+    pub fn leave(&mut self, id: ConnectionId, to: ShardId, all: ShardSet) -> MovedOutbox {
         self.forget(id.slot);
         let outbox = &mut self.boxes[id.slot.index()];
         assert!(!outbox.in_flight, "a batch stays until it is sent");
         (outbox.accepts, outbox.is_dirty, outbox.is_heavy) = (false, false, false);
         outbox.in_flight = true;
-        let lets_in = all;
-        self.gates.push(Gate { id, lets_in });
+        self.gates.push(Gate {
+            id,
+            lets_in: all,
+            otherwise: Passage::NewShard(to),
+        });
         MovedOutbox(Outbox {
             dialect: outbox.dialect,
             credit: outbox.credit,
@@ -72,7 +79,11 @@ impl Outboxes {
         };
         let mut lets_in = ShardSet::EMPTY;
         lets_in.insert(this_shard);
-        self.gates.push(Gate { id, lets_in });
+        self.gates.push(Gate {
+            id,
+            lets_in,
+            otherwise: Passage::OldShard,
+        });
     }
 
     /// From now on the outbox takes the messages of `shard`, too. When it takes those of `all`, it
@@ -133,7 +144,7 @@ impl Outboxes {
     pub(in crate::router) fn passage(&self, slot: Slot) -> Passage {
         match self.gates.iter().find(|gate| gate.id.slot == slot) {
             None => Passage::None,
-            Some(gate) if !gate.lets_in.contains(self.source) => Passage::Elsewhere,
+            Some(gate) if !gate.lets_in.contains(self.source) => gate.otherwise,
             Some(_) if self.has_room_behind_gate(slot) => Passage::Here,
             Some(_) => Passage::None,
         }
@@ -192,7 +203,7 @@ mod tests {
         let (mut old, mut new) = (outboxes(), outboxes());
         old.open(ID.slot);
         write(&mut old, b"before ");
-        let moved = old.leave(ID, shards(&[0, 1]));
+        let moved = old.leave(ID, ShardId(1), shards(&[0, 1]));
         new.enter(ID, moved, ShardId(1));
         (old, new)
     }
@@ -226,11 +237,11 @@ mod tests {
                 outboxes.passage(ID.slot)
             })
         };
-        let before = [Passage::Here, Passage::Elsewhere];
+        let before = [Passage::Here, Passage::OldShard];
         assert_eq!(passages(&mut old, &mut new, 0), before);
         assert!(!old.keep_out(ID, ShardId(0)));
         assert!(old.keep_out(ID, ShardId(1)), "it has everything");
-        let after = [Passage::Elsewhere, Passage::Here];
+        let after = [Passage::NewShard(ShardId(1)), Passage::Here];
         assert_eq!(passages(&mut old, &mut new, 1), after);
     }
 
