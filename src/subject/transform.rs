@@ -34,6 +34,8 @@ pub struct Transform {
     source: Source,
     /// The steps for all tokens but a last `>`: the tokens for that one are copied.
     destination: Box<[Step]>,
+    /// How many tokens of the subject the steps read.
+    reads: usize,
 }
 
 impl Transform {
@@ -88,16 +90,22 @@ impl Transform {
         for token in &to.tokens {
             steps.push(compiler.step(token, &mut used)?);
         }
-        if steps.iter().map(Step::reads).sum::<usize>() > READS_MAX {
+        let transform = Transform::new(Source::from(&from), steps.into());
+        if transform.reads > READS_MAX {
             return Err(TransformError::new(Reason::TooManyArguments, ""));
         }
         if strict && used < from.wildcards.len() {
             return Err(TransformError::new(Reason::UnusedWildcards, destination));
         }
-        Ok(Transform {
-            source: Source::from(&from),
-            destination: steps.into(),
-        })
+        Ok(transform)
+    }
+
+    fn new(source: Source, destination: Box<[Step]>) -> Transform {
+        Transform {
+            source,
+            reads: destination.iter().map(Step::reads).sum(),
+            destination,
+        }
     }
 
     /// Rewrites `subject`; `None` if the source does not match. `random` picks a number below its
@@ -117,8 +125,7 @@ impl Transform {
 
     /// The most steps of a budget that it takes to rewrite a subject of this length.
     pub fn price(&self, subject_len: usize) -> usize {
-        let reads: usize = self.destination.iter().map(Step::reads).sum();
-        self.destination.len() + (1 + reads) * subject_len / price::SUBJECT_BYTES
+        self.destination.len() + (1 + self.reads) * subject_len / price::SUBJECT_BYTES
     }
 
     /// Whether the result for one subject can vary.
@@ -154,10 +161,7 @@ impl Transform {
             Piece::Literal(text) => Some(Step::Literal(text.clone())),
             Piece::Any => position_of(position).map(Step::Wildcard),
         });
-        Some(Transform {
-            source,
-            destination: steps.collect::<Option<_>>()?,
-        })
+        Some(Transform::new(source, steps.collect::<Option<_>>()?))
     }
 
     fn rewrite_tokens(

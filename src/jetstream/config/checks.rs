@@ -217,7 +217,7 @@ fn follow(rules: &[Rule], config: &StreamConfig) -> Result<(), ApiError> {
 fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     let refuse = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
     if config.subjects.len() > SUBJECTS_MAX {
-        return refuse("more than 1024 subjects are not supported by this server");
+        return Err(patterns::unsupported("more than 1024 subjects"));
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;

@@ -62,7 +62,8 @@ impl Stream {
     }
 
     fn end_expired(&mut self) -> Rest {
-        for _ in 0..self.removed_at_once() {
+        let mut slice = self.slice_of_removals();
+        while slice.goes_on(&self.log) {
             let Some(sequence) = self.lifetimes.ended(self.time.wall) else {
                 return Rest::Idle;
             };
@@ -78,7 +79,8 @@ impl Stream {
         let Some(age) = self.max_age() else {
             return Rest::Idle;
         };
-        for _ in 0..self.removed_at_once() {
+        let mut slice = self.slice_of_removals();
+        while slice.goes_on(&self.log) {
             match self.first_ageing() {
                 Some((sequence, _)) if self.lifetimes.is_endless(sequence) => {
                     self.lifetimes.ageing_from = sequence + 1;

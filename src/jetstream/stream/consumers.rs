@@ -4,7 +4,7 @@
 //! - Only consumers with something to do are run.
 //! - A message that only consumers keep is removed when the last of them has released it.
 
-use super::job::{Job, Rest};
+use super::job::{Job, Rest, Slice};
 use super::purge::Release;
 use super::readers::Readers;
 use super::saved::config_of;
@@ -411,11 +411,8 @@ impl Stream {
         }
         self.consumers.wants_durable = false;
         let mut rest = Rest::Idle;
-        let slice = self.log.slice();
-        for _ in 0..self.consumers.ready.len().min(CONSUMERS_A_SLICE) {
-            if self.log.meter.has_reached(slice) {
-                break;
-            }
+        let mut slice = Slice::new(&self.log, self.consumers.ready.len().min(CONSUMERS_A_SLICE));
+        while slice.goes_on(&self.log) {
             let Some(key) = self.consumers.ready.pop_front() else {
                 break;
             };

@@ -2,7 +2,7 @@
 
 use super::Stream;
 use super::get::{Search, filter, nanos};
-use super::job::Rest;
+use super::job::{Rest, Slice};
 use crate::base::budget::price;
 use crate::jetstream::api::MessageRequest;
 use crate::jetstream::json::Time;
@@ -316,11 +316,8 @@ impl Lasts {
 
     fn run(&mut self, stream: &mut Stream, to: &[u8], no_headers: bool) -> Rest {
         if !self.is_sorted {
-            let slice = stream.log.slice();
-            for _ in 0..LASTS_MAX {
-                if stream.log.meter.has_reached(slice) {
-                    break;
-                }
+            let mut slice = Slice::new(&stream.log, LASTS_MAX);
+            while slice.goes_on(&stream.log) {
                 let Some(subject) = self.subjects.last().copied() else {
                     if self.are_all {
                         return self.begin(stream, to);

@@ -7,6 +7,8 @@ use super::get::Get;
 use super::info::Show;
 use super::purge::{Purge, Release, TrimSubjects};
 use super::saved::Remember;
+use crate::base::budget::Mark;
+use crate::jetstream::store::Log;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +20,31 @@ pub enum Rest {
     Reading,
     /// Nothing to do before the next event, or [`Stream::next_time`].
     Idle,
+}
+
+/// Ends a loop after some rounds, or earlier if they have been expensive.
+#[derive(Debug)]
+pub(super) struct Slice {
+    rounds_left: usize,
+    end: Mark,
+}
+
+impl Slice {
+    #[inline]
+    pub(super) fn new(log: &Log, rounds_max: usize) -> Slice {
+        Slice {
+            rounds_left: rounds_max,
+            end: log.slice(),
+        }
+    }
+
+    /// Whether another round may begin. Counts it.
+    #[inline]
+    pub(super) fn goes_on(&mut self, log: &Log) -> bool {
+        let has_round = self.rounds_left > 0;
+        self.rounds_left -= usize::from(has_round);
+        has_round && !log.meter.has_reached(self.end)
+    }
 }
 
 #[derive(Debug)]

@@ -2,9 +2,10 @@
 //!
 //! The header is stored with the message, so the times come back after a restart.
 
+use super::timetable::Timetable;
 use crate::config::duration::parse_duration;
 use crate::jetstream::store::Sequence;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a message stays.
@@ -32,9 +33,7 @@ impl Lifetime {
 /// When messages end.
 #[derive(Debug, Default)]
 pub(super) struct Lifetimes {
-    /// The messages that end, by time and by sequence.
-    ends: BTreeSet<(u64, Sequence)>,
-    end_of: BTreeMap<Sequence, u64>,
+    ends: Timetable,
     /// Messages without an end, in spite of the age limit.
     endless: BTreeSet<Sequence>,
     /// All messages before this one are endless.
@@ -50,8 +49,7 @@ impl Lifetimes {
             Lifetime::Unlimited => {}
             Lifetime::Seconds(seconds) => {
                 let ends = stored.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND));
-                self.ends.insert((ends, sequence));
-                self.end_of.insert(sequence, ends);
+                self.ends.set(sequence, ends);
             }
             Lifetime::Never => _ = self.endless.insert(sequence),
         }
@@ -59,13 +57,12 @@ impl Lifetimes {
 
     /// The next message that has ended. It stays in the list until [`Lifetimes::removed`].
     pub(super) fn ended(&self, now: u64) -> Option<Sequence> {
-        let (ends, sequence) = *self.ends.first()?;
-        (ends <= now).then_some(sequence)
+        self.ends.due(now).map(|(_, sequence)| sequence)
     }
 
     /// When the next message ends.
     pub(super) fn next_time(&self) -> Option<u64> {
-        self.ends.first().map(|(ends, _)| *ends)
+        self.ends.next_time()
     }
 
     pub(super) fn is_endless(&self, sequence: Sequence) -> bool {
@@ -78,11 +75,7 @@ impl Lifetimes {
         if !self.endless.is_empty() {
             self.endless.remove(&sequence);
         }
-        if !self.end_of.is_empty()
-            && let Some(ends) = self.end_of.remove(&sequence)
-        {
-            self.ends.remove(&(ends, sequence));
-        }
+        self.ends.remove(sequence);
     }
 }
 

@@ -41,6 +41,7 @@ mod rewrites;
 mod room;
 mod saved;
 mod schedules;
+mod timetable;
 mod view;
 
 use super::answers::{Answer, Answers};

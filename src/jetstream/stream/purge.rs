@@ -74,11 +74,8 @@ impl Purge {
             self.left = all.saturating_sub(newer).saturating_sub(*keep);
             self.keep = None;
         }
-        let slice = stream.log.slice();
-        for _ in 0..stream.removed_at_once() {
-            if stream.log.meter.has_reached(slice) {
-                break;
-            }
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
             if self.left == 0 || self.next >= self.end {
                 return self.finish(stream);
             }
@@ -129,11 +126,8 @@ impl TrimSubjects {
         let Some(max) = StreamConfig::limit(stream.config.max_msgs_per_subject) else {
             return Rest::Idle;
         };
-        let slice = stream.log.slice();
-        for _ in 0..stream.removed_at_once() {
-            if stream.log.meter.has_reached(slice) {
-                break;
-            }
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
             let Some(subject) = self.found.last() else {
                 if self.are_all {
                     return Rest::Idle;
@@ -177,11 +171,8 @@ impl Release {
             return Rest::Idle;
         }
         let mut subject = Vec::new();
-        let slice = stream.log.slice();
-        for _ in 0..stream.removed_at_once() {
-            if stream.log.meter.has_reached(slice) {
-                break;
-            }
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
             if self.next > self.last {
                 return Rest::Idle;
             }

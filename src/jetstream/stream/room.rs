@@ -1,7 +1,7 @@
 //! Full streams: what is refused, and what is removed. *Hot path.*
 
 use super::Stream;
-use super::job::Rest;
+use super::job::{Rest, Slice};
 use crate::jetstream::config::{Discard, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
 use crate::jetstream::errors::{ApiError, STREAM_STORE_FAILED};
@@ -13,8 +13,14 @@ pub(super) const REMOVED_AT_ONCE: usize = 1024;
 
 impl Stream {
     /// The messages that one slice may remove. Each consumer may have to hear of each of them.
-    pub(super) fn removed_at_once(&self) -> usize {
+    fn removed_at_once(&self) -> usize {
         REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
+    }
+
+    /// The same number, but fewer if their subjects make them expensive.
+    #[inline]
+    pub(super) fn slice_of_removals(&self) -> Slice {
+        Slice::new(&self.log, self.removed_at_once())
     }
 
     /// Refuses a message if the stream is full and discards new ones. `size` is what the message
@@ -101,7 +107,8 @@ impl Stream {
         if messages_max == u64::MAX && bytes_max == u64::MAX {
             return Rest::Idle;
         }
-        for _ in 0..self.removed_at_once() {
+        let mut slice = self.slice_of_removals();
+        while slice.goes_on(&self.log) {
             let state = self.state();
             if state.messages <= messages_max && state.bytes <= bytes_max {
                 return Rest::Idle;

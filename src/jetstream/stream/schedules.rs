@@ -9,6 +9,7 @@ use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
 use super::publish::Room;
 use super::purge::Purge;
+use super::timetable::Timetable;
 use super::{Publication, Stream};
 use crate::base::budget::price;
 use crate::jetstream::config::{StreamConfig, overlap};
@@ -19,7 +20,6 @@ use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored};
 use crate::protocol::headers;
 use crate::subject::{Pattern, Subject, is_pedantic_publish};
 use jiff::tz::TimeZone;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// What the headers of a scheduled message say.
 #[derive(Debug)]
@@ -35,8 +35,7 @@ struct Order<'a> {
 /// When the scheduled messages of a stream are due.
 #[derive(Debug, Default)]
 pub(super) struct Schedules {
-    times: BTreeMap<Sequence, u64>,
-    due: BTreeSet<(u64, Sequence)>,
+    times: Timetable,
     /// Whether a message that is due is on its way into memory.
     is_reading: bool,
 }
@@ -45,32 +44,21 @@ pub(super) struct Schedules {
 const RETRY_NANOS: u64 = 10_000_000_000;
 
 impl Schedules {
-    fn set(&mut self, sequence: Sequence, time: u64) {
-        self.removed(sequence);
-        self.times.insert(sequence, time);
-        self.due.insert((time, sequence));
-    }
-
     /// A message is gone.
     #[inline]
     pub(super) fn removed(&mut self, sequence: Sequence) {
-        if !self.times.is_empty()
-            && let Some(time) = self.times.remove(&sequence)
-        {
-            self.due.remove(&(time, sequence));
-        }
+        self.times.remove(sequence);
     }
 
     /// Whether the last message of a subject has a schedule. `None` if there is no message.
     pub(super) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
         let (_, state) = log.subject(subject)?;
-        Some(self.times.contains_key(&state.last))
+        Some(self.times.contains(state.last))
     }
 
     /// When the next message is due.
     pub(super) fn next_time(&self) -> Option<u64> {
-        let next = self.due.first().filter(|_| !self.is_reading);
-        next.map(|(time, _)| *time)
+        self.times.next_time().filter(|_| !self.is_reading)
     }
 }
 
@@ -196,7 +184,7 @@ impl Stream {
         self.log.meter.count(price::SCHEDULE);
         let order = Order::read(block).ok();
         if let Some(next) = order.and_then(|order| order.schedule.next(time, self.time.wall)) {
-            self.schedules.set(sequence, next);
+            self.schedules.times.set(sequence, next);
         }
     }
 
@@ -211,7 +199,7 @@ impl Stream {
             && self.schedules.has(scheduler, &self.log) == Some(true)
             && let Some((_, state)) = self.log.subject(scheduler)
         {
-            self.schedules.set(state.last, next);
+            self.schedules.times.set(state.last, next);
         }
     }
 
@@ -231,8 +219,7 @@ impl Stream {
         let (slice, bytes) = (self.log.slice(), self.log.bytes());
         while !self.log.meter.has_reached(slice) {
             self.log.meter.count(price::LOOK_UP);
-            let next = self.schedules.due.first().copied();
-            let Some((due, sequence)) = next.filter(|(due, _)| *due <= self.time.wall) else {
+            let Some((due, sequence)) = self.schedules.times.due(self.time.wall) else {
                 return Rest::Idle;
             };
             let subject = self.log.subject_of(sequence);
@@ -287,7 +274,7 @@ impl Stream {
         };
         // The next time comes first: the message may end its own schedule.
         let retry = self.time.wall + RETRY_NANOS;
-        self.schedules.set(sequence, next.unwrap_or(retry));
+        self.schedules.times.set(sequence, next.unwrap_or(retry));
         self.log
             .meter
             .count(price::SCHEDULE + 2 * payload.len() / price::COPIED);

@@ -80,6 +80,19 @@ fn searches_take_slices_and_count_their_work() {
 }
 
 #[test]
+fn messages_with_deep_subjects_are_removed_in_slices() {
+    let deep = |number| format!("a.{number}{}", ".x".repeat(250));
+    for limit in [r#""max_msgs":1"#, r#""max_age":100000000"#] {
+        let mut world = World::with_subjects(1000, deep);
+        world.time.wall += 1_000_000_000;
+        let config = format!(r#"{{"name":"S","subjects":["a.>"]{IN_MEMORY},{limit}}}"#);
+        let (longest, all) = world.steps_of("STREAM.UPDATE.S", &config);
+        assert!(longest <= 8 * price::SLICE, "{limit}: {longest} at once");
+        assert!(all >= 16 * price::SLICE, "{limit}: only {all}");
+    }
+}
+
+#[test]
 fn a_batch_searches_no_longer_than_a_single_message() {
     let mut world = World::with_subjects(20_000, |number| format!("a.{number}.y"));
     let mut commit = |count: usize| {

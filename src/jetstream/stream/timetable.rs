@@ -1,0 +1,44 @@
+//! A time for some messages of a stream. *Hot path.*
+
+use crate::jetstream::store::Sequence;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Messages by sequence and by time, in nanoseconds since the epoch.
+#[derive(Debug, Default)]
+pub(super) struct Timetable {
+    by_sequence: BTreeMap<Sequence, u64>,
+    by_time: BTreeSet<(u64, Sequence)>,
+}
+
+impl Timetable {
+    /// Sets the time of a message, or changes it.
+    pub(super) fn set(&mut self, sequence: Sequence, time: u64) {
+        self.remove(sequence);
+        self.by_sequence.insert(sequence, time);
+        self.by_time.insert((time, sequence));
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, sequence: Sequence) {
+        if !self.by_sequence.is_empty()
+            && let Some(time) = self.by_sequence.remove(&sequence)
+        {
+            self.by_time.remove(&(time, sequence));
+        }
+    }
+
+    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+        self.by_sequence.contains_key(&sequence)
+    }
+
+    /// The earliest time.
+    pub(super) fn next_time(&self) -> Option<u64> {
+        self.by_time.first().map(|(time, _)| *time)
+    }
+
+    /// The earliest time and its message, if that time has come.
+    pub(super) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
+        let first = self.by_time.first().copied();
+        first.filter(|(time, _)| *time <= now)
+    }
+}
