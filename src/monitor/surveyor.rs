@@ -473,16 +473,22 @@ impl Scan<'_> {
             } = self.surveyor.ask(shard, survey_query).await?
             {
                 matching += more;
-                let bytes: usize = records.iter().map(SubscriptionRecord::json_bytes).sum();
-                self.listed_bytes.set(self.listed_bytes.get() + bytes);
-                if self.listed_bytes.get() > LISTED_BYTES_MAX {
-                    let why = "the subjects are too long for one page: ask for fewer with limit";
-                    return Err(Refusal::Unavailable(why.to_owned()));
-                }
+                let bytes = records.iter().map(SubscriptionRecord::json_bytes).sum();
+                self.count_listed(bytes, "ask for fewer with limit")?;
                 all.extend(records);
                 from = next;
             }
         }
         Ok((all, matching))
+    }
+
+    /// Counts the bytes of subscriptions that it has fetched. Too many are refused with `advice`.
+    fn count_listed(&self, bytes: usize, advice: &str) -> Result<(), Refusal> {
+        self.listed_bytes.set(self.listed_bytes.get() + bytes);
+        if self.listed_bytes.get() > LISTED_BYTES_MAX {
+            let why = format!("the subjects are too long for one page: {advice}");
+            return Err(Refusal::Unavailable(why));
+        }
+        Ok(())
     }
 }

@@ -105,16 +105,19 @@ pub struct SubscriptionRecord {
     pub limit: Option<u64>,
 }
 
-impl SubscriptionRecord {
-    /// The most that its texts take as JSON, where an escaped byte takes six.
-    pub fn json_bytes(&self) -> usize {
-        let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
-        let all = self.subject.iter().chain(&self.queue).chain(&self.sid);
-        all.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
-    }
+/// The most that some texts take as JSON, where an escaped byte takes six.
+pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
+    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
+    let all = texts.iter().copied().flatten();
+    all.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
 }
 
 impl SubscriptionRecord {
+    /// The most that its texts take as JSON.
+    pub fn json_bytes(&self) -> usize {
+        json_bytes(&[&self.subject, &self.queue, &self.sid])
+    }
+
     /// The memory that a record takes with so many bytes of texts.
     pub fn bytes_with(texts: usize) -> usize {
         size_of::<SubscriptionRecord>() + texts

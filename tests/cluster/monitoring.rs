@@ -247,3 +247,28 @@ fn accounts_count_their_messages_over_routes() {
         );
     }
 }
+
+#[test]
+fn the_subjects_of_other_servers_have_a_limit_on_a_page() {
+    // A `<` takes six bytes as JSON, and is there twice. So 3,105 of these subjects fit.
+    let subjects = (0..3_120).map(|number| format!("{number:04}{}", "<".repeat(1_800)));
+    let subjects: Vec<String> = subjects.collect();
+    let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
+    let (fitting, others) = subjects.split_at(3_100);
+    let mesh = Mesh::new(&[Trunkline(2), Trunkline(2)], Config::default());
+    let status_with = |count: usize| {
+        let known = || {
+            let routes = links(&mesh.servers[0]).into_iter();
+            routes
+                .filter_map(|route| route["subscriptions"].as_u64())
+                .max()
+        };
+        assert!(poll(|| known() >= Some(count as u64)));
+        let page = http::get(mesh.servers[0].monitor(), "/routez?subs=1");
+        page.expect("the server replies").status
+    };
+    let _first = mesh.subscriber(1, QUIET, fitting);
+    assert_eq!(status_with(fitting.len()), 200);
+    let _second = mesh.subscriber(1, QUIET, others);
+    assert_eq!(status_with(subjects.len()), 503);
+}

@@ -54,6 +54,8 @@ impl Scan<'_> {
             if let Outcome::RouteSubscriptions(page, next) =
                 self.surveyor.run(link.home, command).await?
             {
+                let bytes = page.iter().map(RemoteSubscription::json_bytes).sum();
+                self.count_listed(bytes, "ask without subs")?;
                 all.extend(page);
                 from = next;
             }

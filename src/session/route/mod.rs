@@ -102,6 +102,13 @@ pub struct RemoteSubscription {
     pub queue: Box<[u8]>,
 }
 
+impl RemoteSubscription {
+    /// The most that its texts take as JSON. Its id on a page has them a second time.
+    pub fn json_bytes(&self) -> usize {
+        2 * super::record::json_bytes(&[&self.pattern, &self.queue])
+    }
+}
+
 impl Route {
     /// A link whose outbox is open. It begins with its first [`Role::tick`].
     ///
