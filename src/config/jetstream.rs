@@ -19,6 +19,8 @@ pub struct Jetstream {
     pub max_file_store: Option<u64>,
     /// Bytes for messages of file streams in memory. `None` is a share of the machine's memory.
     pub max_cache: Option<u64>,
+    /// Bytes for the indexes of all streams. `None` is a share of the machine's memory.
+    pub max_index: Option<u64>,
     /// Those shares, as the server has found them at its start.
     pub found: FoundStores,
     /// Empty: none.
@@ -40,6 +42,7 @@ pub struct FoundStores {
     pub memory: u64,
     pub files: u64,
     pub cache: u64,
+    pub index: u64,
 }
 
 impl Default for FoundStores {
@@ -48,6 +51,7 @@ impl Default for FoundStores {
             memory: u64::MAX,
             files: u64::MAX,
             cache: u64::MAX,
+            index: u64::MAX,
         }
     }
 }
@@ -90,6 +94,11 @@ impl Jetstream {
         self.max_cache.unwrap_or(self.found.cache)
     }
 
+    /// Bytes for the indexes of the streams of all accounts.
+    pub fn index(&self) -> u64 {
+        self.max_index.unwrap_or(self.found.index)
+    }
+
     /// Why the accounts of the options cannot have what their limits promise.
     pub fn refusal_of(&self, accounts: &[Account]) -> Option<&'static str> {
         let limits = accounts.iter().filter_map(|account| account.jetstream);
@@ -112,6 +121,7 @@ impl Jetstream {
             format!("  Max Memory:      {}", friendly_bytes(self.memory_store())),
             format!("  Max Storage:     {}", friendly_bytes(self.file_store())),
             format!("  Max Cache:       {}", friendly_bytes(self.cache())),
+            format!("  Max Index:       {}", friendly_bytes(self.index())),
             format!("  Store Directory: {:?}", self.shown_directory()),
         ];
         if !self.domain.is_empty() {
@@ -175,6 +185,7 @@ impl Default for Jetstream {
             max_memory_store: None,
             max_file_store: None,
             max_cache: None,
+            max_index: None,
             found: FoundStores::default(),
             domain: String::new(),
             sync_interval: SyncInterval::Always,
@@ -218,6 +229,7 @@ mod tests {
                 memory: 2048,
                 files: 4096,
                 cache: 512,
+                index: 256,
             },
             domain: "hub".to_owned(),
             ..Jetstream::default()
@@ -227,6 +239,7 @@ mod tests {
             "2.00 KB",
             "1.00 KB",
             "512 B",
+            "256 B",
             "\"/tmp/trunkline/jetstream\"",
             "hub",
             "before each",

@@ -6,8 +6,8 @@
 //!
 //! Invariant: leases and stored bytes never exceed the limit, unless the limit was lowered.
 //!
-//! The cache of files is counted the other way round, because a home can always free it: the home
-//! says afterwards what it holds, and learns how much it must free.
+//! The cache of files and the indexes are counted the other way round: a home says afterwards what
+//! it holds, and learns whether that is too much. Then it frees its cache, or takes no message.
 
 use super::config::Storage;
 use std::sync::Arc;
@@ -18,22 +18,25 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub struct Capacity {
     pub memory: Pool,
     pub storage: Pool,
-    pub cache: CachePool,
+    /// The memory for records of files.
+    pub cache: Arc<FairPool>,
+    /// The memory for what streams know about their messages.
+    pub index: Arc<FairPool>,
 }
 
-/// The memory for records of files.
+/// Memory of which no account can take all.
 #[derive(Debug)]
-pub struct CachePool {
+pub struct FairPool {
     max: AtomicU64,
     used: AtomicU64,
     /// Homes that hold some of it.
     holders: AtomicU64,
 }
 
-/// What one home holds of the cache.
+/// What one home holds of a [`FairPool`].
 #[derive(Debug)]
-pub struct CacheShare {
-    capacity: Arc<Capacity>,
+pub struct Share {
+    pool: Arc<FairPool>,
     bytes: u64,
 }
 
@@ -52,19 +55,16 @@ const LEASE: u64 = 64 << 10;
 /// Below this, a home gets only what it needs: another one may need the rest.
 const PLENTY: u64 = 64 << 20;
 
-/// This part of the cache is for homes that hold less than the others.
-const CACHE_RESERVE_PART: u64 = 8;
+/// This part of a [`FairPool`] is for homes that hold less than the others.
+const RESERVE_PART: u64 = 8;
 
 impl Capacity {
     pub fn new(memory: u64, storage: u64) -> Capacity {
         Capacity {
             memory: Pool::new(memory),
             storage: Pool::new(storage),
-            cache: CachePool {
-                max: AtomicU64::new(u64::MAX),
-                used: AtomicU64::new(0),
-                holders: AtomicU64::new(0),
-            },
+            cache: FairPool::unlimited(),
+            index: FairPool::unlimited(),
         }
     }
 
@@ -150,7 +150,15 @@ impl Pool {
     }
 }
 
-impl CachePool {
+impl FairPool {
+    fn unlimited() -> Arc<FairPool> {
+        Arc::new(FairPool {
+            max: AtomicU64::new(u64::MAX),
+            used: AtomicU64::new(0),
+            holders: AtomicU64::new(0),
+        })
+    }
+
     pub fn set_max(&self, max: u64) {
         self.max.store(max, Relaxed);
     }
@@ -161,9 +169,12 @@ impl CachePool {
     }
 }
 
-impl CacheShare {
-    pub fn new(capacity: Arc<Capacity>) -> CacheShare {
-        CacheShare { capacity, bytes: 0 }
+impl Share {
+    pub fn new(pool: &Arc<FairPool>) -> Share {
+        Share {
+            pool: Arc::clone(pool),
+            bytes: 0,
+        }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -172,7 +183,7 @@ impl CacheShare {
 
     /// Says what the home holds now.
     pub fn set_bytes(&mut self, bytes: u64) {
-        let pool = &self.capacity.cache;
+        let pool = &self.pool;
         let before = std::mem::replace(&mut self.bytes, bytes);
         // The sums wrap around, so that adding can subtract.
         if bytes != before {
@@ -186,25 +197,30 @@ impl CacheShare {
 
     /// What no home holds.
     pub fn room(&self) -> u64 {
-        let pool = &self.capacity.cache;
+        let pool = &self.pool;
         pool.max.load(Relaxed).saturating_sub(pool.used())
     }
 
     /// What the home must free. Above the limit, every home frees. When only the reserve is left,
     /// those homes free that hold more than an equal part. So one account can use nearly all of the
-    /// cache, but it cannot keep another account from its part.
+    /// pool, but it cannot keep another account from its part.
     pub fn excess(&self) -> u64 {
-        let pool = &self.capacity.cache;
+        let pool = &self.pool;
         let (max, used) = (pool.max.load(Relaxed), pool.used());
-        let for_all = max - max / CACHE_RESERVE_PART;
+        let for_all = max - max / RESERVE_PART;
         let equal_part = for_all / pool.holders.load(Relaxed).max(1);
         let unfair = self.bytes.saturating_sub(equal_part);
         let in_reserve = used.saturating_sub(for_all).min(unfair);
         used.saturating_sub(max).max(in_reserve).min(self.bytes)
     }
+
+    /// Whether the home may take no more.
+    pub fn is_full(&self) -> bool {
+        self.room() == 0 || self.excess() > 0
+    }
 }
 
-impl Drop for CacheShare {
+impl Drop for Share {
     fn drop(&mut self) {
         self.set_bytes(0);
     }
@@ -233,9 +249,9 @@ mod tests {
 
     #[test]
     fn the_home_with_more_than_its_part_frees_its_cache_first() {
-        let capacity = Arc::new(Capacity::default());
+        let capacity = Capacity::default();
         capacity.cache.set_max(800);
-        let [mut large, mut small] = [1, 2].map(|_| CacheShare::new(Arc::clone(&capacity)));
+        let [mut large, mut small] = [1, 2].map(|_| Share::new(&capacity.cache));
         large.set_bytes(700);
         assert_eq!((large.excess(), large.room()), (0, 100));
         large.set_bytes(701);

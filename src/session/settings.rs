@@ -258,6 +258,7 @@ impl Settings {
             capacity.memory.set_max(jetstream.memory_store());
             capacity.storage.set_max(jetstream.file_store());
             capacity.cache.set_max(jetstream.cache());
+            capacity.index.set_max(jetstream.index());
         }
         let limited = |value: usize| (value > 0).then_some(value);
         let accounts = match options.no_system_account {

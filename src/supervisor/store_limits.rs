@@ -12,6 +12,8 @@ const CACHE_DEFAULT: u64 = 64 << 20;
 
 /// The cache of files gets this part of the machine's memory.
 const CACHE_PART: u64 = 32;
+/// The indexes may take this part. At their limit messages are refused, so it is large.
+const INDEX_PART: u64 = 2;
 
 /// Finds what the machine has for JetStream: three quarters of what is free. What its files take
 /// already is added, so that a restart does not lower the limit.
@@ -31,6 +33,7 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
         memory,
         files: disk,
         cache: capacity::memory_bytes().map_or(CACHE_DEFAULT, |bytes| bytes / CACHE_PART),
+        index: capacity::memory_bytes().map_or(MEMORY_DEFAULT, |bytes| bytes / INDEX_PART),
     };
     let refusal = jetstream.refusal_of(&options.accounts);
     refusal.map_or(Ok(()), |why| {

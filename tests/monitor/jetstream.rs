@@ -201,21 +201,10 @@ fn a_reload_changes_the_limits_of_an_account() {
 #[test]
 fn the_cache_keeps_its_limit_and_shows_it() {
     let store = Folder::create().expect("a folder");
-    let config = |size: &str| {
-        let path = store.path();
-        format!("jetstream {{ store_dir: {path:?}, max_cache: {size} }}")
-    };
-    let launch = Launch::trunkline(2).flags(["-m", "-1"]);
-    let server = launch.config_line(&config("4MB")).start();
-    let server = server.unwrap_or_else(|error| panic!("{error}"));
+    let (server, config) = start_with_limit(&store, "max_cache", "4MB");
     let mut client = server.join(r#"{"verbose":false,"headers":true}"#);
     client.send(b"SUB reply 1\r\n").expect("the server reads");
-    let metric = |name: &str| {
-        let name = format!("trunkline_store_{name}{{");
-        let mut samples = samples(&server).into_iter();
-        let sample = samples.find(|(sample, _)| sample.starts_with(&name));
-        sample.expect("the metric is there").1
-    };
+    let metric = |name| store_metric(&server, name);
     // Each stream alone would fit.
     let payload = "x".repeat(100_000);
     for name in ["A", "B", "C", "D"] {
@@ -253,4 +242,44 @@ fn the_cache_keeps_its_limit_and_shows_it() {
     assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
     let is_lower = || metric("cache_bytes").max(metric("cache_max_bytes")) <= f64::from(1 << 20);
     assert!(wait_until(TEST_TIMEOUT, is_lower));
+}
+
+#[test]
+fn the_indexes_keep_their_limit_and_show_it() {
+    let store = Folder::create().expect("a folder");
+    let (server, config) = start_with_limit(&store, "max_index", "64KB");
+    let mut client = server.join(r#"{"verbose":false,"headers":true}"#);
+    client.send(b"SUB reply 1\r\n").expect("the server reads");
+    let metric = |name| store_metric(&server, name);
+    let stream = r#"{"name":"S","subjects":["s.>"]}"#;
+    request(&mut client, "$JS.API.STREAM.CREATE.S", stream);
+    let mut is_refused = |number| {
+        let subject = format!("s.{number}{}", ".x".repeat(20));
+        request(&mut client, &subject, "").contains("insufficient resources")
+    };
+    assert!((0..100).any(&mut is_refused));
+    let max = f64::from(64 << 10);
+    assert_eq!(metric("index_max_bytes"), max);
+    assert!((max * 0.875..=max).contains(&metric("index_bytes")));
+
+    assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
+    assert!(!is_refused(100));
+}
+
+/// A server with one size in its `jetstream` block, and its configuration for other sizes.
+fn start_with_limit(store: &Folder, key: &str, size: &str) -> (Server, impl Fn(&str) -> String) {
+    let config = move |size: &str| {
+        let path = store.path();
+        format!("jetstream {{ store_dir: {path:?}, {key}: {size} }}")
+    };
+    let launch = Launch::trunkline(2).flags(["-m", "-1"]);
+    let server = launch.config_line(&config(size)).start();
+    (server.unwrap_or_else(|error| panic!("{error}")), config)
+}
+
+fn store_metric(server: &Server, name: &str) -> f64 {
+    let name = format!("trunkline_store_{name}{{");
+    let mut samples = samples(server).into_iter();
+    let sample = samples.find(|(sample, _)| sample.starts_with(&name));
+    sample.expect("the metric is there").1
 }

@@ -299,6 +299,8 @@ pub static BLOCKS: &[Row] = &[
         "Bytes of all file streams (default: the free space of the disk)"),
     part(JETSTREAM, &["jetstream.max_cache"], SIZE_OR_TEXT,
         "Bytes of memory for the messages of all file streams (default: 1/32 of the memory)"),
+    part(JETSTREAM, &["jetstream.max_index"], SIZE_OR_TEXT,
+        "Bytes of memory for the indexes of all streams (default: half of the memory)"),
     part(JETSTREAM, &["jetstream.sync_interval", "jetstream.sync"], DURATION_OR_ALWAYS,
         "When written data goes to stable storage: before it is acknowledged (`always`), or at this interval").default("always").refused(),
     part(JETSTREAM, &["jetstream.domain"], TEXT, "Name of this server's JetStream: clients also reach it at `$JS.<domain>.API`").refused(),

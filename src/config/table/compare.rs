@@ -94,9 +94,14 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
         };
         return Err(format!("config reload not supported for {what}"));
     }
-    if old.max_cache != new.max_cache {
-        let size = friendly_bytes(new.cache());
-        lines.push(format!("Reloaded: JetStream max_cache = {size}"));
+    for (name, has_changed, size) in [
+        ("max_cache", old.max_cache != new.max_cache, new.cache()),
+        ("max_index", old.max_index != new.max_index, new.index()),
+    ] {
+        if has_changed {
+            let size = friendly_bytes(size);
+            lines.push(format!("Reloaded: JetStream {name} = {size}"));
+        }
     }
     if old.domain != new.domain {
         return refuse("JetStreamDomain", &old.domain, &new.domain);

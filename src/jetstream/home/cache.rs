@@ -2,7 +2,7 @@
 //!
 //! The streams with something in memory stand in a line. The first one does its lap
 //! (`store/cache.rs`), and goes to the end of the line. This happens for two reasons:
-//! - The home holds too much ([`CacheShare::excess`]). The laps go on until that is over.
+//! - The home holds too much ([`Share::excess`]). The laps go on until that is over.
 //! - [`ROUND_EVERY`] has passed. In a *round*, each stream does one lap. So what is not used goes
 //!   within some rounds, and then the home has no timer.
 
@@ -10,14 +10,13 @@ use super::held::Held;
 use super::line::Line;
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
-use crate::jetstream::capacity::{CacheShare, Capacity};
+use crate::jetstream::capacity::Share;
 use crate::jetstream::store::Shortage;
-use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Debug)]
 pub(super) struct HomeCache {
-    share: CacheShare,
+    share: Share,
     /// What the streams hold. The share hears of it once in a slice.
     bytes: u64,
     hits: u64,
@@ -48,8 +47,7 @@ const LAPS_TO_FREE: usize = 3;
 const STREAMS_A_SLICE: usize = 8;
 
 impl HomeCache {
-    pub(super) fn new(capacity: Arc<Capacity>) -> HomeCache {
-        let share = CacheShare::new(capacity);
+    pub(super) fn new(share: Share) -> HomeCache {
         HomeCache {
             room: share.room(),
             share,

@@ -3,7 +3,7 @@
 use super::StreamId;
 use super::cache::HomeCache;
 use crate::base::clock::Now;
-use crate::jetstream::capacity::Capacity;
+use crate::jetstream::capacity::{Capacity, Share};
 use crate::jetstream::config::{AccountLimits, Storage, StreamConfig};
 use crate::jetstream::consumer::{Interest, Moment};
 use crate::jetstream::store::FileOrder;
@@ -31,6 +31,8 @@ pub(super) struct Held {
     pub(super) cached: u64,
     /// The same for its open batches.
     in_batches: usize,
+    /// The same for its indexes.
+    in_index: u64,
 }
 
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
@@ -51,6 +53,7 @@ impl Held {
             counted: 0,
             cached: 0,
             in_batches: 0,
+            in_index: 0,
         }
     }
 
@@ -124,6 +127,7 @@ pub(super) struct Usage {
     /// Bytes of open batches.
     in_batches: usize,
     pub(super) cache: HomeCache,
+    index: IndexUse,
     /// All accounts share it.
     capacity: Arc<Capacity>,
 }
@@ -134,6 +138,16 @@ struct Use {
     /// What the account has taken of the server's capacity: `bytes`, and a lease for what comes.
     taken: u64,
     max: u64,
+}
+
+/// The memory of the indexes.
+#[derive(Debug)]
+struct IndexUse {
+    /// The share hears of it once in a slice.
+    bytes: u64,
+    share: Share,
+    /// What it said then. So most messages read nothing that other shards write.
+    was_full: bool,
 }
 
 /// What a message counts at most, beside its content.
@@ -150,7 +164,12 @@ impl Usage {
             memory: none(),
             storage: none(),
             in_batches: 0,
-            cache: HomeCache::new(Arc::clone(&capacity)),
+            cache: HomeCache::new(Share::new(&capacity.cache)),
+            index: IndexUse {
+                bytes: 0,
+                share: Share::new(&capacity.index),
+                was_full: false,
+            },
             capacity,
         };
         usage.set_limits(limits);
@@ -194,15 +213,21 @@ impl Usage {
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
+        let server = match self.index.was_full && self.index.share.is_full() {
+            true => 0,
+            false => leased.saturating_add(beyond_lease),
+        };
         Room {
             account: used.max.saturating_sub(used.bytes),
-            server: leased.saturating_add(beyond_lease),
+            server,
             batches: BATCHES_BYTES_MAX.saturating_sub(self.in_batches - held.in_batches),
         }
     }
 
-    /// Gives back what is left of the leases.
+    /// Gives back what is left of the leases, and tells what the indexes take.
     pub(super) fn settle(&mut self) {
+        self.index.share.set_bytes(self.index.bytes);
+        self.index.was_full = self.index.share.is_full();
         for (used, pool) in [
             (&mut self.memory, &self.capacity.memory),
             (&mut self.storage, &self.capacity.storage),
@@ -222,6 +247,8 @@ impl Usage {
         held.counted = bytes;
         self.in_batches -= std::mem::replace(&mut held.in_batches, held.stream.batches_bytes());
         self.in_batches += held.in_batches;
+        self.index.bytes -= std::mem::replace(&mut held.in_index, held.stream.index_bytes());
+        self.index.bytes += held.in_index;
     }
 
     /// Counts streams with files that were not read.
@@ -234,9 +261,14 @@ impl Usage {
         self.cache.forget(key, held);
         self.of(held.stream.config().storage).bytes -= held.counted;
         self.in_batches -= held.in_batches;
+        self.index.bytes -= held.in_index;
     }
 
     pub(super) fn bytes(&self) -> [u64; 2] {
         [self.memory.bytes, self.storage.bytes]
+    }
+
+    pub(super) fn index_bytes(&self) -> u64 {
+        self.index.bytes
     }
 }

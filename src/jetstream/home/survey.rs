@@ -20,6 +20,8 @@ pub struct StreamTotals {
     pub cache_bytes: u64,
     /// Messages of files that were found there, since the start.
     pub cache_hits: u64,
+    /// Memory that the indexes of streams take.
+    pub index_bytes: u64,
 }
 
 impl StreamTotals {
@@ -33,6 +35,7 @@ impl StreamTotals {
         self.refused_requests += other.refused_requests;
         self.cache_bytes += other.cache_bytes;
         self.cache_hits += other.cache_hits;
+        self.index_bytes += other.index_bytes;
     }
 }
 
@@ -51,6 +54,7 @@ impl Home {
             refused_requests: self.api.errors,
             cache_bytes: self.usage.cache.bytes(),
             cache_hits: self.usage.cache.hits(),
+            index_bytes: self.usage.index_bytes(),
         }
     }
 

@@ -107,6 +107,12 @@ impl Log {
         self.bytes
     }
 
+    /// About the memory for the places and subjects of the messages.
+    pub fn index_bytes(&self) -> u64 {
+        let each = size_of::<Entry>() + size_of::<Sequence>();
+        self.messages * each as u64 + self.subjects.bytes() as u64
+    }
+
     pub fn state(&self) -> LogState {
         let first = self.segments.after(0).next();
         LogState {

@@ -59,6 +59,8 @@ pub(super) struct Subjects {
     len: usize,
     /// A subject that has lost its last message, or `NONE`.
     emptied: u32,
+    /// About the memory of the nodes.
+    bytes: usize,
     /// Nodes that have come or gone, since the log took this count.
     pub(super) changes: usize,
 }
@@ -92,6 +94,7 @@ impl Subjects {
             between: KeyMap::new(),
             len: 0,
             emptied: NONE,
+            bytes: 0,
             changes: 0,
         }
     }
@@ -104,6 +107,11 @@ impl Subjects {
     /// The number of subjects with messages.
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    /// About their memory, without the lists of messages.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn find(&self, subject: &[u8]) -> Option<SubjectId> {
@@ -298,6 +306,7 @@ impl Subjects {
 
     fn insert(&mut self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
         self.changes += 1;
+        self.bytes += node_bytes(token);
         let next = self.first_child(parent);
         let key = self.nodes.insert(Node {
             token: SmallBytes::new(token),
@@ -335,6 +344,7 @@ impl Subjects {
                 return;
             };
             self.changes += 1;
+            self.bytes -= node_bytes(node.token.as_slice());
             let token_hash = self.hasher.hash_bytes(node.token.as_slice());
             self.edges.remove(edge_hash(node.parent, token_hash), at);
             if let Some(next) = self.nodes.get_mut(node.next) {
@@ -347,6 +357,11 @@ impl Subjects {
             at = node.parent;
         }
     }
+}
+
+/// A node with its edge. A short token is in the node, but counts too.
+fn node_bytes(token: &[u8]) -> usize {
+    size_of::<Node>() + 16 + token.len()
 }
 
 /// The hash of an edge. The token's hash is keyed, so a client cannot make edges collide.

@@ -77,6 +77,11 @@ impl MessageIds {
         }
     }
 
+    /// About its memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.order.len() * ID_BYTES
+    }
+
     /// When the oldest id can be forgotten.
     pub(super) fn next_time(&self, window: Nanos) -> Option<u64> {
         let oldest = self.known[*self.order.front()?].time;
@@ -94,6 +99,9 @@ impl MessageIds {
 }
 
 const FORGOTTEN_AT_ONCE: usize = 1024;
+
+/// An id with its places in the table and in the order.
+const ID_BYTES: usize = 64;
 
 fn is_old(time: u64, window: Nanos, now: u64) -> bool {
     now.saturating_sub(time) >= length(window)

@@ -65,6 +65,11 @@ impl Lifetimes {
         self.ends.next_time()
     }
 
+    /// About its memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.ends.bytes() + self.endless.len() * 2 * size_of::<Sequence>()
+    }
+
     pub(super) fn is_endless(&self, sequence: Sequence) -> bool {
         self.endless.contains(&sequence)
     }

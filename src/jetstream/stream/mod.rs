@@ -236,6 +236,13 @@ impl Stream {
         &mut self.log
     }
 
+    /// About the memory for what it knows of its messages. The limits of a stream do not bound
+    /// that: it may be many times their bytes, and ids outlive their messages.
+    pub fn index_bytes(&self) -> u64 {
+        let times = self.lifetimes.bytes() + self.schedules.bytes();
+        self.log.index_bytes() + (self.ids.bytes() + times) as u64
+    }
+
     /// Replaces the configuration. The new one is checked, and `config::update` allows it. It holds
     /// for all messages as soon as [`Stream::announce`] has answered.
     ///

@@ -20,8 +20,7 @@ use serde::Serialize;
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;
 
-/// Tokens of a stored subject. Each may take a node of 64 bytes, which no limit of the stream
-/// counts. nats-server has no limit.
+/// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
 const STORED_TOKENS_MAX: usize = 256;
 
 /// What the account and the server have left for messages of this stream's storage.

@@ -56,6 +56,11 @@ impl Schedules {
         Some(self.times.contains(state.last))
     }
 
+    /// About its memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.times.bytes()
+    }
+
     /// When the next message is due.
     pub(super) fn next_time(&self) -> Option<u64> {
         self.times.next_time().filter(|_| !self.is_reading)

@@ -10,6 +10,9 @@ pub(super) struct Timetable {
     by_time: BTreeSet<(u64, Sequence)>,
 }
 
+/// A message in both trees, whose nodes are about half full.
+const MESSAGE_BYTES: usize = 64;
+
 impl Timetable {
     /// Sets the time of a message, or changes it.
     pub(super) fn set(&mut self, sequence: Sequence, time: u64) {
@@ -25,6 +28,11 @@ impl Timetable {
         {
             self.by_time.remove(&(time, sequence));
         }
+    }
+
+    /// About its memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.by_sequence.len() * MESSAGE_BYTES
     }
 
     pub(super) fn contains(&self, sequence: Sequence) -> bool {

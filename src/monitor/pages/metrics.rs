@@ -22,7 +22,6 @@ use super::routez::Routez;
 use super::subsz::Subsz;
 use super::totals::Totals;
 use super::varz::Varz;
-use crate::config::Jetstream;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::exposition::OPEN_METRICS;
 use crate::monitor::reply::{Refusal, Reply};
@@ -76,8 +75,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         own::add_store(&mut families, server_id, &store.get());
         let totals = context.surveyor.scan().await?.stream_totals().await?;
         let options = context.server_state.options.jetstream.as_ref();
-        let max = options.map_or(0, Jetstream::cache);
-        own::add_cache(&mut families, server_id, &totals, max);
+        own::add_memory(&mut families, server_id, &totals, options);
     }
     for one in &slow {
         own::add_slow_consumer(&mut families, context.account_name(one.account), one);

@@ -324,3 +324,66 @@ fn open_batches_of_all_streams_share_one_limit() {
     world.ask("$JS.API.STREAM.DELETE.A", "");
     assert!(is_taken(&mut world, "C"));
 }
+
+const INDEX_MAX: u64 = 800_000;
+
+fn with_small_index() -> Arc<Capacity> {
+    let capacity = Arc::new(Capacity::default());
+    capacity.index.set_max(INDEX_MAX);
+    capacity
+}
+
+impl World {
+    /// Sends a subject and headers for each number, until the server has no room. Returns how many
+    /// messages it has taken.
+    fn fill(&mut self, message: impl Fn(usize) -> (String, String)) -> usize {
+        let is_refused = |number: &usize| {
+            let (subject, headers) = message(*number);
+            self.send(&subject, &headers, "");
+            self.heard().concat().contains(r#""err_code":10023"#)
+        };
+        (0..20_000).find(is_refused).expect("there is a limit")
+    }
+}
+
+#[test]
+fn ids_of_messages_that_are_gone_count_for_the_index() {
+    let mut world = World::on(with_small_index(), AccountLimits::default());
+    world.create_stream(r#","storage":"memory","max_msgs":1"#);
+    let with_id = |number| {
+        (
+            "a.1".to_owned(),
+            headers(&[format!("Nats-Msg-Id: {number}")]),
+        )
+    };
+    // Seven eighths of the limit, at 64 bytes each.
+    assert!((10_930..10_940).contains(&world.fill(with_id)));
+    world.wait(120_000);
+    assert!(world.home.totals().index_bytes < 1000);
+    assert!(
+        world
+            .ask("a.1", "")
+            .concat()
+            .contains(r#""stream":"S","seq":109"#)
+    );
+}
+
+#[test]
+fn an_account_with_deep_subjects_leaves_others_room_for_their_index() {
+    let capacity = with_small_index();
+    let [mut greedy, mut other] = [1, 2].map(|_| {
+        let mut world = World::on(Arc::clone(&capacity), AccountLimits::default());
+        world.create_stream("");
+        world
+    });
+    let deep = |number| (format!("a.{number}{}", ".x".repeat(250)), String::new());
+    assert_eq!(greedy.fill(deep), 35);
+    let plain = |_| ("a.1".to_owned(), String::new());
+    assert!(other.fill(plain) > 2000);
+    assert!((INDEX_MAX..INDEX_MAX + 100).contains(&capacity.index.used()));
+
+    greedy.ask("$JS.API.STREAM.DELETE.S", "");
+    assert!(!other.ask("a.1", "").concat().contains("error"));
+    drop(other);
+    assert_eq!(capacity.index.used(), 0);
+}

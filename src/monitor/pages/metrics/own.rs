@@ -2,6 +2,7 @@
 
 use super::family::{Families, Labels, Value, classes, figure};
 use crate::base::histogram::Histogram;
+use crate::config::Jetstream;
 use crate::jetstream::home::StreamTotals;
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
@@ -111,26 +112,41 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     }
 }
 
-/// Adds the metrics of the cache of these files.
-pub(super) fn add_cache(families: &mut Families, server_id: &str, totals: &StreamTotals, max: u64) {
+/// Adds the metrics of the cache of these files, and of the indexes of all streams.
+pub(super) fn add_memory(
+    families: &mut Families,
+    server_id: &str,
+    totals: &StreamTotals,
+    options: Option<&Jetstream>,
+) {
     for (name, help, value) in [
         (
-            "bytes",
+            "cache_bytes",
             "Memory that messages of file streams take now",
             Value::Gauge(figure(totals.cache_bytes)),
         ),
         (
-            "max_bytes",
+            "cache_max_bytes",
             "The limit of this memory",
-            Value::Gauge(figure(max)),
+            Value::Gauge(figure(options.map_or(0, Jetstream::cache))),
         ),
         (
-            "hits",
+            "cache_hits",
             "Messages of file streams that were found in memory",
             Value::Count(totals.cache_hits),
         ),
+        (
+            "index_bytes",
+            "Memory that the indexes of streams take now",
+            Value::Gauge(figure(totals.index_bytes)),
+        ),
+        (
+            "index_max_bytes",
+            "The limit of the indexes, at which messages are refused",
+            Value::Gauge(figure(options.map_or(0, Jetstream::index))),
+        ),
     ] {
-        let name = format!("trunkline_store_cache_{name}");
+        let name = format!("trunkline_store_{name}");
         families.add(
             &name,
             help,
