@@ -221,6 +221,11 @@ impl Directory {
         self.wants_credentials() && !self.anonymous.as_deref().is_some_and(is_named)
     }
 
+    /// How many keys the signature of a proxy is compared with.
+    pub fn proxy_count(&self) -> usize {
+        self.proxies.len()
+    }
+
     /// The nonce for a client, if a user or proxy could sign it.
     pub fn nonce(&self, client: ClientNumber) -> Option<Nonce> {
         self.nonce_key.as_ref().map(|key| key.nonce(client))

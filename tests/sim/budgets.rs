@@ -2,7 +2,7 @@
 //! difference.
 
 use super::clock::read_clock;
-use super::settings::plain_settings;
+use super::settings::{plain_settings, settings_of};
 use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::base::budget::price;
 use trunkline::base::clock::Now;
@@ -11,6 +11,7 @@ use trunkline::base::limits::{
     DEEP_FROM, DEEP_TOKENS_MAX, DRAIN_STEPS, HELPING_STEPS, PAUSE_LONG, TWINS_MAX,
 };
 use trunkline::base::secrets::Secrets;
+use trunkline::config::Options;
 use trunkline::mesh;
 use trunkline::session::close::CloseReason;
 use trunkline::shard::{Effect, Shard};
@@ -398,6 +399,22 @@ fn a_flood_of_connect_pays_for_its_signatures() {
     let count = taken / connect.len();
     let most = steps as usize / (price::SIGNATURE + price::CONNECT) + 1;
     assert!((1..=most).contains(&count), "{count} at once");
+}
+
+#[test]
+fn the_signature_of_a_proxy_costs_a_check_for_each_trusted_key() {
+    const KEYS: usize = 10;
+    let keys = (0..KEYS).map(|_| nkeys::KeyPair::new_user().public_key());
+    let options = Options {
+        trusted_proxies: keys.collect(),
+        ..Options::default()
+    };
+    let lanes = mesh::build(1, 8).into_iter().next().expect("one");
+    let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
+    let id = join(&mut shard, 1);
+    shard.grant(1 << 20);
+    shard.receive(id, b"CONNECT {\"proxy_sig\":\"AAAA\"}\r\n");
+    assert!(shard.budget().used_of(1 << 20) >= (KEYS * price::SIGNATURE) as u64);
 }
 
 #[test]

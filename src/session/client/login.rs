@@ -165,6 +165,11 @@ impl Client {
                 context.router.charge(price::SIGNATURE);
             }
         }
+        if !options.proxy_signature.is_empty() {
+            context
+                .router
+                .charge(directory.proxy_count() * price::SIGNATURE);
+        }
         let verdict = self.user.claim(context, |claim| directory.examine(claim));
         if directory.takes_tokens() && !matches!(verdict, Verdict::Granted(_)) {
             context.router.charge(price::TEMPLATES);
