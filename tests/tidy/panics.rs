@@ -1,4 +1,5 @@
-//! The lines of `src` that can end the process: `expect`, `unwrap`, `panic!` and `unreachable!`.
+//! The lines of `src` that can end the process: `expect`, `unwrap`, `panic!`, `unreachable!` and
+//! `assert!`.
 //!
 //! No message may end the broker. So each of these lines was checked: can bytes from a client,
 //! another program, a file or the environment reach it?
@@ -82,8 +83,8 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
     ),
     (
         "src/interest/trie.rs",
-        1,
-        "the node was found in the line before",
+        3,
+        "the node was found in the line before, or is that of a pattern that was added",
     ),
     (
         "src/mesh/drain.rs",
@@ -97,8 +98,8 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
     ),
     (
         "src/mesh/parcel.rs",
-        1,
-        "payloads and subjects have limits far below 4 GiB",
+        2,
+        "payloads and subjects have limits far below 4 GiB; announcements have no payload",
     ),
     ("src/mesh/parcel/head.rs", 1, "control lines are limited"),
     (
@@ -166,7 +167,11 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
         1,
         "there are no more thresholds than exports in the configuration",
     ),
-    ("src/runtime/ring/buffers.rs", 1, "the layout is a constant"),
+    (
+        "src/runtime/ring/buffers.rs",
+        4,
+        "the layout is a constant, and the kernel reports no more than a buffer holds",
+    ),
     (
         "src/runtime/inbox.rs",
         1,
@@ -179,7 +184,7 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
     ),
     (
         "src/runtime/pump/sending.rs",
-        1,
+        2,
         "the kernel reports a send once, and until then the load is in flight",
     ),
     (
@@ -199,8 +204,8 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
     ),
     (
         "src/shard/slots.rs",
-        1,
-        "the driver closes a socket once, after its session",
+        4,
+        "the driver closes a socket once, after its session, and releases its slot once",
     ),
     (
         "src/supervisor/mod.rs",
@@ -209,12 +214,63 @@ pub(crate) const PANICS: &[(&str, usize, &str)] = &[
     ),
     (
         "src/wire/tls/record.rs",
-        2,
+        3,
         "what is sent is cut into records of 16 KiB; a received length is checked before",
     ),
     (
         "src/wire/websocket/codec.rs",
         1,
         "any bytes can be compressed",
+    ),
+    (
+        "src/base/log.rs",
+        1,
+        "the prefix is the length of the text at an earlier time",
+    ),
+    (
+        "src/base/rng.rs",
+        1,
+        "groups without members are left out, and other bounds are constants or checked",
+    ),
+    (
+        "src/config/file/gathered.rs",
+        3,
+        "the accounts are those of the running server, and the first two are built in",
+    ),
+    (
+        "src/config/flags.rs",
+        1,
+        "each flag was stored once before, when it was read",
+    ),
+    ("src/config/table/row.rs", 1, "defaults are constants"),
+    (
+        "src/mesh/parcel/packing.rs",
+        1,
+        "only single messages have a shared tail",
+    ),
+    (
+        "src/router/outbox.rs",
+        3,
+        "the shard opens a slot once, and the driver gives each batch back once",
+    ),
+    (
+        "src/router/outbox/moving.rs",
+        1,
+        "the driver moves a connection when nothing of it is in flight",
+    ),
+    (
+        "src/runtime/ring/events.rs",
+        1,
+        "a process cannot have so many descriptors",
+    ),
+    (
+        "src/runtime/socket.rs",
+        1,
+        "a socket ends when the kernel has reported its send",
+    ),
+    (
+        "src/session/member.rs",
+        1,
+        "a client's subscriptions end before it logs in again",
     ),
 ];

@@ -83,9 +83,15 @@ impl Source {
             || self.path.ends_with("/tests.rs")
             || self.text.starts_with("//! For tests");
         let ends = [".expect(", ".unwrap()", "panic!(", "unreachable!("];
+        // Not `debug_assert!`, and not those that the compiler checks.
+        let asserts = ["assert!(", "assert_eq!(", "assert_ne!("];
+        let may_end = |line: &str| {
+            ends.iter().any(|end| line.contains(end))
+                || asserts.iter().any(|one| line.trim_start().starts_with(one))
+        };
         let lines = self.lines_before_tests().zip(1..);
         lines
-            .filter(|(line, _)| !is_test && ends.iter().any(|end| line.contains(end)))
+            .filter(|(line, _)| !is_test && may_end(line))
             .map(|(_, number)| number)
             .collect()
     }

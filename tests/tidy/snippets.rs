@@ -179,10 +179,11 @@ fn imports_in_two_blocks_are_found() {
 #[test]
 fn a_new_panic_is_found() {
     let text = "let a = b.expect(\"b\");\n// c.unwrap()\nlet d = \"panic!()\";\n    _ => unreachable!(),\n\
+                assert!(g);\ndebug_assert!(h);\n\
                 #[cfg(test)]\npub(super) mod tests {\n    let e = f.unwrap();\n}\n";
     assert_found(
         &panics_are_known(&source("src/a.rs", text)),
-        &["a.rs: 2 places may end the process (lines [1, 4])"],
+        &["a.rs: 3 places may end the process (lines [1, 4, 5])"],
     );
     assert_found(&panics_are_known(&source("src/a/tests.rs", text)), &[]);
     let (listed, ..) = PANICS[0];
