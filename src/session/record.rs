@@ -68,10 +68,9 @@ impl ConnectionRecord {
 }
 
 /// Whether a search for `text` finds a connection: `text` is its number, or a part of one of its
-/// names or of its address, in any case.
+/// names or of its address, in any case. `text` is in lower case.
 pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
-    let wanted = text.to_ascii_lowercase();
-    let is_in = |name: &str| name.to_ascii_lowercase().contains(&wanted);
+    let is_in = |name: &str| name.to_ascii_lowercase().contains(text);
     names.iter().any(|name| is_in(name))
         || text.parse() == Ok(number.0)
         || is_in(&origin.to_string())
@@ -137,7 +136,7 @@ mod tests {
     fn a_connection_is_found_by_name_number_and_address() {
         let origin = PeerAddress::Network(([10, 0, 0, 7], 4321).into());
         let found = |text| mentions(text, ClientNumber(12), &["Billing", "ann"], &origin);
-        for text in ["", "bill", "LING", "ann", "12", "10.0.0.7:43", "7:4321"] {
+        for text in ["", "bill", "ling", "ann", "12", "10.0.0.7:43", "7:4321"] {
             assert!(found(text), "{text}");
         }
         for text in ["billings", "13", "bob", "10.0.0.8", "12 "] {

@@ -185,7 +185,7 @@ pub struct WantedConnections {
     pub number: Option<ClientNumber>,
     pub account: Option<AccountId>,
     pub user: Option<Box<str>>,
-    /// That a search for this finds ([`mentions`]).
+    /// That a search for this text in lower case finds ([`mentions`]).
     pub mentioning: Option<Box<str>>,
     pub rank: Rank,
 }

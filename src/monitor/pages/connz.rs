@@ -32,7 +32,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 /// The list for the dashboard, which adds the argument `search`.
 pub(super) async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let mut wanted = Wanted::read(query)?;
-    wanted.mentioning = Some(query.text("search").trim().into());
+    wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
     let list = wanted.list(context).await?;
     Ok(Reply::page(JSON, pretty(&list)))
 }
