@@ -118,7 +118,7 @@ impl Patterns {
         nodes[at].owners.push(owner);
     }
 
-    /// Removes an owner of a pattern, and the nodes that no other pattern needs.
+    /// Removes an owner of a pattern once, and the nodes that no other pattern needs.
     pub(super) fn remove(&mut self, pattern: &[u8], owner: u32) {
         let Some(mut at) = self.top else { return };
         let mut path = Vec::new();
@@ -129,7 +129,10 @@ impl Patterns {
             path.push((at, token));
             at = *child;
         }
-        self.nodes[at].owners.retain(|other| *other != owner);
+        let owners = &mut self.nodes[at].owners;
+        if let Some(place) = owners.iter().position(|other| *other == owner) {
+            owners.remove(place);
+        }
         while self.nodes[at].owners.is_empty() && self.nodes[at].next.is_empty() {
             let Some((parent, token)) = path.pop() else {
                 *self = Patterns::default();

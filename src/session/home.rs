@@ -29,6 +29,7 @@ use crate::interest::{Memo, Scope, SubscriptionId};
 use crate::jetstream::api::Server;
 use crate::jetstream::consumer::{Interest, Moment};
 use crate::jetstream::home::{Home, InterestChange, InterestId, Restored};
+use crate::jetstream::registrar::Claimed;
 use crate::jetstream::store::StreamDirectory;
 use crate::jetstream::stream::Publication;
 use crate::model::JetstreamLimits;
@@ -133,7 +134,7 @@ impl AccountHome {
         directory: &Arc<StreamDirectory>,
         restored: Restored,
         context: &Context<'_>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<Claimed, &'static str> {
         self.intake.fall_behind();
         match restored {
             Restored::Read(opened) => self.home.restore(directory, *opened, moment(context)),

@@ -56,6 +56,7 @@ use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
 use crate::base::peer_address::PeerAddress;
 use crate::cluster::LinkFacts;
 use crate::jetstream::home::{Home, Restored};
+use crate::jetstream::registrar::Claimed;
 use crate::jetstream::store::StreamDirectory;
 use crate::model::ConnectionType;
 use crate::wire::handshake::Greeting;
@@ -151,7 +152,7 @@ impl Session {
         directory: &Arc<StreamDirectory>,
         restored: Restored,
         context: &Context<'_>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<Claimed, &'static str> {
         match self {
             Session::Home(home) => home.restore_stream(directory, restored, context),
             Session::Client(_) | Session::Internal(_) | Session::Route(_) => {

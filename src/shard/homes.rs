@@ -18,6 +18,7 @@ use crate::jetstream::api::Server;
 use crate::jetstream::config::ServerLimits;
 use crate::jetstream::home::{Home, Restored};
 use crate::jetstream::json::{Nanos, UnknownFields};
+use crate::jetstream::registrar::Claimed;
 use crate::jetstream::store::StreamDirectory;
 use crate::session::Session;
 use crate::session::role::FileDone;
@@ -83,7 +84,7 @@ impl Streams<'_> {
         &mut self,
         directory: &Arc<StreamDirectory>,
         restored: Restored,
-    ) -> Result<(), &'static str> {
+    ) -> Result<Claimed, &'static str> {
         let sessions = &mut *self.0;
         let accounts = &sessions.settings.accounts;
         let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
@@ -98,7 +99,7 @@ impl Streams<'_> {
             waiting.or_default().push((Arc::clone(directory), restored));
             return Err("its account has no JetStream");
         };
-        let mut result = Ok(());
+        let mut result = Ok(Claimed::Alone);
         sessions.step(home, |session, context| {
             result = session.restore_stream(directory, restored, context);
             Ok(())
@@ -107,15 +108,18 @@ impl Streams<'_> {
         result
     }
 
-    /// As [`Streams::restore`]. An error becomes a line in the log.
+    /// As [`Streams::restore`]. What is wrong becomes a line in the log.
     pub fn restore_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
-        if let Err(why) = self.restore(directory, restored) {
-            let (stream, account) = (&directory.stream, &directory.account);
-            let text = format!(
-                "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
-            );
-            self.0.log.add(Level::Warn, text);
-        }
+        let what = match self.restore(directory, restored) {
+            Ok(Claimed::Alone) => return,
+            Ok(Claimed::Shared) => {
+                "shares subjects with another stream: update or delete one of them".to_owned()
+            }
+            Err(why) => format!("is left out, and its files stay: {why}"),
+        };
+        let (stream, account) = (&directory.stream, &directory.account);
+        let text = format!("Stream {stream:?} of account {account:?} {what}");
+        self.0.log.add(Level::Warn, text);
     }
 
     /// The work of an [`Effect::File`] is done.

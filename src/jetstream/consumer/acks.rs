@@ -177,6 +177,8 @@ impl Consumer {
     /// Moves the floor to just below the first pending message.
     pub(super) fn move_floor(&mut self) {
         self.floor = match self.pending.first() {
+            // An ack of a later one has settled it, and it is about to be taken out.
+            Some(first) if first.sequence <= self.floor.stream_sequence => return,
             Some(first) => Progress {
                 consumer_sequence: first.consumer_sequence - 1,
                 stream_sequence: first.sequence - 1,

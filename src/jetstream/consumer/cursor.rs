@@ -36,8 +36,10 @@ enum Work {
 /// Last messages of their subjects, ascending.
 #[derive(Debug, Default)]
 struct Lasts {
-    /// A message that is removed keeps its place, with the bit [`GONE`].
+    /// A message that is removed keeps its place.
     sequences: Vec<Sequence>,
+    /// For each of them, whether it is removed.
+    are_gone: Vec<bool>,
     /// The first one that is not delivered.
     at: usize,
     /// Those not delivered that still exist.
@@ -56,9 +58,6 @@ pub(super) enum Next {
     Searching,
     End,
 }
-
-/// No sequence is that high.
-const GONE: Sequence = 1 << 63;
 
 impl Cursor {
     /// A cursor at the place that the policy names. `start` is the sequence or the time for
@@ -165,8 +164,8 @@ impl Cursor {
         };
         lasts.complete();
         if only_last {
-            let last = lasts.sequences.iter().rfind(|sequence| **sequence < GONE);
-            self.next = last.copied().unwrap_or(self.next);
+            let last = lasts.are_gone.iter().rposition(|is_gone| !is_gone);
+            self.next = last.map_or(self.next, |index| lasts.sequences[index]);
             self.lasts = None;
             self.work = Work::Count(Count::new(self.next));
         } else {
@@ -279,6 +278,7 @@ impl Lasts {
         self.sequences
             .extend(lasts.filter(|last| wanted.contains(last)));
         self.left += (self.sequences.len() - before) as u64;
+        self.are_gone.resize(self.sequences.len(), false);
     }
 
     /// All subjects were looked at.
@@ -291,7 +291,7 @@ impl Lasts {
 
     fn peek(&mut self) -> Option<Sequence> {
         while let Some(sequence) = self.sequences.get(self.at) {
-            if sequence & GONE == 0 {
+            if !self.are_gone[self.at] {
                 return Some(*sequence);
             }
             self.at += 1;
@@ -301,7 +301,7 @@ impl Lasts {
 
     fn removed(&mut self, sequence: Sequence) {
         if let Some(index) = self.find(sequence) {
-            self.sequences[index] |= GONE;
+            self.are_gone[index] = true;
             self.left -= 1;
         }
     }
@@ -309,9 +309,7 @@ impl Lasts {
     /// Where the message is, if it exists and is not delivered.
     fn find(&self, sequence: Sequence) -> Option<usize> {
         let rest = self.sequences.get(self.at..)?;
-        let index = rest
-            .binary_search_by_key(&sequence, |known| known & !GONE)
-            .ok()?;
-        (rest[index] & GONE == 0).then_some(self.at + index)
+        let index = self.at + rest.binary_search(&sequence).ok()?;
+        (!self.are_gone[index]).then_some(index)
     }
 }

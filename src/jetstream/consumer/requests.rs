@@ -66,7 +66,8 @@ pub(super) struct Requests {
     /// Bytes of all reply subjects.
     reply_bytes: usize,
     /// Messages that all requests together still want.
-    wanted: i64,
+    /// Wider than a batch, so that no sum overflows.
+    wanted: u128,
     len_max: usize,
     /// Requests that did not want the next message, one after the other.
     passed_over: usize,
@@ -123,8 +124,8 @@ impl Request {
         }
     }
 
-    fn wanted(&self) -> i64 {
-        self.messages.max(0)
+    fn wanted(&self) -> u128 {
+        u128::try_from(self.messages).unwrap_or(0)
     }
 
     /// Whether it ends when there are no more messages. With an expiry it first waits for one.
@@ -174,7 +175,7 @@ impl Requests {
 
     /// Messages that all requests together still want.
     pub(super) fn wanted(&self) -> u64 {
-        self.wanted.unsigned_abs()
+        u64::try_from(self.wanted).unwrap_or(u64::MAX)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -211,7 +212,7 @@ impl Requests {
             turn: Links::UNLINKED,
             impatient: Links::UNLINKED,
         });
-        self.wanted = self.wanted.saturating_add(self.entries[key].wanted());
+        self.wanted += self.entries[key].wanted();
         self.lines[line].push(&mut self.entries, key);
         if self.entries[key].is_impatient() {
             self.impatient.push(&mut self.entries, key);
@@ -325,8 +326,9 @@ impl Requests {
         drop(lines);
         if let Some(key) = key {
             let request = &mut self.entries[key];
+            self.wanted -= request.wanted();
             request.messages = request.messages.saturating_add(1);
-            self.wanted = self.wanted.saturating_add(1);
+            self.wanted += request.wanted();
         }
     }
 

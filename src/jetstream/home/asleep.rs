@@ -9,7 +9,7 @@ use super::{Home, StreamId};
 use crate::jetstream::api::{Call, ConsumerInfo, Server, StreamInfo, StreamState};
 use crate::jetstream::consumer::{Moment, read_ack, read_flow_control};
 use crate::jetstream::json::Time;
-use crate::jetstream::registrar::Entry;
+use crate::jetstream::registrar::{Claimed, Entry};
 use crate::jetstream::store::{
     Checkpoint, FileResult, Log, Opened, Opening, Report, Step, StreamDirectory, Ticket,
 };
@@ -106,16 +106,14 @@ impl Home {
         directory: &Arc<StreamDirectory>,
         checkpoint: Checkpoint,
         resting: Resting,
-    ) -> Result<(), &'static str> {
+    ) -> Result<Claimed, &'static str> {
         let Resting {
             config,
             created,
             consumers,
         } = resting;
         let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        if !self.registrar.restore(Entry { config, created }) {
-            return Err("its name or its subjects are those of another stream");
-        }
+        let claimed = self.registrar.restore(Entry { config, created })?;
         let key = ASLEEP | self.sleepers.next_key;
         self.sleepers.next_key += 1;
         self.usage.storage_changes(0, checkpoint.state.bytes);
@@ -127,7 +125,7 @@ impl Home {
             consumers,
         };
         self.sleepers.streams.insert(key, asleep);
-        Ok(())
+        Ok(claimed)
     }
 
     /// Wakes the stream that a message is for. Returns whether there is one that is asleep.

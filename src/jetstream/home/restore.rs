@@ -5,7 +5,7 @@ use super::held::Held;
 use super::{Home, StreamId};
 use crate::jetstream::config::Storage;
 use crate::jetstream::consumer::{Moment, Status};
-use crate::jetstream::registrar::Entry;
+use crate::jetstream::registrar::{Claimed, Entry};
 use crate::jetstream::store::{Log, Opened, Storage as Store, StreamDirectory};
 use crate::jetstream::stream::Stream;
 use std::rc::Rc;
@@ -21,14 +21,14 @@ impl Home {
         directory: &StreamDirectory,
         opened: Opened,
         time: Moment,
-    ) -> Result<(), &'static str> {
+    ) -> Result<Claimed, &'static str> {
         self.time = time;
         let id = StreamId(directory.number);
         let Opened { log, states, .. } = opened;
         if states.is_empty() && log.state().last == 0 {
             // The server has ended before its creation was durable, and answered.
             self.endings.add(id, log, Last::default());
-            return Ok(());
+            return Ok(Claimed::Alone);
         }
         let seed = self.rng.next_u64();
         let stream = Stream::restored(Rc::clone(&self.server), log, &states, seed, time);
@@ -44,16 +44,14 @@ impl Home {
             if existing.stream.created().nanos() >= entry.created.nanos() {
                 let (log, ..) = stream.end();
                 self.endings.add(id, log, Last::default());
-                return Ok(());
+                return Ok(Claimed::Alone);
             }
             self.registrar.remove(&entry.config.name);
             self.delete(&entry.config.name, b"", Vec::new());
         }
-        if !self.registrar.restore(entry) {
-            return Err("its subjects overlap with those of another stream");
-        }
+        let claimed = self.registrar.restore(entry)?;
         self.add(id, stream, None);
-        Ok(())
+        Ok(claimed)
     }
 
     pub(super) fn create(&mut self, entry: Entry) -> u32 {

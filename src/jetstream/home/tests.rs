@@ -1,6 +1,7 @@
 //! An account with clients and a disk: what the dialogues with nats-server do not show.
 
 mod bounds;
+mod meanwhile;
 
 use super::*;
 use crate::jetstream::api::ConsumerInfo;
@@ -226,6 +227,13 @@ impl World {
     fn ask(&mut self, subject: &str, payload: &str) -> Vec<String> {
         self.send(subject, "", payload);
         self.heard()
+    }
+
+    /// The answer to a request to the API.
+    fn answer(&mut self, subject: &str, body: &serde_json::Value) -> serde_json::Value {
+        let answers = self.ask(&format!("$JS.API.{subject}"), &body.to_string());
+        let answer = answers.iter().find_map(|one| one.strip_prefix("inbox|||"));
+        serde_json::from_str(answer.expect("an answer")).expect("JSON")
     }
 
     fn wait(&mut self, millis: u64) -> Vec<String> {

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub use read::{UnknownFields, read};
-pub use values::{Nanos, Time, base64, is_default};
+pub use values::{Nanos, Time, base64, is_default, read_time};
 
 /// The JSON of an answer.
 pub fn write(value: &impl Serialize) -> Vec<u8> {

@@ -7,6 +7,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
+/// Reads a time in RFC 3339. That has no years with a sign, at whose limits jiff may panic.
+pub fn read_time(text: &str) -> Option<Timestamp> {
+    let has_sign = text.starts_with(['+', '-']);
+    if has_sign { None } else { text.parse().ok() }
+}
+
 /// A duration in nanoseconds: Go's `time.Duration`. A request may contain a negative one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -105,7 +111,7 @@ impl<'de> Deserialize<'de> for Time {
                 if text.is_empty() {
                     return Ok(Time::default());
                 }
-                text.parse().map(Time).map_err(|_| {
+                read_time(text).map(Time).ok_or_else(|| {
                     let layout = "2006-01-02T15:04:05Z07:00";
                     E::custom(format!(
                         "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""

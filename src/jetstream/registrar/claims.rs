@@ -1,4 +1,4 @@
-//! The subjects that streams have claimed, none of which overlap.
+//! The subjects that streams have claimed. They overlap only after a crash.
 
 use crate::jetstream::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
 use crate::jetstream::patterns::{Comparison, Patterns};
@@ -32,7 +32,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims subjects that are known to be free.
+    /// Claims subjects that a stream had before, without a comparison.
     pub(super) fn put_back(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);

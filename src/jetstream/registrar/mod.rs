@@ -4,7 +4,7 @@
 //! One shard has the registrar, so two requests for one name or subject meet there. It answers what
 //! needs no log, and hands the rest to the home of the stream as an [`Order`].
 //!
-//! Invariant: no message is for two streams.
+//! Invariant: no request makes a message one for two streams. A crash can ([`Claimed::Shared`]).
 
 mod claims;
 
@@ -50,6 +50,15 @@ pub struct Entry {
     pub created: Time,
 }
 
+/// Whose subjects a stream has after a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claimed {
+    Alone,
+    /// Also those of another stream. One has taken subjects from the other, and a crash came before
+    /// both had written that. Both store these messages, until a client repeats its request.
+    Shared,
+}
+
 /// Bytes that streams have reserved with `max_bytes`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reserved {
@@ -92,18 +101,24 @@ impl Registrar {
         }
     }
 
-    /// Takes in a stream that was there before a restart. Returns whether its name and subjects
-    /// are free.
-    pub fn restore(&mut self, entry: Entry) -> bool {
+    /// Takes in a stream that was there before a restart.
+    ///
+    /// # Errors
+    /// If another stream has its name.
+    pub fn restore(&mut self, entry: Entry) -> Result<Claimed, &'static str> {
         let name = entry.config.name.clone();
-        let (subjects, comparison) = (&entry.config.subjects, Comparison::unlimited(&self.meter));
-        let is_free =
-            !self.streams.contains_key(&name) && self.claims.add(subjects, comparison).is_ok();
-        if is_free {
-            self.change_reservation(entry.config.storage, 0, reservation(&entry.config));
-            self.streams.insert(name, entry);
+        if self.streams.contains_key(&name) {
+            return Err("its name is that of another stream");
         }
-        is_free
+        let (subjects, comparison) = (&entry.config.subjects, Comparison::unlimited(&self.meter));
+        let mut claimed = Claimed::Alone;
+        if self.claims.add(subjects, comparison).is_err() {
+            self.claims.put_back(subjects);
+            claimed = Claimed::Shared;
+        }
+        self.change_reservation(entry.config.storage, 0, reservation(&entry.config));
+        self.streams.insert(name, entry);
+        Ok(claimed)
     }
 
     pub fn entry(&self, name: &str) -> Option<&Entry> {

@@ -5,6 +5,7 @@
 
 mod cron;
 
+use super::json::read_time;
 use crate::config::duration::parse_duration;
 use cron::Cron;
 use jiff::Timestamp;
@@ -26,7 +27,7 @@ impl Schedule {
     /// Reads a pattern. Only cron patterns have a time zone.
     pub fn read(pattern: &str, zone: Option<TimeZone>) -> Option<Schedule> {
         if let Some(time) = pattern.strip_prefix("@at ") {
-            let time: Timestamp = time.parse().ok().filter(|_| zone.is_none())?;
+            let time = read_time(time).filter(|_| zone.is_none())?;
             return Some(Schedule::At(nanos(time)));
         }
         if let Some(period) = pattern.strip_prefix("@every ") {
@@ -76,9 +77,9 @@ fn rounded(nanos: u64) -> u64 {
     (nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
 }
 
-/// Times before 1970 are over, like 1970.
+/// Times before 1970 are over, like 1970. Those after 2554 never come.
 fn nanos(time: Timestamp) -> u64 {
-    u64::try_from(time.as_nanosecond()).unwrap_or(0)
+    u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -31,6 +31,15 @@ impl Filter {
         filter
     }
 
+    /// This subject alone. A `*` or `>` in it is an ordinary token.
+    pub fn only(subject: &[u8]) -> Filter {
+        Filter {
+            patterns: vec![subject.into()],
+            is_literal: true,
+            bytes: subject.len(),
+        }
+    }
+
     pub fn is_all(&self) -> bool {
         self.patterns.is_empty()
     }
@@ -51,10 +60,11 @@ impl Filter {
     }
 
     pub fn matches(&self, subject: &[u8]) -> bool {
-        self.is_all()
-            || self
-                .patterns()
-                .any(|pattern| subject::matches(pattern, subject))
+        let matches = |pattern| subject::matches(pattern, subject);
+        match self.literal() {
+            Some(only) => only == subject,
+            None => self.is_all() || self.patterns().any(matches),
+        }
     }
 }
 

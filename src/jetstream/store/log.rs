@@ -133,7 +133,7 @@ impl Log {
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         let sequence = self.next;
         let id = self.subjects.add(message.subject, sequence);
-        self.count_subject_changes();
+        self.meter.count(self.subjects.take_steps());
         let segment = self.open_segment(record::message_bytes(message));
         let number = segment.number();
         let closed = segment.append(message, sequence, id);
@@ -171,12 +171,6 @@ impl Log {
             files.erasures.extend(place, self.changes);
         }
         Some(removed)
-    }
-
-    /// Removes the first message. `None` if the log is empty.
-    pub fn remove_oldest(&mut self) -> Option<Removed> {
-        let first = self.segments.first_from(0)?;
-        self.remove(first, Removal::Plain)
     }
 
     // ---------------------------------------------------------------------------------------------
@@ -245,6 +239,24 @@ impl Log {
             }
         }
         Found::End
+    }
+
+    /// Moves `before` back past `count` matching messages, or past all if there are fewer. Returns
+    /// whether it has arrived, and `count` is 0. If not, call again with the same values.
+    pub fn go_back(&self, before: &mut Sequence, count: &mut u64, filter: &Filter) -> bool {
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        for (sequence, entry) in self.segments.before(*before) {
+            if *count == 0 {
+                break;
+            }
+            if matches.is_over() {
+                return false;
+            }
+            *before = sequence;
+            *count -= u64::from(matches.includes(entry.subject()));
+        }
+        *count = 0;
+        true
     }
 
     /// How many messages match. `None`: not all are counted yet.
@@ -352,6 +364,11 @@ impl Log {
 
     /// The subjects that match, if few nodes must be visited for them.
     fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
+        if let Some(subject) = filter.literal() {
+            self.meter.count(price::NODE + subject.len());
+            found.extend(self.subjects.find(subject));
+            return true;
+        }
         let before = found.len();
         // Enough for any number of patterns without wildcards.
         let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
@@ -408,20 +425,13 @@ impl Log {
                 self.subjects.found(id, end, next);
             }
         }
-        self.count_subject_changes();
+        self.meter.count(self.subjects.take_steps());
         self.look_at(index);
         Some(Removed {
             sequence,
             subject: id,
             bytes,
         })
-    }
-
-    /// A node of the subjects that comes or goes costs more than one that is visited.
-    #[inline]
-    fn count_subject_changes(&mut self) {
-        let changes = std::mem::take(&mut self.subjects.changes);
-        self.meter.count(changes * 2 * price::NODE);
     }
 
     /// Counts a piece that was closed, so that its memory can be freed.

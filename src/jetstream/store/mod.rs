@@ -7,7 +7,7 @@
 //! How to use a [`Log`]
 //! - [`Log::append`] stores a message and returns its sequence. Whether it may be stored is for the
 //!   stream to say. Then the stream removes what its limits do not allow, with
-//!   [`Log::remove_oldest`] and [`Log::remove`].
+//!   [`Log::remove`].
 //! - [`Log::next`] finds messages by filter, [`Log::get`] reads one. The bytes may not be in
 //!   memory: then the answer is [`Lookup::Reading`], and the caller asks again in a later turn.
 //! - Whatever the stream says to the outside rests on a [`Position`]: the end of the log after the

@@ -379,6 +379,7 @@ impl Opening {
                 match log.segments.first_from(*range.start()) {
                     Some(sequence) if sequence <= *range.end() => {
                         log.forget(sequence);
+                        *range = sequence + 1..=*range.end();
                     }
                     _ => {
                         records.removed.pop_front();

@@ -15,6 +15,7 @@
 //!   after the removal of its last message.
 
 use super::Sequence;
+use crate::base::budget::price;
 use crate::base::key_map::KeyMap;
 use crate::base::key_table::KeyTable;
 use crate::base::keyed::Keyed;
@@ -61,8 +62,8 @@ pub(super) struct Subjects {
     emptied: u32,
     /// About the memory of the nodes.
     bytes: usize,
-    /// Nodes that have come or gone, since the log took this count.
-    pub(super) changes: usize,
+    /// Nodes that have come or gone, and are not paid for.
+    changes: usize,
 }
 
 #[derive(Debug)]
@@ -107,6 +108,13 @@ impl Subjects {
     /// The number of subjects with messages.
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    /// The work of changes since the last call. A node that comes or goes costs more than one that
+    /// is visited.
+    #[inline]
+    pub(super) fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.changes) * 2 * price::NODE
     }
 
     /// About their memory, without the lists of messages.

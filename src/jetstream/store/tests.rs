@@ -36,10 +36,7 @@ fn change(
             let message = model
                 .messages
                 .remove(if oldest { 0 } else { index as usize });
-            let removed = match oldest {
-                true => log.remove_oldest(),
-                false => log.remove(message.sequence, how),
-            };
+            let removed = log.remove(message.sequence, how);
             let removed = removed.expect("it is there");
             let mut name = Vec::new();
             log.subject_name(removed.subject, &mut name);

@@ -167,6 +167,11 @@ impl Log {
         }
         waves.submitted = changes;
         let removed = files.removed.take(first);
+        let is_too_long = |last: &Segment| last.content.end() as usize > self.segment_bytes_max;
+        if self.segments.back().is_some_and(is_too_long) {
+            // Waves with nothing but removals and skipped sequences would let it grow for ever.
+            self.open_segment(0);
+        }
         self.append_removed(&removed);
         let (next, last_time) = (self.next, self.last_time);
         let previous = self.segments.previous_of(self.segments.len() - 1);

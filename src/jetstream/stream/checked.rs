@@ -9,7 +9,7 @@ use super::{Publication, Stream};
 use crate::jetstream::json::Nanos;
 use crate::jetstream::store::{Filter, NewMessage, Sequence};
 use crate::protocol::headers as block;
-use crate::subject::{Pattern, Subject};
+use crate::subject::Subject;
 use std::borrow::Cow;
 
 /// A message that the stream takes.
@@ -106,7 +106,7 @@ impl Stream {
         }
         if let Some(rollup) = checked.rollup {
             let filter = match rollup {
-                Rollup::Subject => Filter::new(Pattern::new(subject)),
+                Rollup::Subject => Filter::only(subject),
                 Rollup::All => Filter::all(),
             };
             let purge = Purge::before(sequence, filter);

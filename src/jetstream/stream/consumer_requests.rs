@@ -14,6 +14,7 @@ use crate::jetstream::consumer::config::{
 use crate::jetstream::consumer::{Consumer, Interest, Moment, Status};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{self, Nanos, Time};
+use crate::jetstream::store::Sequence;
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;
@@ -28,9 +29,17 @@ const NAME_LENGTH: usize = 8;
 #[derive(Debug)]
 pub(super) struct Introduce {
     name: String,
-    is_new: bool,
+    change: Change,
     to: Box<[u8]>,
     answer: &'static str,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Created,
+    Updated,
+    /// With the next message.
+    Reset(Sequence),
 }
 
 impl Introduce {
@@ -41,10 +50,15 @@ impl Introduce {
             return Rest::More;
         }
         // The numbers are those before the first delivery.
-        let info = stream.shown_consumer(&self.name);
-        let payload = api::answer(self.answer, info.map(Some));
+        let info = stream.shown_consumer(&self.name).map(Some);
+        let payload = match self.change {
+            Change::Reset(reset_seq) => {
+                api::answer(self.answer, info.map(|info| Reset { info, reset_seq }))
+            }
+            Change::Created | Change::Updated => api::answer(self.answer, info),
+        };
         stream.answer(&self.to, b"", &payload);
-        if self.is_new {
+        if self.change == Change::Created {
             stream.consumers.start(&self.name);
         }
         Rest::Idle
@@ -129,7 +143,7 @@ impl Stream {
                 self.tell_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
                 api::answer(answer, Ok(Success::default()))
             }
-            _ => api::answer(answer, Ok(self.reset_consumer(request)?)),
+            _ => return self.reset_consumer(request),
         };
         match kind {
             Kind::ConsumerNames | Kind::ConsumerList | Kind::ConsumerInfo => {
@@ -218,13 +232,22 @@ impl Stream {
         if let Some(consumer) = self.consumers.get_mut(&config.name) {
             consumer.look_for_receiver(time, interest);
         }
+        let change = if is_new {
+            Change::Created
+        } else {
+            Change::Updated
+        };
+        self.introduce(config.name, change, request);
+        Ok(())
+    }
+
+    fn introduce(&mut self, name: String, change: Change, request: &Request<'_>) {
         self.begin(Job::Introduce(Box::new(Introduce {
-            name: config.name,
-            is_new,
+            name,
+            change,
             to: request.reply.into(),
             answer: request.call.answer,
         })));
-        Ok(())
     }
 
     fn change_consumer(
@@ -289,18 +312,18 @@ impl Stream {
         })
     }
 
-    fn reset_consumer(&mut self, request: &Request<'_>) -> Result<Reset, ApiError> {
+    fn reset_consumer(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         let wanted: ResetRequest = self.options(request)?;
         let (name, time) = (request.call.consumer, self.time);
         let from = (wanted.sequence > 0).then_some(wanted.sequence);
         let mut next = Err(errors::CONSUMER_NOT_FOUND);
-        self.tell_consumer(name, time, |consumer, log, _| {
+        self.tell_consumer(name, time, |consumer, log, outputs| {
             next = consumer.reset(from, log, time);
+            // The answer rests on it.
+            consumer.note(log, outputs);
         });
-        Ok(Reset {
-            reset_seq: next?,
-            info: Some(self.shown_consumer(name)?),
-        })
+        self.introduce(name.to_owned(), Change::Reset(next?), request);
+        Ok(())
     }
 
     fn surroundings(&self) -> Surroundings<'_> {

@@ -376,7 +376,7 @@ impl Lasts {
         } else {
             let mut name = Vec::new();
             stream.log.subject_name(subject, &mut name);
-            let only = Filter::new(Pattern::new(&name));
+            let only = Filter::only(&name);
             let (older, from) = self.older.take().unwrap_or((0, state.first));
             match stream.log.next(from, &only) {
                 Found::Message(sequence) if sequence <= self.up_to => {

@@ -139,7 +139,8 @@ impl Show {
         from = from.max(state.first);
         for _ in 0..STEPS {
             let is_complete = self.deleted.len() as u64 >= state.deleted();
-            if is_complete || self.deleted.len() >= DELETED_MAX {
+            // Messages that go behind the search make gaps that it never finds.
+            if is_complete || from > state.last || self.deleted.len() >= DELETED_MAX {
                 self.gaps_from = None;
                 return true;
             }

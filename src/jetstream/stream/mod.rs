@@ -48,9 +48,9 @@ use super::answers::{Answer, Answers};
 use super::api::Server;
 use super::config::{AccountLimits, Discard, Retention, StreamConfig};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
-use super::errors::ApiError;
+use super::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use super::json::{self, Time};
-use super::store::{Filter, Log, LogState, Position, Removal, Sequence};
+use super::store::{Log, LogState, Position, Removal, Sequence};
 use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::secrets::Secrets;
@@ -247,8 +247,12 @@ impl Stream {
     /// for all messages as soon as [`Stream::announce`] has answered.
     ///
     /// # Errors
-    /// If existing consumers ask for more than it allows them. Then nothing has changed.
+    /// If existing consumers ask for more than it allows them, or too much waits for the disk. Then
+    /// nothing has changed.
     pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
+        if self.is_disk_behind() {
+            return Err(STREAM_TOO_MANY_REQUESTS);
+        }
         let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
         self.consumers.check_limits(old, new)?;
         let old = std::mem::replace(&mut self.config, config);
@@ -262,9 +266,7 @@ impl Stream {
             self.jobs.push_back(Job::Trim);
         }
         if self.config.retention != old.retention {
-            let state = self.state();
-            let release = Release::new(Filter::all(), state.first, state.last);
-            self.jobs.push_back(Job::Release(release));
+            self.jobs.push_back(Job::Release(Release::all(&self.log)));
         }
         Ok(())
     }

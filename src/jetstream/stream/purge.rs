@@ -6,7 +6,7 @@ use crate::jetstream::api::{self, Purged};
 use crate::jetstream::config::{Retention, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
 use crate::jetstream::store::{
-    CHOSEN_SEQUENCE_MAX, Count, Filter, Found, Removal, Sequence, SubjectId,
+    CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence, SubjectId,
 };
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
@@ -16,10 +16,8 @@ pub(super) struct Purge {
     next: Sequence,
     /// Exclusive.
     end: Sequence,
-    /// So many of the newest ones stay. First all messages are counted, and those from `end` on.
-    keep: Option<(u64, [Count; 2])>,
-    /// How many may still go.
-    left: u64,
+    /// So many more before the end stay. First the end moves back past them.
+    keep: u64,
     purged: u64,
     /// The client that waits for the answer, and its type.
     to: Option<(Box<[u8]>, &'static str)>,
@@ -28,22 +26,26 @@ pub(super) struct Purge {
 impl Purge {
     /// A purge by request. `sequence` and `keep` are zero if they are not given.
     pub(super) fn new(
-        stream: &Stream,
+        stream: &mut Stream,
         filter: Filter,
         sequence: Sequence,
         keep: u64,
         to: (Box<[u8]>, &'static str),
     ) -> Purge {
-        let state = stream.state();
-        let end = match sequence {
-            0 => state.last + 1,
-            sequence => sequence,
-        };
+        let LogState { first, last, .. } = stream.state();
+        let next = sequence.min(CHOSEN_SEQUENCE_MAX);
+        if filter.is_all() && next > last + 1 {
+            // At once, so that messages that are stored meanwhile come after the skip.
+            stream.log.skip_to(next);
+        }
         Purge {
-            next: state.first,
-            end,
-            keep: (keep > 0).then(|| (keep, [state.first, end].map(Count::new))),
-            left: u64::MAX,
+            next: first,
+            end: if sequence == 0 {
+                last + 1
+            } else {
+                sequence.min(last + 1)
+            },
+            keep,
             purged: 0,
             to: Some(to),
             filter,
@@ -56,34 +58,29 @@ impl Purge {
             filter,
             next: 0,
             end: sequence,
-            keep: None,
-            left: u64::MAX,
+            keep: 0,
             purged: 0,
             to: None,
         }
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if let Some((keep, [all, newer])) = &mut self.keep {
-            // Those that came since the request do not count.
-            let newer = stream.log.count(newer, &self.filter);
-            let all = stream.log.count(all, &self.filter);
-            let Some((all, newer)) = all.zip(newer) else {
-                return Rest::More;
-            };
-            self.left = all.saturating_sub(newer).saturating_sub(*keep);
-            self.keep = None;
+        if self.keep > 0
+            && !stream
+                .log
+                .go_back(&mut self.end, &mut self.keep, &self.filter)
+        {
+            return Rest::More;
         }
         let mut slice = stream.slice_of_removals();
         while slice.goes_on(&stream.log) {
-            if self.left == 0 || self.next >= self.end {
+            if self.next >= self.end {
                 return self.finish(stream);
             }
             match stream.log.next(self.next, &self.filter) {
                 Found::Message(sequence) if sequence < self.end => {
                     stream.remove(sequence, Removal::Plain, Why::Purge);
                     self.next = sequence + 1;
-                    self.left -= 1;
                     self.purged += 1;
                 }
                 Found::More(next) => {
@@ -98,10 +95,6 @@ impl Purge {
 
     fn finish(&mut self, stream: &mut Stream) -> Rest {
         if let Some((to, answer)) = self.to.take() {
-            let next = self.end.min(CHOSEN_SEQUENCE_MAX);
-            if self.filter.is_all() && next > stream.state().last + 1 {
-                stream.log.skip_to(next);
-            }
             let purged = Purged {
                 success: true,
                 purged: self.purged,
@@ -164,6 +157,11 @@ impl Release {
             next: first,
             last,
         }
+    }
+
+    pub(super) fn all(log: &Log) -> Release {
+        let state = log.state();
+        Release::new(Filter::all(), state.first, state.last)
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {

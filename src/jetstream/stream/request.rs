@@ -39,6 +39,9 @@ impl Stream {
             }
             Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
             _ if is_too_busy && may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
+            _ if saves_state(kind) && self.is_disk_behind() => {
+                Err(errors::STREAM_TOO_MANY_REQUESTS)
+            }
             Kind::StreamInfo => self.show(request),
             Kind::StreamPurge => self.purge(request),
             Kind::MessageGet => self.get(request),
@@ -175,9 +178,18 @@ impl Stream {
 fn may_wait(request: &Request<'_>) -> bool {
     match request.call.kind {
         Kind::StreamInfo => json::has_options(request.body),
-        Kind::StreamPurge | Kind::MessageGet | Kind::ConsumerCreate | Kind::DurableCreate => true,
+        Kind::StreamPurge | Kind::MessageGet | Kind::ConsumerReset => true,
+        Kind::ConsumerCreate | Kind::DurableCreate => true,
         _ => false,
     }
+}
+
+/// Whether a request adds a whole state of a consumer to the log, which may be large.
+fn saves_state(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::ConsumerCreate | Kind::DurableCreate | Kind::ConsumerPause | Kind::ConsumerReset
+    )
 }
 
 fn check_level(request: &Request<'_>) -> Result<(), ApiError> {

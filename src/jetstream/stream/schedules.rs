@@ -14,11 +14,11 @@ use super::{Publication, Stream};
 use crate::base::budget::price;
 use crate::jetstream::config::{StreamConfig, overlap};
 use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::Time;
+use crate::jetstream::json::{Time, read_time};
 use crate::jetstream::schedule::Schedule;
 use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored};
 use crate::protocol::headers;
-use crate::subject::{Pattern, Subject, is_pedantic_publish};
+use crate::subject::{Subject, is_pedantic_publish};
 use jiff::tz::TimeZone;
 
 /// What the headers of a scheduled message say.
@@ -196,7 +196,7 @@ impl Stream {
     /// Takes in what a message says of the schedule that has published it, after a restart.
     pub(super) fn remember_schedule(&mut self, stored: &Wishes<'_>) {
         let next = stored.get(Name::ScheduleNext).and_then(|next| {
-            let next: jiff::Timestamp = std::str::from_utf8(next).ok()?.parse().ok()?;
+            let next = read_time(std::str::from_utf8(next).ok()?)?;
             u64::try_from(next.as_nanosecond()).ok()
         });
         let scheduler = stored.get(Name::Scheduler).unwrap_or_default();
@@ -211,9 +211,9 @@ impl Stream {
     /// Removes a schedule that has published its last message, or that a client ends.
     pub(super) fn end_schedule(&mut self, wishes: &Wishes<'_>) {
         if wishes.get(Name::ScheduleNext) == Some(b"purge")
-            && let Some(scheduler) = wishes.get(Name::Scheduler).and_then(Pattern::new)
+            && let Some(scheduler) = wishes.get(Name::Scheduler)
         {
-            let purge = Purge::before(self.state().last + 1, Filter::new([scheduler]));
+            let purge = Purge::before(self.state().last + 1, Filter::only(scheduler));
             self.begin(Job::Purge(Box::new(purge)));
         }
     }

@@ -28,13 +28,6 @@ impl World {
             .concat()
     }
 
-    /// The answer to a request to the API.
-    fn answer(&mut self, subject: &str, body: &Value) -> Value {
-        let answers = self.ask(&format!("$JS.API.{subject}"), &body.to_string());
-        let answer = answers.iter().find_map(|one| one.strip_prefix("inbox|||"));
-        serde_json::from_str(answer.expect("an answer")).expect("JSON")
-    }
-
     /// Does all work for a request. Returns the steps of its longest slice, and of all together.
     fn steps_of(&mut self, subject: &str, body: &str) -> (usize, usize) {
         self.home.take_steps();
@@ -386,4 +379,89 @@ fn an_account_with_deep_subjects_leaves_others_room_for_their_index() {
     assert!(!other.ask("a.1", "").concat().contains("error"));
     drop(other);
     assert_eq!(capacity.index.used(), 0);
+}
+
+#[test]
+fn a_rollup_takes_wildcards_in_its_subject_as_they_are() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","allow_rollup_hdrs":true"#);
+    world.ask("a.other", "");
+    let rollup = headers(&["Nats-Rollup: sub".to_owned()]);
+    for subject in ["a.*", "a.>", "a.>.b"].repeat(2) {
+        world.send(subject, &rollup, "");
+    }
+    assert!(world.info().contains(r#""messages":4,"#));
+}
+
+#[test]
+fn the_largest_batches_do_not_overflow_their_sum() {
+    let mut world = World::with_subjects(0, |_| String::new());
+    world.create_consumer("");
+    let pull = json!({"batch": i64::MAX, "expires": 1_000_000}).to_string();
+    for _ in 0..3 {
+        world.send("$JS.API.CONSUMER.MSG.NEXT.S.c", "", &pull);
+    }
+    assert_eq!(world.wait(1000).len(), 3);
+    world.ask("a.1", "hello");
+    let heard = world.ask(
+        "$JS.API.CONSUMER.MSG.NEXT.S.c",
+        r#"{"batch":1,"no_wait":true}"#,
+    );
+    assert!(heard.concat().contains("hello"), "{heard:?}");
+}
+
+#[test]
+fn last_messages_are_delivered_with_the_highest_sequences() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(&format!(r#","first_seq":{}"#, i64::MAX));
+    for (subject, payload) in [("a.1", "old"), ("a.1", "one"), ("a.2", "two")] {
+        world.ask(subject, payload);
+    }
+    world.create_consumer(r#","deliver_policy":"last_per_subject","filter_subject":"a.*""#);
+    let heard = world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", r#"{"batch":2}"#);
+    assert!(matches!(&heard[..], [one, two] if one.ends_with("one") && two.ends_with("two")));
+}
+
+#[test]
+fn extreme_times_do_no_harm() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","allow_msg_schedules":true,"allow_rollup_hdrs":true"#);
+    let at = |time| {
+        headers(&[format!(
+            "Nats-Schedule: @at {time}\r\nNats-Schedule-Target: a.2"
+        )])
+    };
+    world.send("a.1", &at("2999-01-01T00:00:00Z"), "");
+    world.wait(1000);
+    assert!(world.info().contains(r#""last_seq":1,"#));
+
+    let earliest = "-009999-01-02T01:59:58.5Z";
+    world.send("a.1", &at(earliest), "");
+    assert!(world.heard().concat().contains("pattern is invalid"));
+    let answer = world.answer("STREAM.MSG.GET.S", &json!({"start_time": earliest}));
+    assert_eq!(answer["error"]["err_code"], 10025, "{answer}");
+}
+
+#[test]
+fn states_are_refused_while_the_disk_is_behind() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream("");
+    world.create_consumer("");
+    world.is_disk_idle = true;
+    let large = "x".repeat(1 << 20);
+    for _ in 0..64 {
+        world.send("a.1", "", &large);
+    }
+    let consumer = json!({"stream_name": "S", "config": {"durable_name": "d"}});
+    for (subject, body) in [
+        ("CONSUMER.CREATE.S.d", consumer),
+        ("CONSUMER.PAUSE.S.c", json!({})),
+        ("CONSUMER.RESET.S.c", json!({})),
+        ("STREAM.UPDATE.S", json!({"name": "S", "subjects": ["a.>"]})),
+    ] {
+        world.send(&format!("$JS.API.{subject}"), "", &body.to_string());
+    }
+    world.is_disk_idle = false;
+    let heard = world.heard().concat();
+    assert_eq!(heard.matches(r#""err_code":10167"#).count(), 4);
 }

@@ -407,6 +407,26 @@ fn a_lying_disk_causes_no_wrong_message() {
 }
 
 #[test]
+fn waves_without_messages_let_no_file_grow_for_ever() {
+    let mut run = Run::new(1);
+    run.log.set_segment_bytes_max(1000);
+    for _ in 0..200 {
+        run.model.last = run.log.skip();
+        run.remember();
+        run.log.flush();
+        run.settle();
+        assert!(
+            run.log
+                .segments
+                .iter()
+                .all(|segment| segment.content.end() < 1100)
+        );
+    }
+    run.disk.crash();
+    run.recover_and_compare();
+}
+
+#[test]
 fn erased_messages_leave_no_bytes() {
     let mut run = Run::new(1);
     let secrets = [&b"the first secret"[..], b"the second secret"];
