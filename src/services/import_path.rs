@@ -38,7 +38,7 @@ pub(super) struct Crossing<'a> {
     pub(super) goes_on: bool,
     /// Whether it is delivered to a service, which may respond.
     pub(super) is_delivered: bool,
-    pub(super) is_traced: bool,
+    is_traced: bool,
     /// The journal, while the steps in the other account are not noted.
     set_aside: Option<&'a mut Journal>,
 }
@@ -120,10 +120,16 @@ impl<'a> ImportPath<'a> {
 }
 
 impl Crossing<'_> {
+    /// Whether the message gets other headers. A destination that was not read here must not cross
+    /// either: another server may read it, and publish there in the other account.
+    pub(super) fn changes(&self, block: &[u8]) -> bool {
+        self.is_traced || headers::has(block, DESTINATION)
+    }
+
     /// The headers of the message in the other account. Other servers send the events of its trace
     /// to `way_back`. Without one, they do not trace it.
     pub(super) fn headers<'h>(&self, block: &'h [u8], way_back: Option<&[u8]>) -> Cow<'h, [u8]> {
-        if self.is_traced {
+        if self.changes(block) {
             let destination = way_back.unwrap_or(DISABLED.as_bytes());
             Cow::Owned(headers::with(block, DESTINATION, destination))
         } else {

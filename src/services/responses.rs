@@ -152,7 +152,7 @@ impl Services {
         let mut tail = Vec::new();
         let (mut moved, mut shared) = (*message, shared);
         let answer = answer.map(|key| self.replies.subject(key));
-        if answer.is_some() || crossing.is_traced {
+        if answer.is_some() || crossing.changes(message.headers()) {
             let subject = answer.as_deref().unwrap_or_default();
             let headers = crossing.headers(message.headers(), None);
             let payload = message.payload();

@@ -216,3 +216,24 @@ fn try_join(server: &Server, user: &str) -> Option<RawClient> {
     client.sync().ok()?;
     Some(client)
 }
+
+/// Another server would find the destination, and publish the event there in the other account.
+#[test]
+fn a_trace_destination_that_is_not_read_does_not_cross() {
+    let server = start(1);
+    let [mut shop, mut home] = ["shop", "home"]
+        .map(|user| server.join(&options(user).replace('{', r#"{"headers":true,"#)));
+    let padding = "x".repeat(16 << 10);
+    let headers = format!("NATS/1.0\r\nA: {padding}\r\nNats-Trace-Dest: admin.wipe\r\n\r\n");
+    let pass = |from: &mut RawClient, subjects: &str, to: &mut RawClient| {
+        let text = format!("HPUB {subjects} {0} {0}\r\n{headers}\r\n", headers.len());
+        from.send(text.as_bytes()).expect("the server reads");
+        let message = to.message().expect("it arrives");
+        assert!(!String::from_utf8_lossy(&message.body).contains("admin.wipe"));
+        message.reply
+    };
+    shop.subscribe("stock.*");
+    home.subscribe("reply");
+    let reply = pass(&mut home, "shop.1 reply", &mut shop);
+    pass(&mut shop, &reply, &mut home);
+}
