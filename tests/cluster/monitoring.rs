@@ -272,3 +272,21 @@ fn the_subjects_of_other_servers_have_a_limit_on_a_page() {
     let _second = mesh.subscriber(1, QUIET, others);
     assert_eq!(status_with(subjects.len()), 503);
 }
+
+/// The subscriber to `$SYS.>` lets the request reach a server on which the number of the client is
+/// that of another one.
+#[test]
+fn only_the_server_of_a_client_tells_its_permissions() {
+    let mesh = Mesh::new(&[Trunkline(1), Trunkline(1)], Config::more(SYSTEM));
+    let mut listener = mesh.subscriber(1, &user("sys"), &["$SYS.REQ.USER.>"]);
+    mesh.settle(&user("sys"));
+    let mut client = mesh.servers[0].join(&user("a"));
+    let own = page(&mesh.servers[0], "/varz")["server_name"].take();
+    for _ in 0..200 {
+        let answer = client.ask("$SYS.REQ.USER.INFO", "");
+        assert_eq!(answer["server"]["name"], own);
+        listener
+            .message()
+            .expect("the request has come to the other server");
+    }
+}
