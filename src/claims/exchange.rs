@@ -4,6 +4,7 @@ use super::checks::{check_info, check_subject, has_wildcards, is_contained};
 use super::issues::Issues;
 use super::token::Token;
 use crate::base::go_text::go_quote;
+use crate::subject::covers;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error};
 use serde_json::Value;
@@ -234,7 +235,8 @@ impl Import {
             (Some(Kind::Service), to) if !to.is_empty() => to,
             _ => &self.subject,
         };
-        if !is_contained(wanted, &token.claims.subject) {
+        // Stricter than nats-server's library, for which a token for `a.*` allows `a.>`.
+        if !covers(token.claims.subject.as_bytes(), wanted.as_bytes()) {
             issues.error(format!(
                 "activation token import subject {} doesn't match import {subject}",
                 go_quote(&token.claims.subject)

@@ -232,6 +232,35 @@ fn mistakes_of_accounts_are_found() {
 }
 
 #[test]
+fn an_activation_for_one_token_does_not_allow_several() {
+    let (exporter, importer) = (KeyPair::new_account(), KeyPair::new_account());
+    let allowed = json!({"subject": "data.*", "kind": "stream"});
+    let activation = token(&exporter, &importer, "activation", allowed, json!({}));
+    for (subject, is_allowed) in [("data.*", true), ("data.a", true), ("data.>", false)] {
+        let from = exporter.public_key();
+        let import =
+            json!({"account": from, "subject": subject, "type": "stream", "token": activation});
+        let nats = json!({"imports": [import]});
+        let text = token(
+            &KeyPair::new_operator(),
+            &importer,
+            "account",
+            nats,
+            json!({}),
+        );
+        let issues = Token::account(&text)
+            .expect("a token")
+            .issues(NOW)
+            .to_string();
+        assert_eq!(
+            !issues.contains("doesn't match import"),
+            is_allowed,
+            "{issues}"
+        );
+    }
+}
+
+#[test]
 fn revocations_count_up_to_their_time() {
     let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
     let nats = json!({"revocations": {"UX": 100, "*": 50}});

@@ -403,7 +403,7 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     };
     let transform = Transform::compile_strict(remote, &numbered(&local));
     let transform = transform.map_err(|error| failed(&error))?;
-    if matches!(wanted.kind, ImportKind::Service { .. }) && transform.reverse().is_none() {
+    if transform.reverse().is_none() {
         return Err(failed(&"it cannot be turned round"));
     }
     let pattern = unnumbered(&local);
