@@ -3,7 +3,7 @@
 //! *Control path.* Pure. `subject` does not check for white space, because clients cannot send any
 //! in a subject.
 
-use crate::subject::Pattern;
+use crate::subject::{Pattern, has_white_space};
 
 /// nats-server's `IsValidSubject`: no token is empty or has white space, and `>` is only at the
 /// end.
@@ -17,8 +17,7 @@ pub(crate) fn is_literal(text: &str) -> bool {
 }
 
 fn pattern(text: &str) -> Option<Pattern<'_>> {
-    let is_blank = |byte: u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | b'\x0c');
-    if text.len() > SUBJECT_BYTES_MAX || text.bytes().any(is_blank) {
+    if text.len() > SUBJECT_BYTES_MAX || has_white_space(text.as_bytes()) {
         return None;
     }
     Pattern::new(text.as_bytes())

@@ -52,7 +52,7 @@ use crate::interest::{
     Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
 };
 use crate::mesh::Mesh;
-use crate::subject::{Pattern, PatternSet};
+use crate::subject::{Pattern, PatternSet, has_white_space};
 use delivering::Scratch;
 use observed::Observed;
 use std::collections::BTreeSet;
@@ -283,7 +283,7 @@ impl Router {
 
     /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
     pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        let is_plain = !subject.iter().any(u8::is_ascii_whitespace);
+        let is_plain = !has_white_space(subject);
         is_plain && self.is_heard(Scope::published(account), subject, &mut Memo::default())
     }
 

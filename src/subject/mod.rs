@@ -173,6 +173,18 @@ pub fn is_pedantic_publish(bytes: &[u8]) -> bool {
     tokens(bytes).all(|token| !token.is_empty() && token != b"*" && token != b">")
 }
 
+/// Whether a text has white space. In a subject, that would begin another word or line of the
+/// protocol. Subjects from a control line have none, but those from JSON or a header may.
+pub fn has_white_space(bytes: &[u8]) -> bool {
+    bytes.iter().any(u8::is_ascii_whitespace)
+}
+
+/// Whether the server may publish to a subject that no control line has brought: it has no
+/// wildcards and no white space, and is not longer than any other subject.
+pub fn is_publishable(bytes: &[u8]) -> bool {
+    is_short_enough(bytes) && is_pedantic_publish(bytes) && !has_white_space(bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,6 @@
 
 use crate::base::encoding::{ACCEPT_ENCODING, Encoding};
 use crate::base::limits::TRACE_HEADERS_BYTES_MAX;
-use crate::subject;
 use memchr::memmem::Finder;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -90,14 +89,6 @@ impl TraceRequest {
     fn first(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.first().map(String::as_str)
     }
-}
-
-/// Whether a subject from a header may be published to: it has no wildcards and no white space, and
-/// is not longer than any other subject.
-pub fn is_publishable(subject: &[u8]) -> bool {
-    subject::is_short_enough(subject)
-        && subject::is_pedantic_publish(subject)
-        && !subject.iter().any(u8::is_ascii_whitespace)
 }
 
 /// Whether only the server may publish to a subject. `is_system`: in the system account.

@@ -13,7 +13,7 @@ use crate::jetstream::errors::{
 use crate::jetstream::json::Nanos;
 use crate::jetstream::patterns::{self, Comparison, Patterns};
 use crate::jetstream::store::CHOSEN_SEQUENCE_MAX;
-use crate::subject::{Pattern, intersection, is_subset};
+use crate::subject::{Pattern, has_white_space, intersection, is_subset};
 
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -280,8 +280,7 @@ pub fn overlap(left: &str, right: &str) -> bool {
 }
 
 pub(super) fn is_valid(subject: &str) -> bool {
-    let has_space = subject.contains([' ', '\t', '\r', '\n', '\u{c}']);
-    !has_space && Pattern::new(subject.as_bytes()).is_some()
+    !has_white_space(subject.as_bytes()) && Pattern::new(subject.as_bytes()).is_some()
 }
 
 /// Whether a period is set, but shorter than the server's timers.

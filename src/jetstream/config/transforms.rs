@@ -82,7 +82,7 @@ pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
     if subjects.any(|subject| overlap(destination, subject)) {
         return refuse("stream configuration for republish destination forms a cycle");
     }
-    if !destination.is_empty() && Transform::compile(source, destination).is_err() {
+    if !destination.is_empty() && Transform::compile_mapping(source, destination).is_err() {
         return refuse(&format!(
             "stream configuration for republish with transform from '{source}' to \
              '{destination}' not valid"

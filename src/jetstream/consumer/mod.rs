@@ -93,7 +93,8 @@ pub struct Consumer {
     stream: Box<str>,
     name: Box<str>,
     config: Box<ConsumerConfig>,
-    releases: bool,
+    /// As [`ParentStream::releases`].
+    pub releases: bool,
     message_bytes_max: u64,
     waits: AckWaits,
     /// Sampled acks in percent, and how far the next one is.

@@ -151,7 +151,9 @@ impl Rate {
     }
 
     fn ready_at(&self, size: u64, now: Now) -> Now {
-        let behind = self.even.since(now) + time_for(size, self.bytes_per_second);
+        // A message that is larger than the burst would never fit.
+        let own = time_for(size, self.bytes_per_second).min(self.burst);
+        let behind = self.even.since(now) + own;
         now.after(behind.saturating_sub(self.burst))
     }
 

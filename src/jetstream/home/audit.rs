@@ -79,7 +79,7 @@ impl Audits {
 
 /// Whether an answer is for a request that may be reported.
 pub(super) fn is_ticket(to: &[u8]) -> bool {
-    to.starts_with(TICKET)
+    to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
 }
 
 impl Home {

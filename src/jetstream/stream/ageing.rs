@@ -134,7 +134,7 @@ impl Stream {
             payload: b"",
         };
         // It replaces a message, so it needs no room. Without a marker the message just ends.
-        let _ = self.accept(&marker, &Room::UNLIMITED, Origin::Stream);
+        let _ = self.accept(&marker, &Room::UNLIMITED, Origin::Marker);
     }
 }
 

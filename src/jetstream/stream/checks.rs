@@ -29,8 +29,10 @@ pub(super) struct Examination<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     Client,
-    /// A delete marker, or a scheduled message that is due.
-    Stream,
+    /// A scheduled message that is due.
+    Schedule,
+    /// A delete marker. Its subject is that of a stored message, so it is transformed already.
+    Marker,
 }
 
 /// Which older messages a message replaces.

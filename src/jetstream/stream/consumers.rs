@@ -153,6 +153,15 @@ impl Consumers {
         self.readers.insert(key, &filter);
     }
 
+    /// The stream has another retention.
+    pub(super) fn set_releases(&mut self, releases: bool) {
+        for key in self.names.values() {
+            if let Some(entry) = self.entries.get_mut(*key) {
+                entry.consumer.releases = releases;
+            }
+        }
+    }
+
     /// Lets a new consumer deliver.
     pub(super) fn start(&mut self, name: &str) {
         let key = self.names.get(name).copied();

@@ -1,7 +1,7 @@
 //! Direct gets: messages as they are, with their origin in headers.
 
 use super::Stream;
-use super::get::{Search, filter, nanos};
+use super::get::{Search, filter, nanos, still_matches};
 use super::job::{Rest, Slice};
 use crate::base::budget::price;
 use crate::jetstream::api::MessageRequest;
@@ -52,6 +52,8 @@ struct Lasts {
     at: u32,
     are_all: bool,
     subjects: Vec<SubjectId>,
+    /// The end of the log when these were found.
+    listed_at: Position,
     /// The last message found so far of the subject at the end of `subjects`, where newer ones lie
     /// beyond `up_to`, and where the search for it goes on.
     older: Option<(Sequence, Sequence)>,
@@ -307,6 +309,7 @@ impl Lasts {
             batch: if batch == 0 { u64::MAX } else { batch },
             at: 0,
             subjects: Vec::new(),
+            listed_at: stream.log.end(),
             older: None,
             found: VecDeque::new(),
             is_sorted: false,
@@ -324,9 +327,13 @@ impl Lasts {
                     }
                     let (at, found) = (&mut self.at, &mut self.subjects);
                     self.are_all = stream.log.subjects(&self.filter, at, found);
+                    self.listed_at = stream.log.end();
                     continue;
                 };
-                let state = stream.log.subject_state(subject);
+                let log = &stream.log;
+                let is_it =
+                    log.end() == self.listed_at || still_matches(subject, &self.filter, log);
+                let state = log.subject_state(subject).filter(|_| is_it);
                 if state.is_none_or(|state| self.look_at(subject, state, stream)) {
                     self.subjects.pop();
                 }

@@ -2,6 +2,7 @@
 
 use super::Stream;
 use super::job::Rest;
+use crate::base::budget::price;
 use crate::jetstream::api::{self, MessageRequest, MessageShown};
 use crate::jetstream::errors::NO_MESSAGE_FOUND;
 use crate::jetstream::json::Time;
@@ -82,6 +83,8 @@ impl Search {
                 if !are_all {
                     return Found::More(0);
                 }
+                let last_of =
+                    |id: &SubjectId| last_of(id).filter(|_| still_matches(*id, filter, log));
                 if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
                     (*at, *subjects, *restarts) = (0, Vec::new(), *restarts - 1);
                     return Found::More(0);
@@ -92,6 +95,15 @@ impl Search {
             Search::Nothing => Found::End,
         }
     }
+}
+
+/// Whether a subject that an earlier slice has found matches. Another one may have its id by now.
+pub(super) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
+    let mut name = Vec::new();
+    log.subject_name(id, &mut name);
+    let each = price::NODE + name.len() / price::SUBJECT_BYTES;
+    log.meter.count(filter.patterns().len() * each);
+    filter.matches(&name)
 }
 
 /// The messages of a subject or pattern; `None` if it is neither.

@@ -1,7 +1,7 @@
 //! What requests show of a stream.
 
 use super::Stream;
-use super::get::filter;
+use super::get::{filter, still_matches};
 use super::job::{Job, Rest};
 use crate::base::budget::price;
 use crate::jetstream::api::Lost;
@@ -172,7 +172,9 @@ impl Show {
                 self.are_all = stream.log.subjects(filter, &mut self.at, &mut self.found);
                 continue;
             };
-            if let Some(state) = stream.log.subject_state(id) {
+            if let Some(state) = stream.log.subject_state(id)
+                && still_matches(id, filter, &stream.log)
+            {
                 stream.log.subject_name(id, &mut name);
                 stream.log.meter.count(price::LOOK_UP + name.len());
                 let name = String::from_utf8_lossy(&name).into_owned();

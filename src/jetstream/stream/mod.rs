@@ -50,7 +50,7 @@ use super::config::{AccountLimits, Discard, Retention, StreamConfig};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
 use super::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use super::json::{self, Time};
-use super::store::{Log, LogState, Position, Removal, Sequence};
+use super::store::{Filter, Log, LogState, Position, Removal, Sequence};
 use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::secrets::Secrets;
@@ -266,7 +266,10 @@ impl Stream {
             self.jobs.push_back(Job::Trim);
         }
         if self.config.retention != old.retention {
-            self.jobs.push_back(Job::Release(Release::all(&self.log)));
+            self.consumers.set_releases(self.parent().releases);
+            let state = self.state();
+            let release = Release::new(Filter::all(), state.first, state.last);
+            self.jobs.push_back(Job::Release(release));
         }
         Ok(())
     }

@@ -176,7 +176,10 @@ impl Stream {
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         self.log.meter.count(self.rewrites.price(message.subject));
-        let stored = self.rewrites.stored(message.subject, &mut self.names);
+        let stored = match origin {
+            Origin::Marker => None,
+            _ => self.rewrites.stored(message.subject, &mut self.names),
+        };
         let mut message = *message;
         if let Some(subject) = stored.as_deref().and_then(Subject::new) {
             message.subject = subject;

@@ -6,7 +6,7 @@ use crate::jetstream::api::{self, Purged};
 use crate::jetstream::config::{Retention, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
 use crate::jetstream::store::{
-    CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence, SubjectId,
+    CHOSEN_SEQUENCE_MAX, Filter, Found, LogState, Removal, Sequence, SubjectId,
 };
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
@@ -157,11 +157,6 @@ impl Release {
             next: first,
             last,
         }
-    }
-
-    pub(super) fn all(log: &Log) -> Release {
-        let state = log.state();
-        Release::new(Filter::all(), state.first, state.last)
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {

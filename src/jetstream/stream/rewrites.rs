@@ -8,7 +8,7 @@ use crate::jetstream::config::StreamConfig;
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{NewMessage, Sequence};
 use crate::protocol::headers;
-use crate::subject::{Subject, Transform, is_pedantic_publish};
+use crate::subject::{Subject, Transform, is_publishable};
 
 /// The transforms of a stream.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl Stream {
         let to = transform.apply(subject, &mut below(&mut self.names))?;
         let previous = self.log.subject(subject);
         // nats-server suppresses messages with other subjects too.
-        (Subject::new(&to).is_some() && is_pedantic_publish(&to)).then(|| Republished {
+        is_publishable(&to).then(|| Republished {
             to,
             previous: previous.map_or(0, |(_, state)| state.last),
         })

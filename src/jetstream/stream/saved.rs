@@ -12,12 +12,12 @@
 use super::headers::{Name, Wishes};
 use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
-use super::purge::{Release, TrimSubjects};
+use super::purge::TrimSubjects;
 use super::room::REMOVED_AT_ONCE;
 use super::{Moment, Stream};
 use crate::base::budget::price;
 use crate::jetstream::api::Server;
-use crate::jetstream::config::{Retention, StreamConfig};
+use crate::jetstream::config::StreamConfig;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::consumer::{Consumer, ConsumerState};
 use crate::jetstream::json::{self, Time, UnknownFields};
@@ -79,23 +79,14 @@ impl Stream {
         };
         stream.jobs.push_back(Job::Remember(remember));
         stream.is_remembering = true;
-        stream.resume_removals();
-        Some(stream)
-    }
-
-    /// The server may have ended in the middle of removals. But damage may have cost a consumer, or
-    /// brought messages back, and that must not cost other messages.
-    fn resume_removals(&mut self) {
-        if self.log.damage().is_some() {
-            return;
-        }
-        if self.config.max_msgs_per_subject > 0 {
-            self.jobs
+        // The server may have ended while it applied this limit. But damage may have brought
+        // messages back, and that must not cost other messages.
+        if stream.config.max_msgs_per_subject > 0 && stream.log.damage().is_none() {
+            stream
+                .jobs
                 .push_back(Job::TrimSubjects(TrimSubjects::default()));
         }
-        if self.config.retention == Retention::Interest {
-            self.jobs.push_back(Job::Release(Release::all(&self.log)));
-        }
+        Some(stream)
     }
 
     /// Whether all ids are read again, so that duplicates are noticed, and the messages for each

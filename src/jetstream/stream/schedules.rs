@@ -18,7 +18,7 @@ use crate::jetstream::json::{Time, read_time};
 use crate::jetstream::schedule::Schedule;
 use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored};
 use crate::protocol::headers;
-use crate::subject::{Subject, is_pedantic_publish};
+use crate::subject::{Subject, is_publishable};
 use jiff::tz::TimeZone;
 
 /// What the headers of a scheduled message say.
@@ -107,7 +107,7 @@ impl<'a> Order<'a> {
             let other = std::str::from_utf8(other).unwrap_or_default();
             config.subjects.iter().any(|own| overlap(own, other))
         };
-        let is_other = |other: &[u8]| is_subject(other) && other != subject;
+        let is_other = |other: &[u8]| is_publishable(other) && other != subject;
         if !is_other(self.target) {
             return Err(errors::MESSAGE_SCHEDULES_TARGET_INVALID);
         }
@@ -157,10 +157,6 @@ impl<'a> Order<'a> {
         block.extend_from_slice(b"\r\n");
         block
     }
-}
-
-fn is_subject(subject: &[u8]) -> bool {
-    Subject::new(subject).is_some() && is_pedantic_publish(subject)
 }
 
 /// Checks the schedule of a message, if it has one. Returns whether it has.
@@ -267,7 +263,8 @@ impl Stream {
             true => order.schedule.next(due, self.time.wall),
             false => None,
         };
-        let Some(target) = Subject::new(order.target) else {
+        let Some(target) = Subject::new(order.target).filter(|_| is_publishable(order.target))
+        else {
             self.schedules.removed(sequence);
             return Rest::Idle;
         };
@@ -285,7 +282,7 @@ impl Stream {
             .count(price::SCHEDULE + 2 * payload.len() / price::COPIED);
         if !self.is_disk_behind() {
             // Without room this time is left out. A schedule for one time is tried again.
-            let _ = self.accept(&message, room, Origin::Stream);
+            let _ = self.accept(&message, room, Origin::Schedule);
         }
         Rest::Idle
     }

@@ -12,7 +12,8 @@ use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::reply::{ErrorReply, quoted};
 use crate::session::role::Context;
-use crate::tracing::request::{DESTINATION, DISABLED, TraceRequest, is_publishable};
+use crate::subject::is_publishable;
+use crate::tracing::request::{DESTINATION, DISABLED, TraceRequest};
 use crate::tracing::{Connection, Traced};
 use bytes::Bytes;
 

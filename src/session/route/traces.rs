@@ -12,7 +12,8 @@ use crate::protocol::reply::quoted;
 use crate::protocol::route::Groups;
 use crate::router::Unwatched;
 use crate::session::role::Context;
-use crate::tracing::request::{TraceRequest, is_publishable, is_server_subject};
+use crate::subject::is_publishable;
+use crate::tracing::request::{TraceRequest, is_server_subject};
 use crate::tracing::{Connection, Traced};
 use bytes::Bytes;
 

@@ -9,7 +9,7 @@ use crate::jetstream::config::{Retention, is_asset_name};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::Nanos;
 use crate::jetstream::patterns::{self, Comparison, Patterns};
-use crate::subject::{Pattern, covers};
+use crate::subject::{Pattern, covers, has_white_space};
 
 const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
 const METADATA_BYTES_MAX: usize = 128 * 1024;
@@ -303,8 +303,7 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
 }
 
 fn is_subject(bytes: &[u8]) -> bool {
-    let is_blank = |byte: &u8| b" \t\r\n\x0c".contains(byte);
-    !bytes.iter().any(is_blank) && Pattern::new(bytes).is_some()
+    !has_white_space(bytes) && Pattern::new(bytes).is_some()
 }
 
 /// Each policy needs its own start, and no other.

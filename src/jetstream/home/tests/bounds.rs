@@ -465,3 +465,45 @@ fn states_are_refused_while_the_disk_is_behind() {
     let heard = world.heard().concat();
     assert_eq!(heard.matches(r#""err_code":10167"#).count(), 4);
 }
+
+/// It would forge lines of the protocol for other clients, or a ticket of the audit.
+#[test]
+fn white_space_gets_into_no_subject() {
+    let mut world = World::new(AccountLimits::default());
+    for to in ["audit x.>", "b 5 0\r\n\r\nMSG c.>"] {
+        let republish = json!({"src": "a.>", "dest": to});
+        let config = json!({"name": "S", "subjects": ["a.>"], "republish": republish});
+        let answer = world.answer("STREAM.CREATE.S", &config);
+        assert_eq!(answer["error"]["err_code"], 10052, "{answer}");
+    }
+    world.create_stream(r#","allow_msg_schedules":true,"allow_rollup_hdrs":true"#);
+    let schedule = "Nats-Schedule: @every 1s\r\nNats-Schedule-Target: a.2 7 evil";
+    world.send("a.1", &headers(&[schedule.to_owned()]), "");
+    assert!(world.heard().concat().contains("target is invalid"));
+}
+
+#[test]
+fn a_rate_limit_lets_messages_of_any_size_pass() {
+    let mut world = World::with_subjects(0, |_| String::new());
+    world.create_consumer(r#","deliver_subject":"inbox","rate_limit_bps":8000"#);
+    let payload = "x".repeat(1500);
+    let deliveries = |heard: Vec<String>| heard.concat().matches(&payload).count();
+    world.send("a.1", "", &payload);
+    assert_eq!(deliveries(world.ask("a.1", &payload)), 1);
+    assert_eq!(
+        [1000; 2].map(|millis| deliveries(world.wait(millis))),
+        [0, 1]
+    );
+}
+
+#[test]
+fn a_delete_marker_is_not_transformed_again() {
+    let mut world = World::new(AccountLimits::default());
+    let transform = r#","subject_transform":{"src":"a.>","dest":"a.v.>"}"#;
+    world.create_stream(&format!(r#"{transform},"allow_msg_ttl":true,"allow_rollup_hdrs":true,"subject_delete_marker_ttl":1000000000"#));
+    world.send("a.1", &headers(&["Nats-TTL: 1".to_owned()]), "");
+    world.ask("a.v.1", "stays");
+    world.wait(1000);
+    let answer = world.answer("STREAM.MSG.GET.S", &json!({"seq": 2}));
+    assert_eq!(answer["message"]["subject"], "a.v.v.1", "{answer}");
+}

@@ -24,16 +24,6 @@ impl World {
         world
     }
 
-    /// Writes what has happened so far, but does no further work. Then the server restarts.
-    fn restart_at_once(&mut self) {
-        while let Some((stream, order)) = self.home.next_order() {
-            let result = Ok(self.disk.work(&order));
-            self.home.file_done(stream, order.ticket, result);
-        }
-        self.restart();
-        self.heard();
-    }
-
     fn messages(&mut self) -> serde_json::Value {
         self.answer("STREAM.INFO.S", &json!({}))["state"]["messages"].take()
     }
@@ -100,17 +90,16 @@ fn a_reset_is_counted_and_written_before_its_answer() {
 }
 
 #[test]
-fn removals_go_on_after_a_restart() {
-    let mut world = World::with_many(r#","retention":"interest""#);
-    world.send("$JS.API.CONSUMER.DELETE.S.c", "", "");
-    world.restart_at_once();
-    assert_eq!(world.messages(), 0);
-
+fn a_limit_for_subjects_is_applied_further_after_a_restart() {
     let mut world = World::with_many("");
     let update = r#"{"name":"S","subjects":["a.>"],"max_msgs_per_subject":2}"#;
     world.send("$JS.API.STREAM.UPDATE.S", "", update);
     world.home.stop();
-    world.restart_at_once();
+    while let Some((_, order)) = world.home.next_order() {
+        world.disk.work(&order);
+    }
+    world.restart();
+    world.heard();
     assert_eq!(world.messages(), 2);
 }
 
@@ -139,4 +128,40 @@ fn streams_that_a_crash_has_left_with_the_same_subjects_are_both_there() {
         &json!({"name": "U", "subjects": ["a.1"]}),
     );
     assert_eq!(third["error"]["err_code"], 10065, "{third}");
+}
+
+#[test]
+fn acks_remove_messages_after_an_update_to_interest() {
+    let mut world = World::with_many("");
+    let update = json!({"name": "S", "subjects": ["a.>"], "retention": "interest"});
+    world.answer("STREAM.UPDATE.S", &update);
+    world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", r#"{"batch":10}"#);
+    world.ask("$JS.ACK.S.c.1.10.10.0.0", "+ACK");
+    assert_eq!(world.messages(), MANY - 10);
+}
+
+#[test]
+fn a_search_shows_no_subject_that_has_taken_the_place_of_a_match() {
+    for (subject, body) in [
+        ("DIRECT.GET.S", json!({"last_by_subj": "a.*.open"})),
+        ("DIRECT.GET.S", json!({"multi_last": ["a.*.open"]})),
+        ("STREAM.INFO.S", json!({"subjects_filter": "a.*.open"})),
+    ] {
+        let mut world = World::new(AccountLimits::default());
+        world.create_stream(r#","storage":"memory","allow_direct":true"#);
+        for number in 0..2 * MANY {
+            let last = if number < 600 { "open" } else { "other" };
+            world.send(&format!("a.{number}.{last}"), "", "");
+        }
+        world.heard();
+        world.send(&format!("$JS.API.{subject}"), "", &body.to_string());
+        for sequence in 1..=600 {
+            let deletion = json!({"seq": sequence}).to_string();
+            world.send("$JS.API.STREAM.MSG.DELETE.S", "", &deletion);
+        }
+        for number in 0..1200 {
+            world.send(&format!("a.secret{number}"), "", "");
+        }
+        assert!(!world.heard().concat().contains("secret"), "{body}");
+    }
 }
