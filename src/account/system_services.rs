@@ -70,7 +70,7 @@ static SERVICES: [Service; 5] = [
         responses: ResponseKind::Singleton,
         account_token_position: 0,
         local: &[FLUSH],
-        share: false,
+        share: true,
     },
 ];
 /// The only two of these services that the system account imports too.

@@ -149,7 +149,7 @@ impl RequestHandler {
             Service::Subscribers => return self.subscribers(message).await,
             Service::UserInfo => self
                 .envelope
-                .answer(&self.context, &self.user_info(message).await?),
+                .answer(&self.context, &self.user_info(message).await),
             Service::NoJetstream => {
                 let mut call = Call::of(message.subject.as_bytes())?;
                 if call.kind != Kind::AccountInfo {
@@ -520,15 +520,17 @@ impl RequestHandler {
         }
     }
 
-    /// `None` for a client of another server: its number is that of another client here.
-    async fn user_info(&self, message: &ReceivedMessage) -> Option<Content> {
-        let Ok(requester) = requester(&message.headers) else {
-            return Some(Content::BadRequest(String::new()));
-        };
+    /// Whether a client of another server asks. That server answers what is about its clients. But
+    /// a subscriber to `$SYS.>` lets the request come here, too.
+    pub(super) fn is_from_elsewhere(&self, message: &ReceivedMessage) -> bool {
         let this_server = &self.context.server_state().info.server_name;
-        if requester.id != 0 && requester.server != *this_server {
-            return None;
-        }
+        requester(&message.headers).is_ok_and(|one| one.id != 0 && one.server != *this_server)
+    }
+
+    async fn user_info(&self, message: &ReceivedMessage) -> Content {
+        let Ok(requester) = requester(&message.headers) else {
+            return Content::BadRequest(String::new());
+        };
         let permissions = match requester.id {
             0 => Ok(Outcome::NoSuchClient),
             id => {
@@ -540,17 +542,17 @@ impl RequestHandler {
         let permissions = match permissions {
             Ok(Outcome::Permissions(permissions)) => permissions,
             Ok(_) => None,
-            Err(text) => return Some(Content::Failed(text)),
+            Err(text) => return Content::Failed(text),
         };
         let account = self.context.account_named(&requester.account);
         let account_name = account.map_or("", |(_, account)| account.tag());
-        Some(Content::Data(json(&UserInfo {
+        Content::Data(json(&UserInfo {
             user: &requester.user,
             account: &requester.account,
             account_name,
             user_name: &requester.name_tag,
             permissions: permissions.map(Into::into),
-        })))
+        }))
     }
 
     fn account_named(&self, name: &str) -> Option<AccountId> {

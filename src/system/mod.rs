@@ -416,6 +416,10 @@ impl SystemService {
         if service == Service::OfferedToken {
             return self.token_sync.offer(&message.body);
         }
+        let is_about_client = matches!(service, Service::UserInfo | Service::Flush);
+        if is_about_client && self.handler.is_from_elsewhere(&message) {
+            return;
+        }
         let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
         if is_for_counts && self.cluster.takes_request(&message, &context)
             || message.reply.is_empty() && service != Service::Statistics
