@@ -509,7 +509,9 @@ fn publish_loose<'a>(
     };
     let (found, count) = split(args, is_blank);
     let numbers = 1 + usize::from(with_headers);
-    let (subject, reply, lengths) = match count.checked_sub(numbers) {
+    // nats-server takes these, and writes them into the control lines of other clients.
+    let has_line_end = memchr::memchr2(b'\r', b'\n', args).is_some();
+    let (subject, reply, lengths) = match count.checked_sub(numbers).filter(|_| !has_line_end) {
         Some(1) => (found[0], &b""[..], &found[1..]),
         Some(2) => (found[0], found[1], &found[2..]),
         _ => {

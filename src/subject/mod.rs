@@ -174,7 +174,7 @@ pub fn is_pedantic_publish(bytes: &[u8]) -> bool {
 }
 
 /// Whether a text has white space. In a subject, that would begin another word or line of the
-/// protocol. Subjects from a control line have none, but those from JSON or a header may.
+/// protocol. Subjects from JSON or a header may have it.
 pub fn has_white_space(bytes: &[u8]) -> bool {
     bytes.iter().any(u8::is_ascii_whitespace)
 }

@@ -286,6 +286,14 @@ fn arguments_are_counted_and_numbers_checked() {
 }
 
 #[test]
+fn no_subject_of_a_publish_has_a_line_end() {
+    for line in ["PUB \na 0", "PUB a\rb 0", "PUB a b\rc 0"] {
+        let error = only_error(&format!("{line}\r\n\r\n"));
+        assert_eq!(error, ParseError::BadArguments("processPub Parse Error"));
+    }
+}
+
+#[test]
 fn every_limit_holds_at_the_limit() {
     let line = |len: usize| format!("SUB {} 1\r\n", "s".repeat(len - 2));
     assert!(matches!(
