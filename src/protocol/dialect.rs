@@ -21,6 +21,9 @@ pub enum Dialect {
     Msg,
     /// `HMSG` for messages with headers, and `MSG` for others.
     Hmsg,
+    /// The same for the server's own sessions, but always with the subject by which a message was
+    /// routed. They act on it, and only that one has passed permissions and exports.
+    Internal,
 }
 
 impl Dialect {
@@ -29,7 +32,7 @@ impl Dialect {
     pub fn keeps_tail(self, message: &Message<'_>) -> bool {
         match self {
             Dialect::Msg => message.header_len.is_none(),
-            Dialect::Hmsg => true,
+            Dialect::Hmsg | Dialect::Internal => true,
         }
     }
 
@@ -37,14 +40,14 @@ impl Dialect {
     pub fn write(self, head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> usize {
         match self {
             Dialect::Msg => client::write_without_headers(head, message, into),
-            Dialect::Hmsg => client::write(head, message, into),
+            Dialect::Hmsg | Dialect::Internal => client::write(head, message, into),
         }
     }
 
     /// Parses the control line of a delivery. `None` for any other line.
     pub fn read_line(self, line: &[u8]) -> Option<Line<'_>> {
         match self {
-            Dialect::Msg | Dialect::Hmsg => client::read_line(line),
+            Dialect::Msg | Dialect::Hmsg | Dialect::Internal => client::read_line(line),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::interest::{
     Answer, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
 };
 use crate::mesh::{Mesh, Routing};
-use crate::protocol::dialect::client;
+use crate::protocol::dialect::{Dialect, client};
 use crate::protocol::message::Run;
 use bytes::Bytes;
 
@@ -247,7 +247,8 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let Some(shown) = self.watch.shown() else {
+        let is_client = |_: &&[u8]| self.outboxes.dialect(slot) != Dialect::Internal;
+        let Some(shown) = self.watch.shown().filter(is_client) else {
             return self.deliver_with(copy, slot, id, head);
         };
         let mut head = std::mem::take(&mut self.scratch.shown_head);

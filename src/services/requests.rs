@@ -98,7 +98,10 @@ impl Services {
             };
             let scope = Scope::served(import.from);
             import_path.passed.push(import.export);
+            // The exporter must see the subject that it has exported, whatever a stream shows.
+            let shown = import_path.shown.take();
             let reached = self.travel(router, scope, &message, shared, import_path);
+            import_path.shown = shown;
             import_path.passed.pop();
             reached
         });

@@ -37,7 +37,7 @@ use crate::protocol::dialect::Dialect;
 use crate::protocol::dialect::client::{Delivered, Deliveries};
 use crate::protocol::message::Message;
 use crate::router::{Batch, Published, Publisher, Router, Sender};
-use crate::subject::Subject;
+use crate::subject::{Subject, tokens};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -110,7 +110,7 @@ impl AccountHome {
         context: &mut Context<'_>,
     ) -> AccountHome {
         let outboxes = &mut context.router.outboxes;
-        outboxes.set_dialect(id.slot, Dialect::Hmsg);
+        outboxes.set_dialect(id.slot, Dialect::Internal);
         outboxes.read_here(id.slot);
         let mut intake = Intake::default();
         intake.fall_behind();
@@ -253,6 +253,10 @@ impl AccountHome {
             self.change_interest(&change, context);
         }
         while let Some(outgoing) = self.home.next_message() {
+            if is_for_jetstream(outgoing.to) {
+                self.home.undelivered();
+                continue;
+            }
             let (reply, headers, payload) = (outgoing.reply, outgoing.headers, outgoing.payload);
             self.tail.clear();
             let message = Message::write(outgoing.to, reply, headers, payload, &mut self.tail);
@@ -325,6 +329,15 @@ impl AccountHome {
             });
         }
     }
+}
+
+/// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where
+/// answers and deliveries go, and could so ask for what they may not publish.
+fn is_for_jetstream(subject: &[u8]) -> bool {
+    subject.strip_prefix(b"$JS.").is_some_and(|rest| {
+        let mut tokens = tokens(rest);
+        matches!(tokens.next(), Some(b"API" | b"ACK")) || tokens.next() == Some(b"API")
+    })
 }
 
 impl Role for AccountHome {

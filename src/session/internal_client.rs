@@ -52,7 +52,10 @@ impl InternalClient {
         account: AccountId,
         context: &mut Context<'_>,
     ) -> InternalClient {
-        context.router.outboxes.set_dialect(id.slot, Dialect::Hmsg);
+        context
+            .router
+            .outboxes
+            .set_dialect(id.slot, Dialect::Internal);
         let address = PeerAddress::Network(NOWHERE);
         InternalClient {
             endpoint: Endpoint::new(id, NUMBER, address, context.now),

@@ -1,7 +1,8 @@
 //! JetStream: its requests, and the files of its store.
 
-use crate::support::{Folder, Launch, RawClient, Server, http};
+use crate::support::{Folder, Launch, RawClient, Server, http, wait_until};
 use std::fs;
+use std::time::Duration;
 
 on_both_servers!(
     advisory_2026_12,
@@ -9,7 +10,11 @@ on_both_servers!(
     cve_2022_42708,
     cve_2025_30215,
 );
-here!(cve_2022_26652);
+here!(
+    cve_2022_26652,
+    a_stored_subject_opens_no_other_account,
+    an_answer_is_no_request
+);
 
 /// Names of accounts and streams became names of files, also outside the store.
 fn cve_2022_26652(launch: Launch) {
@@ -186,6 +191,56 @@ fn advisory_2026_28_in_lists(launch: Launch) {
         let page = format!("/jsz?streams=1&consumers=1&offset={offset}&limit={offset}");
         let page = http::get(server.monitor(), &page).expect("an answer arrives");
         assert!(!page.text().is_empty());
+    }
+}
+
+/// A delivery shows the subject of its stored message, which the stream's owner chooses.
+fn a_stored_subject_opens_no_other_account(launch: Launch) {
+    let folder = Folder::create().expect("a folder");
+    let accounts = r#"accounts {
+        A {jetstream: enabled, users: [{user: a, password: p}],
+           exports: [{service: "$JS.API.STREAM.INFO.S"}, {service: svc}],
+           imports: [{stream: {account: B, subject: s}}]},
+        B {jetstream: enabled, users: [{user: b, password: p}], exports: [{stream: s}],
+           imports: [{service: {account: A, subject: "$JS.API.STREAM.INFO.S"}, to: info},
+                     {service: {account: A, subject: svc}}]} }"#;
+    let store = folder.path().to_str().expect("text");
+    let server = start(launch.config_line(&accounts.replace('\n', " ")), store);
+    let [mut owner, mut service, mut other] = ["a", "a", "b"].map(|user| join(&server, user));
+    owner.ask(
+        "$JS.API.STREAM.CREATE.S",
+        r#"{"name":"S","subjects":["s"]}"#,
+    );
+    service.subscribe("svc");
+    let forging =
+        r#"{"name":"F","subject_transform":{"src":"F","dest":"$JS.API.STREAM.DELETE.S"}}"#;
+    other.ask("$JS.API.STREAM.CREATE.F", forging);
+    let consumer = r#"{"stream_name":"F","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+    other.ask("$JS.API.CONSUMER.CREATE.F.C", consumer);
+    for to in ["info", "s", "svc"] {
+        other.ask("F", "");
+        other.publish(&format!("$JS.API.CONSUMER.MSG.NEXT.F.C {to}"), b"1");
+    }
+    assert_eq!(service.message().expect("a request").subject, "svc");
+    let mut stored = || owner.ask("$JS.API.STREAM.MSG.GET.S", r#"{"seq":1}"#);
+    assert!(wait_until(Duration::from_secs(10), || stored()["message"]
+        ["subject"]
+        == "s"));
+}
+
+/// An empty answer to such a reply subject deletes the stream in nats-server.
+fn an_answer_is_no_request(launch: Launch) {
+    let folder = Folder::create().expect("a folder");
+    let server = start(launch, folder.path().to_str().expect("text"));
+    let mut client = server.join(OPTIONS);
+    client.ask("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+    client.ask("$JS.API.CONSUMER.CREATE.S.C", consumer);
+    let pull = "$JS.API.CONSUMER.MSG.NEXT.S.C $JS.API.STREAM.DELETE.S";
+    client.publish(pull, br#"{"no_wait":true,"batch":1}"#);
+    // The deletion would come before the second answer at the latest.
+    for _ in 0..2 {
+        assert_eq!(client.ask("$JS.API.STREAM.NAMES", "")["total"], 1);
     }
 }
 

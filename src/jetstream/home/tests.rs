@@ -236,6 +236,14 @@ impl World {
         serde_json::from_str(answer.expect("an answer")).expect("JSON")
     }
 
+    /// Does the work that is left. [`World::heard`] would hang if that had no end.
+    fn expect_to_finish(&mut self) {
+        for _ in 0..1000 {
+            self.home.run(self.time, &mut self.clients);
+        }
+        assert!(self.home.next_time() > self.time.now, "it still works");
+    }
+
     fn wait(&mut self, millis: u64) -> Vec<String> {
         self.time.now = self.time.now.after(Duration::from_millis(millis));
         self.time.wall += millis * 1_000_000;

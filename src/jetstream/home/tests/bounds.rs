@@ -159,10 +159,7 @@ fn a_purge_that_keeps_some_ends_although_many_messages_come_meanwhile() {
     for number in 0..MESSAGES {
         world.send(&format!("a.{number}"), "", "");
     }
-    for _ in 0..1000 {
-        world.home.run(world.time, &mut world.clients);
-    }
-    assert!(world.home.next_time() > world.time.now, "it still counts");
+    world.expect_to_finish();
     assert!(world.heard().concat().contains(r#""purged":9997}"#));
 }
 

@@ -59,10 +59,7 @@ fn the_list_of_deleted_messages_ends_although_one_goes_behind_it() {
     world.ask("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":4999}"#);
     world.send("$JS.API.STREAM.INFO.S", "", r#"{"deleted_details":true}"#);
     world.send("$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":2}"#);
-    for _ in 0..100 {
-        world.home.run(world.time, &mut world.clients);
-    }
-    assert!(world.home.next_time() > world.time.now, "it still searches");
+    world.expect_to_finish();
     assert!(world.heard().concat().contains(r#""deleted":[4999]"#));
 }
 
