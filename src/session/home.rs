@@ -90,13 +90,15 @@ impl Interest for Clients<'_> {
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
-        self.router.is_wanted(self.account, subject)
+        !is_for_jetstream(subject) && self.router.is_wanted(self.account, subject)
     }
 
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
-        self.router
-            .has_subscription(self.account, subject, group.is_empty())
+        !is_for_jetstream(subject)
+            && self
+                .router
+                .has_subscription(self.account, subject, group.is_empty())
             && (group.is_empty() || self.router.is_heard_in_group(scope, subject, group))
     }
 }
@@ -254,7 +256,6 @@ impl AccountHome {
         }
         while let Some(outgoing) = self.home.next_message() {
             if is_for_jetstream(outgoing.to) {
-                self.home.undelivered();
                 continue;
             }
             let (reply, headers, payload) = (outgoing.reply, outgoing.headers, outgoing.payload);

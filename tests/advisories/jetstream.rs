@@ -242,6 +242,12 @@ fn an_answer_is_no_request(launch: Launch) {
     for _ in 0..2 {
         assert_eq!(client.ask("$JS.API.STREAM.NAMES", "")["total"], 1);
     }
+    client.ask("S", "");
+    client.publish(pull, b"1");
+    for _ in 0..2 {
+        let info = client.ask("$JS.API.CONSUMER.INFO.S.C", "");
+        assert_eq!(info["num_pending"], 1, "it goes to nobody: {info}");
+    }
 }
 
 const OPTIONS: &str = r#"{"verbose":false,"headers":true,"no_responders":true}"#;

@@ -65,8 +65,7 @@ pub(super) struct Requests {
     wakes: BTreeSet<(Now, u32)>,
     /// Bytes of all reply subjects.
     reply_bytes: usize,
-    /// Messages that all requests together still want.
-    /// Wider than a batch, so that no sum overflows.
+    /// Messages that all requests together still want. Wider than a batch, so no sum overflows.
     wanted: u128,
     len_max: usize,
     /// Requests that did not want the next message, one after the other.

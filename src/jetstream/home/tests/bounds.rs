@@ -497,7 +497,8 @@ fn a_rate_limit_lets_messages_of_any_size_pass() {
 fn a_delete_marker_is_not_transformed_again() {
     let mut world = World::new(AccountLimits::default());
     let transform = r#","subject_transform":{"src":"a.>","dest":"a.v.>"}"#;
-    world.create_stream(&format!(r#"{transform},"allow_msg_ttl":true,"allow_rollup_hdrs":true,"subject_delete_marker_ttl":1000000000"#));
+    let markers = r#","allow_msg_ttl":true,"subject_delete_marker_ttl":1000000000"#;
+    world.create_stream(&[transform, markers, r#","allow_rollup_hdrs":true"#].concat());
     world.send("a.1", &headers(&["Nats-TTL: 1".to_owned()]), "");
     world.ask("a.v.1", "stays");
     world.wait(1000);
