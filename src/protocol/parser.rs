@@ -507,11 +507,10 @@ fn publish_loose<'a>(
     let bad = |of_plain, with_header| {
         ParseError::BadArguments(if with_headers { with_header } else { of_plain })
     };
-    let (found, count) = split(args, is_blank);
+    // nats-server leaves line ends in a subject, and writes them into the lines of other clients.
+    let (found, count) = split(args);
     let numbers = 1 + usize::from(with_headers);
-    // nats-server takes these, and writes them into the control lines of other clients.
-    let has_line_end = memchr::memchr2(b'\r', b'\n', args).is_some();
-    let (subject, reply, lengths) = match count.checked_sub(numbers).filter(|_| !has_line_end) {
+    let (subject, reply, lengths) = match count.checked_sub(numbers) {
         Some(1) => (found[0], &b""[..], &found[1..]),
         Some(2) => (found[0], found[1], &found[2..]),
         _ => {
@@ -556,7 +555,7 @@ fn publish_loose<'a>(
 }
 
 fn subscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
-    match split(args, is_white) {
+    match split(args) {
         ([subject, sid, ..], 2) => Ok(Op::Subscribe {
             subject,
             queue: b"",
@@ -572,7 +571,7 @@ fn subscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
 }
 
 fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
-    match split(args, is_white) {
+    match split(args) {
         ([sid, ..], 1) => Ok(Op::Unsubscribe { sid, max: None }),
         ([sid, max, ..], 2) => Ok(Op::Unsubscribe {
             sid,
@@ -586,11 +585,11 @@ fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
 const ARGS_MAX: usize = 4;
 
 /// The first [`ARGS_MAX`] arguments of a line, and the number of all.
-fn split(line: &[u8], is_separator: impl Fn(u8) -> bool) -> ([&[u8]; ARGS_MAX], usize) {
+fn split(line: &[u8]) -> ([&[u8]; ARGS_MAX], usize) {
     let mut found = [&b""[..]; ARGS_MAX];
     let mut count = 0;
     for argument in line
-        .split(|byte| is_separator(*byte))
+        .split(|byte| is_white(*byte))
         .filter(|part| !part.is_empty())
     {
         if let Some(place) = found.get_mut(count) {

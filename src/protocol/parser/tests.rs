@@ -287,10 +287,8 @@ fn arguments_are_counted_and_numbers_checked() {
 
 #[test]
 fn no_subject_of_a_publish_has_a_line_end() {
-    for line in ["PUB \na 0", "PUB a\rb 0", "PUB a b\rc 0"] {
-        let error = only_error(&format!("{line}\r\n\r\n"));
-        assert_eq!(error, ParseError::BadArguments("processPub Parse Error"));
-    }
+    let parsed = |line: &str| parse_pieces(std::iter::once(line.as_bytes()));
+    assert_eq!(parsed("PUB \na\rb 0\r\n\r\n"), parsed("PUB a b 0\r\n\r\n"));
 }
 
 #[test]
