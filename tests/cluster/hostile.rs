@@ -322,7 +322,11 @@ fn a_flush_waits_for_two_round_trips_and_not_for_ever() {
 /// NATS advisory 2026-22 was of this kind: what a client says becomes part of a line on a link.
 #[test]
 fn no_word_of_a_client_breaks_a_link() {
-    let config = Config::more("max_control_line: 65535");
+    // No word may pass the permissions as one subject, and arrive as another.
+    let config = Config::more(
+        "max_control_line: 65535, no_auth_user: few
+         authorization { users: [{user: few, password: few, permissions: {publish: {deny: secret}}}] }",
+    );
     let words = [
         "|", "+", "0", "a\rb", "\r", "a\0b", "a\u{b}b", "\u{c}", "\rsecret", "a\u{85}b", "a.*",
         ">", "a..b", "$SYS",
