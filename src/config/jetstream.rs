@@ -21,6 +21,8 @@ pub struct Jetstream {
     pub max_cache: Option<u64>,
     /// Bytes for the indexes of all streams. `None` is a share of the machine's memory.
     pub max_index: Option<u64>,
+    /// The same for streams and consumers themselves.
+    pub max_asset_memory: Option<u64>,
     /// Those shares, as the server has found them at its start.
     pub found: FoundStores,
     /// Empty: none.
@@ -43,6 +45,7 @@ pub struct FoundStores {
     pub files: u64,
     pub cache: u64,
     pub index: u64,
+    pub assets: u64,
 }
 
 impl Default for FoundStores {
@@ -52,6 +55,7 @@ impl Default for FoundStores {
             files: u64::MAX,
             cache: u64::MAX,
             index: u64::MAX,
+            assets: u64::MAX,
         }
     }
 }
@@ -99,6 +103,11 @@ impl Jetstream {
         self.max_index.unwrap_or(self.found.index)
     }
 
+    /// Bytes for the streams and consumers of all accounts, without messages and indexes.
+    pub fn asset_memory(&self) -> u64 {
+        self.max_asset_memory.unwrap_or(self.found.assets)
+    }
+
     /// Why the accounts of the options cannot have what their limits promise.
     pub fn refusal_of(&self, accounts: &[Account]) -> Option<&'static str> {
         let limits = accounts.iter().filter_map(|account| account.jetstream);
@@ -122,6 +131,7 @@ impl Jetstream {
             format!("  Max Storage:     {}", friendly_bytes(self.file_store())),
             format!("  Max Cache:       {}", friendly_bytes(self.cache())),
             format!("  Max Index:       {}", friendly_bytes(self.index())),
+            format!("  Max Assets:      {}", friendly_bytes(self.asset_memory())),
             format!("  Store Directory: {:?}", self.shown_directory()),
         ];
         if !self.domain.is_empty() {
@@ -186,6 +196,7 @@ impl Default for Jetstream {
             max_file_store: None,
             max_cache: None,
             max_index: None,
+            max_asset_memory: None,
             found: FoundStores::default(),
             domain: String::new(),
             sync_interval: SyncInterval::Always,
@@ -230,6 +241,7 @@ mod tests {
                 files: 4096,
                 cache: 512,
                 index: 256,
+                assets: 128,
             },
             domain: "hub".to_owned(),
             ..Jetstream::default()
@@ -240,6 +252,7 @@ mod tests {
             "1.00 KB",
             "512 B",
             "256 B",
+            "128 B",
             "\"/tmp/trunkline/jetstream\"",
             "hub",
             "before each",

@@ -6,8 +6,8 @@
 //!
 //! Invariant: leases and stored bytes never exceed the limit, unless the limit was lowered.
 //!
-//! The cache of files and the indexes are counted the other way round: a home says afterwards what
-//! it holds, and learns whether that is too much. Then it frees its cache, or takes no message.
+//! All other memory is counted the other way round: a home says afterwards what it holds, and
+//! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ pub struct Capacity {
     pub cache: Arc<FairPool>,
     /// The memory for what streams know about their messages.
     pub index: Arc<FairPool>,
+    /// The memory for streams and consumers themselves, which NATS calls assets.
+    pub assets: Arc<FairPool>,
 }
 
 /// Memory of which no account can take all.
@@ -65,6 +67,7 @@ impl Capacity {
             storage: Pool::new(storage),
             cache: FairPool::unlimited(),
             index: FairPool::unlimited(),
+            assets: FairPool::unlimited(),
         }
     }
 

@@ -259,6 +259,7 @@ impl Settings {
             capacity.storage.set_max(jetstream.file_store());
             capacity.cache.set_max(jetstream.cache());
             capacity.index.set_max(jetstream.index());
+            capacity.assets.set_max(jetstream.asset_memory());
         }
         let limited = |value: usize| (value > 0).then_some(value);
         let accounts = match options.no_system_account {

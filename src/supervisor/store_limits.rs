@@ -14,6 +14,8 @@ const CACHE_DEFAULT: u64 = 64 << 20;
 const CACHE_PART: u64 = 32;
 /// The indexes may take this part. At their limit messages are refused, so it is large.
 const INDEX_PART: u64 = 2;
+/// Streams and consumers themselves may take this part.
+const ASSETS_PART: u64 = 4;
 
 /// Finds what the machine has for JetStream: three quarters of what is free. What its files take
 /// already is added, so that a restart does not lower the limit.
@@ -29,11 +31,13 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
     let directory = jetstream.directory();
     let free = share(capacity::free_disk_bytes(directory)).unwrap_or(DISK_DEFAULT);
     let disk = free.saturating_add(capacity::used_disk_bytes(directory));
+    let part = |part, default| capacity::memory_bytes().map_or(default, |bytes| bytes / part);
     jetstream.found = FoundStores {
         memory,
         files: disk,
-        cache: capacity::memory_bytes().map_or(CACHE_DEFAULT, |bytes| bytes / CACHE_PART),
-        index: capacity::memory_bytes().map_or(MEMORY_DEFAULT, |bytes| bytes / INDEX_PART),
+        cache: part(CACHE_PART, CACHE_DEFAULT),
+        index: part(INDEX_PART, MEMORY_DEFAULT),
+        assets: part(ASSETS_PART, MEMORY_DEFAULT),
     };
     let refusal = jetstream.refusal_of(&options.accounts);
     refusal.map_or(Ok(()), |why| {

@@ -266,6 +266,24 @@ fn the_indexes_keep_their_limit_and_show_it() {
     assert!(!is_refused(100));
 }
 
+#[test]
+fn streams_themselves_keep_their_limit_and_show_it() {
+    let store = Folder::create().expect("a folder");
+    let (server, config) = start_with_limit(&store, "max_asset_memory", "256KB");
+    let mut client = server.join(r#"{"verbose":false}"#);
+    let mut is_refused = |number| {
+        let stream = format!(r#"{{"name":"S{number}","storage":"memory"}}"#);
+        client.ask(&format!("$JS.API.STREAM.CREATE.S{number}"), &stream)["error"].is_object()
+    };
+    assert!((0..100).any(&mut is_refused));
+    let max = store_metric(&server, "asset_max_bytes");
+    assert_eq!(max, f64::from(256 << 10));
+    assert!((max * 0.875..=max).contains(&store_metric(&server, "asset_bytes")));
+
+    assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
+    assert!(!is_refused(100));
+}
+
 /// A server with one size in its `jetstream` block, and its configuration for other sizes.
 fn start_with_limit(store: &Folder, key: &str, size: &str) -> (Server, impl Fn(&str) -> String) {
     let config = move |size: &str| {

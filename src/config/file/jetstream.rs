@@ -68,6 +68,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "max_file_store" => settings.max_file_store = size(reader, &part),
             "max_cache" => settings.max_cache = size(reader, &part),
             "max_index" => settings.max_index = size(reader, &part),
+            "max_asset_memory" => settings.max_asset_memory = size(reader, &part),
             "domain" => settings.domain = domain(reader, &part),
             "sync_interval" => settings.sync_interval = sync_interval(reader, &part),
             "strict" => settings.strict = part.switch(),

@@ -301,6 +301,8 @@ pub static BLOCKS: &[Row] = &[
         "Bytes of memory for the messages of all file streams (default: 1/32 of the memory)"),
     part(JETSTREAM, &["jetstream.max_index"], SIZE_OR_TEXT,
         "Bytes of memory for the indexes of all streams (default: half of the memory)"),
+    part(JETSTREAM, &["jetstream.max_asset_memory"], SIZE_OR_TEXT,
+        "Bytes of memory for all streams and consumers themselves (default: a quarter of the memory)"),
     part(JETSTREAM, &["jetstream.sync_interval", "jetstream.sync"], DURATION_OR_ALWAYS,
         "When written data goes to stable storage: before it is acknowledged (`always`), or at this interval").default("always").refused(),
     part(JETSTREAM, &["jetstream.domain"], TEXT, "Name of this server's JetStream: clients also reach it at `$JS.<domain>.API`").refused(),

@@ -97,6 +97,11 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     for (name, has_changed, size) in [
         ("max_cache", old.max_cache != new.max_cache, new.cache()),
         ("max_index", old.max_index != new.max_index, new.index()),
+        (
+            "max_asset_memory",
+            old.max_asset_memory != new.max_asset_memory,
+            new.asset_memory(),
+        ),
     ] {
         if has_changed {
             let size = friendly_bytes(size);

@@ -9,6 +9,7 @@
 mod checks;
 mod defaults;
 mod limits;
+mod memory;
 mod metadata;
 mod transforms;
 mod update;
@@ -21,6 +22,7 @@ use std::collections::BTreeMap;
 
 pub use checks::{check, is_asset_name, overlap};
 pub use limits::{AccountLimits, ServerLimits};
+pub use memory::memory_of;
 pub use metadata::{API_LEVEL, add_server, set_required_level};
 pub use transforms::{Republish, SubjectTransform};
 pub use update::{is_same, update};

@@ -232,7 +232,7 @@ impl Consumer {
 
     /// Tells the stream that it need not keep these messages for this consumer.
     pub(super) fn release(&self, first: Sequence, last: Sequence, outputs: &mut Vec<Output>) {
-        if self.releases {
+        if self.terms.releases {
             say(outputs, Action::Release(first, last));
         }
     }

@@ -5,6 +5,7 @@ use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::{Event, Output};
 use super::pending::AckWaits;
 use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
+use crate::jetstream::config::memory_of;
 use crate::jetstream::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{Log, Sequence};
@@ -101,6 +102,7 @@ impl Consumer {
             let left = until.checked_sub(time.wall).filter(|left| *left > 0)?;
             Some(time.now.after(Duration::from_nanos(left)))
         });
+        self.config_bytes = memory_of(&config);
         *self.config = config;
     }
 

@@ -114,6 +114,14 @@ impl Cursor {
         cursor
     }
 
+    /// About the memory for the last messages of subjects.
+    pub(super) fn bytes(&self) -> usize {
+        let lasts = self.lasts.as_ref();
+        lasts.map_or(0, |lasts| {
+            lasts.sequences.len() * (size_of::<Sequence>() + 1)
+        })
+    }
+
     pub(super) fn filter(&self) -> &Filter {
         &self.filter
     }

@@ -203,7 +203,8 @@ impl Consumer {
     /// Whether the clients have as many messages as allowed.
     pub(super) fn is_full(&self) -> bool {
         let room = usize::try_from(self.config.max_ack_pending).unwrap_or(0);
-        self.awaits_acks() && room > 0 && self.pending.len() >= room
+        let is_at_limit = room > 0 && self.pending.len() >= room;
+        self.awaits_acks() && (is_at_limit || self.terms.forbid_more(self.pending.bytes()))
     }
 
     /// The next message that was not delivered yet.

@@ -81,10 +81,31 @@ pub struct ParentStream<'a> {
     pub name: &'a str,
     /// Whether each subject has one message at most.
     pub keeps_one_per_subject: bool,
-    /// Whether it keeps messages only for its consumers.
-    pub releases: bool,
     /// The size of the largest message that it takes.
     pub message_bytes_max: u64,
+}
+
+/// What may change for a consumer from one call to the next.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Terms {
+    /// Whether the stream keeps messages only for its consumers.
+    pub releases: bool,
+    /// Whether the consumers of the account have all the memory that they may take. Then each one
+    /// goes on with few pending messages and waiting requests.
+    pub is_short_of_memory: bool,
+}
+
+/// What a consumer takes beside its configuration, with the first of its messages and requests.
+const OWN_BYTES: usize = 8 << 10;
+
+/// What pending messages may take while memory is short, and waiting requests too.
+const SHORT_BYTES: usize = OWN_BYTES / 2;
+
+impl Terms {
+    /// Whether pending messages or waiting requests that take `bytes` may take no more.
+    fn forbid_more(self, bytes: usize) -> bool {
+        self.is_short_of_memory && bytes >= SHORT_BYTES
+    }
 }
 
 /// One consumer of a stream.
@@ -93,8 +114,9 @@ pub struct Consumer {
     stream: Box<str>,
     name: Box<str>,
     config: Box<ConsumerConfig>,
-    /// As [`ParentStream::releases`].
-    pub releases: bool,
+    /// The memory that it takes.
+    config_bytes: usize,
+    terms: Terms,
     message_bytes_max: u64,
     waits: AckWaits,
     /// Sampled acks in percent, and how far the next one is.
@@ -206,7 +228,8 @@ impl Consumer {
             stream: stream.name.into(),
             name: name.into(),
             config: Box::default(),
-            releases: stream.releases,
+            config_bytes: 0,
+            terms: Terms::default(),
             message_bytes_max: stream.message_bytes_max,
             waits: AckWaits::default(),
             sampling: (0, 0),
@@ -251,6 +274,20 @@ impl Consumer {
 
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
+    }
+
+    pub fn set_terms(&mut self, terms: Terms) {
+        self.terms = terms;
+    }
+
+    /// About the memory that it takes.
+    pub fn bytes(&self) -> usize {
+        let requests = match &self.side {
+            Side::Pull(requests) => requests.bytes(),
+            Side::Push(_) => 0,
+        };
+        let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
+        OWN_BYTES + self.config_bytes + requests + messages
     }
 
     /// The messages that the consumer wants to hear of.

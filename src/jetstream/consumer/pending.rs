@@ -87,6 +87,9 @@ const ORDER: usize = 0;
 const TURN: usize = 1;
 const NEWS: usize = 2;
 
+/// What a message takes, with its places in the table and among the delays.
+const UNACKED_BYTES: usize = 128;
+
 /// Steps with a list of their own. Deliveries beyond have a deadline each.
 const STEPS_MAX: u32 = 32;
 
@@ -146,6 +149,11 @@ impl AckWaits {
 impl Pending {
     pub(super) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    /// About the memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.len() * UNACKED_BYTES
     }
 
     pub(super) fn is_empty(&self) -> bool {

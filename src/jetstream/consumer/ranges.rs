@@ -15,6 +15,11 @@ impl SequenceSet {
         self.len
     }
 
+    /// About the memory that it takes. The nodes of a tree may be half empty.
+    pub(super) fn bytes(&self) -> usize {
+        self.ranges.len() * 2 * size_of::<(Sequence, Sequence)>()
+    }
+
     pub(super) fn first(&self) -> Option<Sequence> {
         self.ranges.first_key_value().map(|(first, _)| *first)
     }

@@ -92,6 +92,9 @@ const REQUESTS_MAX: usize = 16_384;
 /// Bytes of their reply subjects. A usual one has 50.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
+/// What a request takes beside its reply subject, with its place among the wakes.
+const REQUEST_BYTES: usize = size_of::<Request>() + 48;
+
 /// How often a request is asked for whether its client still listens.
 const INTEREST_EVERY: Duration = Duration::from_secs(5);
 
@@ -175,6 +178,11 @@ impl Requests {
     /// Messages that all requests together still want.
     pub(super) fn wanted(&self) -> u64 {
         u64::try_from(self.wanted).unwrap_or(u64::MAX)
+    }
+
+    /// About the memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.len() * REQUEST_BYTES + self.reply_bytes
     }
 
     pub(super) fn is_full(&self) -> bool {

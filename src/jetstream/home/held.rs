@@ -3,7 +3,7 @@
 use super::StreamId;
 use super::cache::HomeCache;
 use crate::base::clock::Now;
-use crate::jetstream::capacity::{Capacity, Share};
+use crate::jetstream::capacity::{Capacity, FairPool, Share};
 use crate::jetstream::config::{AccountLimits, Storage, StreamConfig};
 use crate::jetstream::consumer::{Interest, Moment};
 use crate::jetstream::store::FileOrder;
@@ -33,6 +33,8 @@ pub(super) struct Held {
     in_batches: usize,
     /// The same for its indexes.
     in_index: u64,
+    /// The same for the stream itself and its consumers.
+    in_assets: u64,
 }
 
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
@@ -54,6 +56,7 @@ impl Held {
             cached: 0,
             in_batches: 0,
             in_index: 0,
+            in_assets: 0,
         }
     }
 
@@ -127,7 +130,8 @@ pub(super) struct Usage {
     /// Bytes of open batches.
     in_batches: usize,
     pub(super) cache: HomeCache,
-    index: IndexUse,
+    pub(super) index: SharedUse,
+    pub(super) assets: SharedUse,
     /// All accounts share it.
     capacity: Arc<Capacity>,
 }
@@ -140,14 +144,42 @@ struct Use {
     max: u64,
 }
 
-/// The memory of the indexes.
+/// Memory of a pool that all accounts share.
 #[derive(Debug)]
-struct IndexUse {
+pub(super) struct SharedUse {
     /// The share hears of it once in a slice.
     bytes: u64,
     share: Share,
     /// What it said then. So most messages read nothing that other shards write.
     was_full: bool,
+}
+
+impl SharedUse {
+    fn new(pool: &Arc<FairPool>) -> SharedUse {
+        SharedUse {
+            bytes: 0,
+            share: Share::new(pool),
+            was_full: false,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.was_full && self.share.is_full()
+    }
+
+    /// A stream that has taken `counted` bytes takes `now` bytes.
+    fn recount(&mut self, counted: &mut u64, now: u64) {
+        self.bytes = self.bytes - std::mem::replace(counted, now) + now;
+    }
+
+    fn settle(&mut self) {
+        self.share.set_bytes(self.bytes);
+        self.was_full = self.share.is_full();
+    }
 }
 
 /// What a message counts at most, beside its content.
@@ -165,11 +197,8 @@ impl Usage {
             storage: none(),
             in_batches: 0,
             cache: HomeCache::new(Share::new(&capacity.cache)),
-            index: IndexUse {
-                bytes: 0,
-                share: Share::new(&capacity.index),
-                was_full: false,
-            },
+            index: SharedUse::new(&capacity.index),
+            assets: SharedUse::new(&capacity.assets),
             capacity,
         };
         usage.set_limits(limits);
@@ -213,7 +242,7 @@ impl Usage {
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
-        let server = match self.index.was_full && self.index.share.is_full() {
+        let server = match self.index.is_full() {
             true => 0,
             false => leased.saturating_add(beyond_lease),
         };
@@ -224,10 +253,10 @@ impl Usage {
         }
     }
 
-    /// Gives back what is left of the leases, and tells what the indexes take.
+    /// Gives back what is left of the leases, and tells the shared pools what the home takes.
     pub(super) fn settle(&mut self) {
-        self.index.share.set_bytes(self.index.bytes);
-        self.index.was_full = self.index.share.is_full();
+        self.index.settle();
+        self.assets.settle();
         for (used, pool) in [
             (&mut self.memory, &self.capacity.memory),
             (&mut self.storage, &self.capacity.storage),
@@ -247,8 +276,10 @@ impl Usage {
         held.counted = bytes;
         self.in_batches -= std::mem::replace(&mut held.in_batches, held.stream.batches_bytes());
         self.in_batches += held.in_batches;
-        self.index.bytes -= std::mem::replace(&mut held.in_index, held.stream.index_bytes());
-        self.index.bytes += held.in_index;
+        self.index
+            .recount(&mut held.in_index, held.stream.index_bytes());
+        self.assets
+            .recount(&mut held.in_assets, held.stream.asset_bytes());
     }
 
     /// Counts streams with files that were not read.
@@ -262,13 +293,10 @@ impl Usage {
         self.of(held.stream.config().storage).bytes -= held.counted;
         self.in_batches -= held.in_batches;
         self.index.bytes -= held.in_index;
+        self.assets.bytes -= held.in_assets;
     }
 
     pub(super) fn bytes(&self) -> [u64; 2] {
         [self.memory.bytes, self.storage.bytes]
-    }
-
-    pub(super) fn index_bytes(&self) -> u64 {
-        self.index.bytes
     }
 }

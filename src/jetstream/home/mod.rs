@@ -285,6 +285,7 @@ impl Home {
         };
         self.usage.cache.update(key, held);
         let room = self.usage.room(held, None);
+        held.stream.set_short_of_memory(self.usage.assets.is_full());
         if held.run(&room, time, clients) {
             self.agenda.busy.add(key);
         }

@@ -6,7 +6,7 @@ use crate::base::budget::price;
 use crate::jetstream::advisory::{Action, Advisory};
 use crate::jetstream::api::{Call, Kind, Place};
 use crate::jetstream::consumer::Interest;
-use crate::jetstream::errors::{ApiError, INVALID_JSON};
+use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON};
 use crate::jetstream::registrar::{Decision, Order, Registrar, Used};
 use crate::jetstream::stream::{Publication, Request, refusal};
 
@@ -90,6 +90,7 @@ impl Home {
             return false;
         };
         let stream = &mut held.stream;
+        stream.set_short_of_memory(self.usage.assets.is_full());
         let has_responder = match request.call.kind {
             Kind::DirectGet | Kind::DirectGetLast if !stream.config().allow_direct => false,
             Kind::ConsumerNext => stream.next_messages(request, time, clients),
@@ -111,7 +112,7 @@ impl Home {
         self.meter.count(self.registrar.meter.take());
         let payload = match decision {
             Decision::Answer(answer) => answer,
-            Decision::Refuse(error) => self.refused(request, error),
+            Decision::Refuse(error) => return self.refuse_request(request, error),
             Decision::List { page, names } => {
                 let infos = names.iter().filter_map(|name| self.stream_info(name, now));
                 Registrar::list(call, page, infos.collect())
@@ -134,14 +135,18 @@ impl Home {
         self.answer(request.reply, b"", &payload);
     }
 
-    fn refused(&mut self, request: &Request<'_>, error: ApiError) -> Vec<u8> {
+    fn refuse_request(&mut self, request: &Request<'_>, error: ApiError) {
         self.api.errors += 1;
-        refusal(&request.call, error)
+        self.answer(request.reply, b"", &refusal(&request.call, error));
     }
 
     fn carry_out(&mut self, request: &Request<'_>, order: Order, clients: &mut dyn Interest) {
         let Call { kind, stream, .. } = request.call;
         let key = match order {
+            Order::Create(entry) if self.usage.assets.is_full() => {
+                self.registrar.remove(&entry.config.name);
+                return self.refuse_request(request, INSUFFICIENT_RESOURCES);
+            }
             Order::Create(entry) => Some(self.create(*entry)),
             Order::Show(name) => return self.show(request, &name),
             Order::Delete(name) => {
@@ -155,11 +160,11 @@ impl Home {
                     return;
                 };
                 let subjects = config.subjects.clone();
+                held.stream.set_short_of_memory(self.usage.assets.is_full());
                 if let Err(error) = held.stream.update(*config) {
                     let old = held.stream.config().clone();
                     self.registrar.take_back(old);
-                    let payload = self.refused(request, error);
-                    return self.answer(request.reply, b"", &payload);
+                    return self.refuse_request(request, error);
                 }
                 key.into_iter()
                     .for_each(|key| self.interests.set_subjects(key, &subjects));

@@ -22,6 +22,8 @@ pub struct StreamTotals {
     pub cache_hits: u64,
     /// Memory that the indexes of streams take.
     pub index_bytes: u64,
+    /// Memory that streams and consumers themselves take.
+    pub asset_bytes: u64,
 }
 
 impl StreamTotals {
@@ -36,6 +38,7 @@ impl StreamTotals {
         self.cache_bytes += other.cache_bytes;
         self.cache_hits += other.cache_hits;
         self.index_bytes += other.index_bytes;
+        self.asset_bytes += other.asset_bytes;
     }
 }
 
@@ -54,7 +57,8 @@ impl Home {
             refused_requests: self.api.errors,
             cache_bytes: self.usage.cache.bytes(),
             cache_hits: self.usage.cache.hits(),
-            index_bytes: self.usage.index_bytes(),
+            index_bytes: self.usage.index.bytes(),
+            asset_bytes: self.usage.assets.bytes(),
         }
     }
 

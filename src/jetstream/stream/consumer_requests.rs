@@ -7,7 +7,9 @@ use crate::jetstream::api::{
     self, Action, ConsumerInfo, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page,
     PauseRequest, Paused, Reset, ResetRequest, Success, UnpinRequest, needs_higher_level,
 };
-use crate::jetstream::config::{ConsumerLimits, Retention, add_server, set_required_level};
+use crate::jetstream::config::{
+    ConsumerLimits, Retention, add_server, memory_of, set_required_level,
+};
 use crate::jetstream::consumer::config::{
     self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings,
 };
@@ -44,10 +46,20 @@ enum Change {
 
 impl Introduce {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let Stream { consumers, log, .. } = stream;
-        let consumer = consumers.get_mut(&self.name);
-        if consumer.is_some_and(|consumer| !consumer.prepare(log)) {
-            return Rest::More;
+        let before = stream.consumers.bytes();
+        if !stream.consumers.prepare(&self.name, &stream.log) {
+            // The last messages of many subjects take memory that was not known at the request.
+            let growth = stream.check_growth(before, stream.consumers.bytes());
+            let (Err(error), Change::Created) = (growth, self.change) else {
+                return Rest::More;
+            };
+            stream.remove_consumer(&self.name, &Status::ConsumerDeleted);
+            stream.answer(
+                &self.to,
+                b"",
+                &api::answer(self.answer, Err::<Success, _>(error)),
+            );
+            return Rest::Idle;
         }
         // The numbers are those before the first delivery.
         let info = stream.shown_consumer(&self.name).map(Some);
@@ -270,6 +282,7 @@ impl Stream {
             .map(|own| own.counts(self.time));
         let is_heard = counts.is_some_and(|counts| counts.is_bound);
         config::update(old, &new, is_heard)?;
+        self.check_growth(memory_of(old), memory_of(&new))?;
         self.update_consumer(&old.name, new);
         Ok(())
     }
@@ -285,6 +298,9 @@ impl Stream {
         let is_full = |max| self.consumers.len() >= max && counted.clone().count() >= max;
         if max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
+        }
+        if self.is_short_of_memory {
+            return Err(errors::INSUFFICIENT_RESOURCES);
         }
         match self.config.retention {
             Retention::WorkQueue => config::check_work_queue(new, counted, &self.log.meter),

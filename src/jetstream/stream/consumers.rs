@@ -16,7 +16,7 @@ use crate::jetstream::api::ConsumerInfo;
 use crate::jetstream::config::Retention;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::consumer::{
-    self, Action, Consumer, Event, Interest, Output, ParentStream, Removal as Why,
+    self, Action, Consumer, Event, Interest, Output, ParentStream, Removal as Why, Terms,
 };
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{Filter, Log, Position, Sequence};
@@ -47,6 +47,8 @@ pub struct Consumers {
     inactive: Vec<Rc<str>>,
     /// Whether one of them wants to deliver a message that is not durable yet.
     wants_durable: bool,
+    /// The sum of [`Entry::counted`].
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,8 @@ struct Entry {
     /// must not deliver.
     is_ready: bool,
     wake: Now,
+    /// Its memory, when it was last counted.
+    counted: usize,
 }
 
 /// Something that a consumer wants to have done.
@@ -148,18 +152,34 @@ impl Consumers {
             created,
             is_ready: true,
             wake: Now::NEVER,
+            counted: 0,
         });
         self.names.insert(name, key);
         self.readers.insert(key, &filter);
+        self.recount(key);
     }
 
-    /// The stream has another retention.
-    pub(super) fn set_releases(&mut self, releases: bool) {
-        for key in self.names.values() {
-            if let Some(entry) = self.entries.get_mut(*key) {
-                entry.consumer.releases = releases;
-            }
+    /// About the memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn recount(&mut self, key: u32) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            let before = std::mem::replace(&mut entry.counted, entry.consumer.bytes());
+            self.bytes = self.bytes - before + entry.counted;
         }
+    }
+
+    /// Does one slice of [`Consumer::prepare`]. Returns whether nothing is left to do.
+    pub(super) fn prepare(&mut self, name: &str, log: &Log) -> bool {
+        let Some(key) = self.names.get(name).copied() else {
+            return true;
+        };
+        let entry = self.entries.get_mut(key);
+        let is_prepared = entry.is_none_or(|entry| entry.consumer.prepare(log));
+        self.recount(key);
+        is_prepared
     }
 
     /// Lets a new consumer deliver.
@@ -303,6 +323,7 @@ impl Stream {
         let Some(mut entry) = self.consumers.entries.remove(key) else {
             return false;
         };
+        self.consumers.bytes -= entry.counted;
         self.consumers.wakes.remove(&(entry.wake, key));
         self.consumers.ready.retain(|ready| *ready != key);
         self.consumers.unheard.remove(&key);
@@ -384,6 +405,7 @@ impl Stream {
         tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
         self.time = time;
+        let terms = self.terms();
         let Some(key) = self.consumers.names.get(name).copied() else {
             return false;
         };
@@ -391,9 +413,11 @@ impl Stream {
             return false;
         };
         let mut outputs = Vec::new();
+        entry.consumer.set_terms(terms);
         tell(&mut entry.consumer, &mut self.log, &mut outputs);
         let name = Rc::clone(&entry.name);
         self.take_outputs(&name, Some(key), outputs);
+        self.consumers.recount(key);
         self.consumers.wake(key);
         true
     }
@@ -419,6 +443,7 @@ impl Stream {
             return Rest::Reading;
         }
         self.consumers.wants_durable = false;
+        let terms = self.terms();
         let mut rest = Rest::Idle;
         let mut slice = Slice::new(&self.log, self.consumers.ready.len().min(CONSUMERS_A_SLICE));
         while slice.goes_on(&self.log) {
@@ -429,6 +454,7 @@ impl Stream {
                 continue;
             };
             entry.is_ready = false;
+            entry.consumer.set_terms(terms);
             let mut outputs = Vec::new();
             let log = &mut self.log;
             let look_at = match entry.consumer.config() {
@@ -456,6 +482,7 @@ impl Stream {
                 self.consumers.wakes.insert((entry.wake, key));
             }
             self.take_outputs(&name, Some(key), outputs);
+            self.consumers.recount(key);
             match own {
                 consumer::Rest::Idle => continue,
                 consumer::Rest::More => rest = Rest::More,
@@ -488,8 +515,14 @@ impl Stream {
         ParentStream {
             name: &self.config.name,
             keeps_one_per_subject: self.config.max_msgs_per_subject == 1,
-            releases: self.config.retention != Retention::Limits,
             message_bytes_max: size.unwrap_or(0),
+        }
+    }
+
+    fn terms(&self) -> Terms {
+        Terms {
+            releases: self.config.retention != Retention::Limits,
+            is_short_of_memory: self.is_short_of_memory,
         }
     }
 

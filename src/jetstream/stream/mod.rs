@@ -46,9 +46,9 @@ mod view;
 
 use super::answers::{Answer, Answers};
 use super::api::Server;
-use super::config::{AccountLimits, Discard, Retention, StreamConfig};
+use super::config::{AccountLimits, Discard, Retention, StreamConfig, memory_of};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
-use super::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
+use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::{self, Time};
 use super::store::{Filter, Log, LogState, Position, Removal, Sequence};
 use crate::base::budget::price;
@@ -96,6 +96,9 @@ pub struct Stream {
     /// For consumers without a name.
     names: Secrets,
     config: StreamConfig,
+    /// The memory that it takes.
+    config_bytes: usize,
+    is_short_of_memory: bool,
     created: Time,
     log: Log,
     ids: MessageIds,
@@ -160,6 +163,8 @@ impl Stream {
             account: AccountLimits::default(),
             names: Secrets::from_seed(seed),
             rewrites: Rewrites::new(&config),
+            config_bytes: memory_of(&config),
+            is_short_of_memory: false,
             config,
             created,
             log,
@@ -243,18 +248,40 @@ impl Stream {
         self.log.index_bytes() + (self.ids.bytes() + times) as u64
     }
 
+    /// About the memory for the stream itself and its consumers.
+    pub fn asset_bytes(&self) -> u64 {
+        (self.config_bytes + self.consumers.bytes()) as u64
+    }
+
+    /// Says whether the account's streams and consumers have all the memory that they may take.
+    /// Then no consumer is added, no configuration grows, and consumers keep little.
+    pub fn set_short_of_memory(&mut self, is_short: bool) {
+        self.is_short_of_memory = is_short;
+    }
+
+    /// Refuses to go from `before` to `after` bytes, if that is more and memory is short.
+    fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
+        match self.is_short_of_memory && after > before {
+            true => Err(INSUFFICIENT_RESOURCES),
+            false => Ok(()),
+        }
+    }
+
     /// Replaces the configuration. The new one is checked, and `config::update` allows it. It holds
     /// for all messages as soon as [`Stream::announce`] has answered.
     ///
     /// # Errors
-    /// If existing consumers ask for more than it allows them, or too much waits for the disk. Then
-    /// nothing has changed.
+    /// If existing consumers ask for more than it allows them, too much waits for the disk, or
+    /// there is no memory for it. Then nothing has changed.
     pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
         if self.is_disk_behind() {
             return Err(STREAM_TOO_MANY_REQUESTS);
         }
         let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
         self.consumers.check_limits(old, new)?;
+        let config_bytes = memory_of(&config);
+        self.check_growth(self.config_bytes, config_bytes)?;
+        self.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.config, config);
         self.rewrites = Rewrites::new(&self.config);
         self.save(saved::STREAM);
@@ -266,7 +293,6 @@ impl Stream {
             self.jobs.push_back(Job::Trim);
         }
         if self.config.retention != old.retention {
-            self.consumers.set_releases(self.parent().releases);
             let state = self.state();
             let release = Release::new(Filter::all(), state.first, state.last);
             self.jobs.push_back(Job::Release(release));

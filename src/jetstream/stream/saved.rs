@@ -232,8 +232,7 @@ impl Remember {
             stream.is_remembering = false;
             return Rest::Idle;
         };
-        let consumer = stream.consumers.get_mut(name);
-        if consumer.is_none_or(|consumer| consumer.prepare(&stream.log)) {
+        if stream.consumers.prepare(name, &stream.log) {
             self.consumers.pop();
         }
         Rest::More

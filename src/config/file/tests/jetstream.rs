@@ -28,7 +28,7 @@ fn jetstream_is_a_switch_or_a_map() {
 fn settings_reach_their_fields() {
     let options = options(
         "jetstream { store_dir: /data, max_mem: 1GB, max_file: '2G', domain: hub, sync: '5s', strict: false
-           max_cache: 64MB, max_index: 32MB
+           max_cache: 64MB, max_index: 32MB, max_asset_memory: 16MB
            limits { max_ack_pending: 3, max_request_batch: 4, duplicate_window: '5m' } }",
     );
     let expected = Jetstream {
@@ -37,6 +37,7 @@ fn settings_reach_their_fields() {
         max_file_store: Some(2 << 30),
         max_cache: Some(64 << 20),
         max_index: Some(32 << 20),
+        max_asset_memory: Some(16 << 20),
         domain: "hub".to_owned(),
         sync_interval: SyncInterval::Every(Duration::from_secs(5)),
         strict: false,

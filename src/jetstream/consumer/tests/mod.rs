@@ -37,8 +37,12 @@ enum Operation {
 const STREAM: ParentStream<'_> = ParentStream {
     name: "S",
     keeps_one_per_subject: false,
-    releases: true,
     message_bytes_max: 1000,
+};
+
+const TERMS: Terms = Terms {
+    releases: true,
+    is_short_of_memory: false,
 };
 
 /// Replies are `r` and a number. Those of clients that have gone are in the set.
@@ -87,7 +91,8 @@ impl World {
             append(&mut log, *letter);
         }
         let moment = moment(0);
-        let consumer = Consumer::new("c", config.clone(), &STREAM, &log, moment);
+        let mut consumer = Consumer::new("c", config.clone(), &STREAM, &log, moment);
+        consumer.set_terms(TERMS);
         let mut world = World {
             log,
             config,
@@ -128,6 +133,7 @@ impl World {
     fn crash(&mut self) {
         let (config, time) = (self.config.clone(), moment(self.millis));
         self.consumer = Consumer::restored("c", config, &STREAM, &self.state, &self.log, time);
+        self.consumer.set_terms(TERMS);
         while !self.consumer.prepare(&self.log) {}
         self.asked.clear();
     }

@@ -378,6 +378,116 @@ fn an_account_with_deep_subjects_leaves_others_room_for_their_index() {
     assert_eq!(capacity.index.used(), 0);
 }
 
+const ASSETS_MAX: u64 = 800_000;
+const STORED: usize = 10_000;
+
+impl World {
+    /// An account with the stream `S` and its consumer `c`, and a small limit for such.
+    fn with_few_assets() -> (World, Arc<Capacity>) {
+        let capacity = Arc::new(Capacity::default());
+        capacity.assets.set_max(ASSETS_MAX);
+        let mut world = World::on(Arc::clone(&capacity), AccountLimits::default());
+        world.create_stream(r#","storage":"memory""#);
+        world.create_consumer(r#","max_ack_pending":-1"#);
+        (world, capacity)
+    }
+
+    /// Whether a request is refused for lack of memory. It has no other error.
+    fn lacks_memory(&mut self, subject: &str, body: &serde_json::Value) -> bool {
+        let error = self.answer(subject, body)["error"].take();
+        assert!(error.is_null() || error["err_code"] == 10023, "{error}");
+        !error.is_null()
+    }
+
+    fn lacks_memory_for_consumer(&mut self, name: &str, mut config: serde_json::Value) -> bool {
+        config["durable_name"] = name.into();
+        let body = json!({"stream_name": "S", "config": config});
+        self.lacks_memory(&format!("CONSUMER.CREATE.S.{name}"), &body)
+    }
+}
+
+#[test]
+fn streams_and_consumers_have_a_limit_in_bytes() {
+    let (mut world, capacity) = World::with_few_assets();
+    let is_refused =
+        |number: &usize| world.lacks_memory_for_consumer(&format!("n{number}"), json!({}));
+    assert!((40..60).contains(&(0..100).find(is_refused).expect("a limit")));
+    assert!((ASSETS_MAX / 8 * 7..ASSETS_MAX).contains(&capacity.assets.used()));
+    assert!(world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
+
+    // What exists can be asked for again, but cannot grow.
+    assert!(!world.lacks_memory_for_consumer("n0", json!({})));
+    assert!(world.lacks_memory_for_consumer("n0", json!({"description": "more"})));
+    let stream =
+        |subjects: &[&str]| json!({"name": "S", "storage": "memory", "subjects": subjects});
+    assert!(!world.lacks_memory("STREAM.CREATE.S", &stream(&["a.>"])));
+    assert!(world.lacks_memory("STREAM.UPDATE.S", &stream(&["a.>", "T"])));
+    assert!(!world.ask("a.1", "").concat().contains("error"));
+
+    let mut other = World::on(Arc::clone(&capacity), AccountLimits::default());
+    assert!(!other.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
+    drop(other);
+    for name in ["n0", "n1"] {
+        world.ask(&format!("$JS.API.CONSUMER.DELETE.S.{name}"), "");
+    }
+    assert!(!world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
+    for name in ["S", "T"] {
+        world.ask(&format!("$JS.API.STREAM.DELETE.{name}"), "");
+    }
+    assert_eq!(capacity.assets.used(), 0);
+}
+
+#[test]
+fn messages_without_acks_count_and_consumers_go_on_with_few() {
+    let (mut world, capacity) = World::with_few_assets();
+    (0..STORED).for_each(|_| world.send("a.1", "", ""));
+    world.heard();
+    let delivered = world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "10000");
+    assert!(
+        (5000..6200).contains(&delivered.len()),
+        "{}",
+        delivered.len()
+    );
+    // The home notices within one slice of work.
+    assert!(capacity.assets.used() < ASSETS_MAX + 50_000);
+    for _ in 0..100 {
+        world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    }
+    let waiting = world.answer("CONSUMER.INFO.S.c", &json!({}))["num_waiting"].take();
+    assert!(
+        (20..40).contains(&waiting.as_u64().expect("a number")),
+        "{waiting}"
+    );
+
+    // However short memory is, the stream can be read to its end.
+    capacity.assets.set_max(0);
+    let mut unacked = delivered;
+    let mut count = 0;
+    while let Some(message) = unacked.pop() {
+        count += 1;
+        let heard = world.ask(message.split('|').nth(1).expect("a reply subject"), "");
+        unacked.extend(heard.into_iter().filter(|one| one.starts_with("a.1")));
+    }
+    assert_eq!(count, STORED);
+}
+
+#[test]
+fn the_last_messages_of_subjects_count_while_they_are_sought() {
+    let (mut world, capacity) = World::with_few_assets();
+    (0..STORED).for_each(|number| world.send(&format!("a.{number}"), "", ""));
+    world.heard();
+    let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "a.*"});
+    let body = json!({"stream_name": "S", "config": config}).to_string();
+    // Without their lists, all would fit.
+    (0..30).for_each(|_| world.send("$JS.API.CONSUMER.CREATE.S", "", &body));
+    let answers = world.heard();
+    let refused = answers
+        .iter()
+        .filter(|one| one.contains(r#""err_code":10023"#));
+    assert!((20..30).contains(&refused.count()));
+    assert!(capacity.assets.used() < ASSETS_MAX);
+}
+
 #[test]
 fn a_rollup_takes_wildcards_in_its_subject_as_they_are() {
     let mut world = World::new(AccountLimits::default());

@@ -112,7 +112,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     }
 }
 
-/// Adds the metrics of the cache of these files, and of the indexes of all streams.
+/// Adds the metrics of the memory that streams take: their cache, their indexes, and themselves.
 pub(super) fn add_memory(
     families: &mut Families,
     server_id: &str,
@@ -144,6 +144,16 @@ pub(super) fn add_memory(
             "index_max_bytes",
             "The limit of the indexes, at which messages are refused",
             Value::Gauge(figure(options.map_or(0, Jetstream::index))),
+        ),
+        (
+            "asset_bytes",
+            "Memory that streams and consumers themselves take now",
+            Value::Gauge(figure(totals.asset_bytes)),
+        ),
+        (
+            "asset_max_bytes",
+            "The limit of this memory, at which new streams and consumers are refused",
+            Value::Gauge(figure(options.map_or(0, Jetstream::asset_memory))),
         ),
     ] {
         let name = format!("trunkline_store_{name}");
