@@ -221,10 +221,7 @@ impl Home {
             let text = format!("Stream {name:?} has damaged files: stop the server and check them");
             self.sleepers.troubles.push(text);
         }
-        let seed = self.rng.next_u64();
-        let stream = opened.and_then(|Opened { log, states, .. }| {
-            Stream::restored(Rc::clone(&self.server), log, &states, seed, self.time)
-        });
+        let stream = opened.and_then(|Opened { log, states, .. }| self.restored(log, &states));
         match stream {
             Some(stream) => {
                 self.add(id, stream, Some(key));

@@ -66,9 +66,7 @@ impl Held {
             self.retry_at = Now::NEVER;
             self.stream.log_mut().retry();
         }
-        if let Some(name) = self.stream.log_mut().outdated_state() {
-            self.stream.save(&name);
-        }
+        self.stream.renew_outdated_state();
         let rests = [
             self.stream.run(room, time),
             self.stream.run_consumers(time, clients),

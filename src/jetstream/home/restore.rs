@@ -6,8 +6,9 @@ use super::{Home, StreamId};
 use crate::jetstream::config::Storage;
 use crate::jetstream::consumer::{Moment, Status};
 use crate::jetstream::registrar::{Claimed, Entry};
-use crate::jetstream::store::{Log, Opened, Storage as Store, StreamDirectory};
+use crate::jetstream::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
 use crate::jetstream::stream::Stream;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -30,8 +31,7 @@ impl Home {
             self.endings.add(id, log, Last::default());
             return Ok(Claimed::Alone);
         }
-        let seed = self.rng.next_u64();
-        let stream = Stream::restored(Rc::clone(&self.server), log, &states, seed, time);
+        let stream = self.restored(log, &states);
         let stream = stream.ok_or("its configuration cannot be read")?;
         let entry = Entry {
             config: stream.config().clone(),
@@ -52,6 +52,23 @@ impl Home {
         let claimed = self.registrar.restore(entry)?;
         self.add(id, stream, None);
         Ok(claimed)
+    }
+
+    /// The stream that a log remembers. `None` if its configuration cannot be read.
+    pub(super) fn restored(
+        &mut self,
+        log: Log,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+    ) -> Option<Stream> {
+        let seed = self.rng.next_u64();
+        let stream = Stream::restored(Rc::clone(&self.server), log, states, seed, self.time)?;
+        for consumer in stream.unread_consumers(states) {
+            let name = &stream.config().name;
+            let text =
+                format!("Consumer {consumer:?} of stream {name:?} cannot be read, and is lost");
+            self.sleepers.troubles.push(text);
+        }
+        Some(stream)
     }
 
     pub(super) fn create(&mut self, entry: Entry) -> u32 {

@@ -7,10 +7,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
-/// Reads a time in RFC 3339. That has no years with a sign, at whose limits jiff may panic.
+/// Reads a time in RFC 3339. That has no years with a sign, at whose limits jiff may panic. A time
+/// before the year 0 in UTC would be written with one, and could not be read again.
 pub fn read_time(text: &str) -> Option<Timestamp> {
-    let has_sign = text.starts_with(['+', '-']);
-    if has_sign { None } else { text.parse().ok() }
+    const YEAR_0_SECONDS: i64 = -62_167_219_200;
+    if text.starts_with(['+', '-']) {
+        return None;
+    }
+    let time: Timestamp = text.parse().ok()?;
+    (time >= Timestamp::constant(YEAR_0_SECONDS, 0)).then_some(time)
 }
 
 /// A duration in nanoseconds: Go's `time.Duration`. A request may contain a negative one.

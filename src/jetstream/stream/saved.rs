@@ -52,7 +52,7 @@ impl Stream {
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.time = time;
         for (name, saved) in states {
-            let Some(name) = name.strip_suffix(b".").filter(|name| !name.is_empty()) else {
+            let Some(name) = consumer_of(name) else {
                 continue;
             };
             let (Ok(text), Some(own)) = (std::str::from_utf8(name), read(saved)) else {
@@ -95,12 +95,33 @@ impl Stream {
         !self.is_remembering
     }
 
-    /// Writes a state whole, because the log wants to forget its earlier records.
-    pub fn save(&mut self, name: &[u8]) {
-        if let Some(value) = self.saved(name) {
-            self.log.meter.count(value.len() * price::JSON_BYTE);
-            self.log.put_state(name, &value);
+    /// The consumers that [`Stream::restored`] has left out, because it could not read them.
+    pub fn unread_consumers(&self, states: &BTreeMap<Box<[u8]>, SavedState>) -> Vec<String> {
+        let names = states.keys().filter_map(|name| consumer_of(name));
+        let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
+        names
+            .filter(|name| self.consumers.get(name).is_none())
+            .collect()
+    }
+
+    /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
+    /// removed: it would keep all later files on the disk.
+    pub fn renew_outdated_state(&mut self) {
+        if let Some(name) = self.log.outdated_state()
+            && !self.save(&name)
+        {
+            self.log.remove_state(&name);
         }
+    }
+
+    /// Writes a state whole. Returns whether it has a value.
+    pub(super) fn save(&mut self, name: &[u8]) -> bool {
+        let Some(value) = self.saved(name) else {
+            return false;
+        };
+        self.log.meter.count(value.len() * price::JSON_BYTE);
+        self.log.put_state(name, &value);
+        true
     }
 
     /// The value of a state. `None` if there is no such consumer any more, or if it is kept in
@@ -140,6 +161,11 @@ pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
 /// The name of a consumer's configuration.
 pub(super) fn config_of(consumer: &str) -> Vec<u8> {
     format!("{consumer}.").into_bytes()
+}
+
+/// The reverse of [`config_of`]. `None` for other states.
+fn consumer_of(name: &[u8]) -> Option<&[u8]> {
+    name.strip_suffix(b".").filter(|name| !name.is_empty())
 }
 
 fn restore_consumer(

@@ -615,3 +615,35 @@ fn a_delete_marker_is_not_transformed_again() {
     let answer = world.answer("STREAM.MSG.GET.S", &json!({"seq": 2}));
     assert_eq!(answer["message"]["subject"], "a.v.v.1", "{answer}");
 }
+
+#[test]
+fn a_time_is_taken_only_if_it_can_be_read_again() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream("");
+    world.create_consumer("");
+    for (offset, is_taken) in [("Z", true), ("+00:01", false)] {
+        let pause = json!({"pause_until": format!("0000-01-01T00:00:00{offset}")});
+        let answer = world.answer("CONSUMER.PAUSE.S.c", &pause);
+        assert_eq!(answer["error"].is_null(), is_taken, "{answer}");
+        world.restart();
+        assert_eq!(world.answer("CONSUMER.INFO.S.c", &json!({}))["name"], "c");
+    }
+}
+
+#[test]
+fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","max_msgs":1"#);
+    let held = world.home.streams.get_mut(0).expect("the stream");
+    held.stream.log_mut().put_state(b"odd.", b"no JSON");
+    world.ask("a.1", "");
+    world.restart();
+    let trouble = world.home.next_trouble().expect("a report");
+    assert!(trouble.contains(r#""odd" of stream "S""#), "{trouble}");
+    let payload = "x".repeat(1 << 20);
+    for _ in 0..64 {
+        world.ask("a.1", &payload);
+    }
+    let bytes: usize = world.disk.files.values().map(|file| file.len()).sum();
+    assert!(bytes < 32 << 20, "{bytes}");
+}
