@@ -122,7 +122,7 @@ impl Consumer {
     /// the consumer wants no acks.
     pub fn undelivered(&mut self, delivery: &Delivery) {
         match &mut self.side {
-            Side::Pull(requests) => requests.credit(&delivery.to),
+            Side::Pull(requests) => requests.give_up(&delivery.to),
             Side::Push(receiver) => receiver.is_listening = false,
         }
         self.pending.undelivered(delivery.numbers.stream_sequence);

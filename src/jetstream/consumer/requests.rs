@@ -19,6 +19,7 @@ use super::status::{Status, Unfilled};
 use super::{Moment, Rest};
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
+use crate::jetstream::json::Nanos;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -94,6 +95,9 @@ const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// What a request takes beside its reply subject, with its place among the wakes.
 const REQUEST_BYTES: usize = size_of::<Request>() + 48;
+
+/// Heartbeats do not come more often, or one request would keep its shard busy.
+const HEARTBEAT_MIN: Nanos = Nanos::from_millis(1);
 
 /// How often a request is asked for whether its client still listens.
 const INTEREST_EVERY: Duration = Duration::from_secs(5);
@@ -202,7 +206,10 @@ impl Requests {
             (None, false) => LINES - 1,
         };
         let line = line.min(LINES - 1);
-        let heartbeat = request.idle_heartbeat;
+        let heartbeat = match request.idle_heartbeat {
+            Nanos(..=0) => Nanos::ZERO,
+            wanted => wanted.max(HEARTBEAT_MIN),
+        };
         let key = self.entries.insert(Request {
             reply,
             messages: request.batch,
@@ -326,16 +333,15 @@ impl Requests {
         reply
     }
 
-    /// A message did not reach its client: it does not count. The request may have ended.
-    pub(super) fn credit(&mut self, reply: &[u8]) {
+    /// A message did not reach its client: ends the request in silence, if it still waits. Its reply
+    /// subject may seem to have a subscriber, as an import without a service does. Then the request
+    /// would get the same message without end.
+    pub(super) fn give_up(&mut self, reply: &[u8]) {
         let mut lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
         let key = lines.find(|key| *self.entries[*key].reply == *reply);
         drop(lines);
         if let Some(key) = key {
-            let request = &mut self.entries[key];
-            self.wanted -= request.wanted();
-            request.messages = request.messages.saturating_add(1);
-            self.wanted += request.wanted();
+            self.remove(key);
         }
     }
 

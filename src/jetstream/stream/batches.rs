@@ -8,7 +8,7 @@ use super::checked::Checked;
 use super::checks::Examination;
 use super::checks::SEARCH_STEPS;
 use super::headers::{Name, Wishes};
-use super::publish::{Accepted, Room};
+use super::publish::{Accepted, HEADERS_BYTES_MAX, Room};
 use super::view::View;
 use super::{Publication, Stream};
 use crate::jetstream::api::needs_higher_level;
@@ -198,6 +198,9 @@ impl Stream {
     ) -> Result<(), ApiError> {
         if self.config.sealed {
             return Err(errors::STREAM_SEALED);
+        }
+        if message.headers.len() > HEADERS_BYTES_MAX {
+            return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM);
         }
         let bytes = message.headers.len() + message.payload.len();
         self.check_server(bytes as u64, room)?;

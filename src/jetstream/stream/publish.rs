@@ -85,7 +85,7 @@ const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 
 /// nats-server's limit of headers.
-const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
+pub(super) const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 
 impl Stream {
     /// Stores a message, and answers the client. What the stream must remove for it may go on in

@@ -647,3 +647,32 @@ fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     let bytes: usize = world.disk.files.values().map(|file| file.len()).sum();
     assert!(bytes < 32 << 20, "{bytes}");
 }
+
+#[test]
+fn heartbeats_of_a_pull_request_come_once_in_a_millisecond_at_most() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream("");
+    world.create_consumer("");
+    let pull = r#"{"batch":1,"expires":1000000000,"idle_heartbeat":1}"#;
+    world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", pull);
+    world.time.now = world.time.now.after(Duration::from_micros(999));
+    assert_eq!(world.heard(), [""; 0]);
+    assert_eq!(world.wait(1).len(), 1);
+}
+
+#[test]
+fn headers_have_their_limit_in_a_batch_too() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","allow_atomic":true"#);
+    let batch = "Nats-Batch-Id: b\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\nA: ";
+    let room = usize::from(u16::MAX) - headers(&[batch.to_owned()]).len();
+    for (filler, expected) in [(room, r#""seq":1"#), (room + 1, r#""err_code":10097"#)] {
+        world.send(
+            "a.1",
+            &headers(&[batch.to_owned() + &"x".repeat(filler)]),
+            "",
+        );
+        let answer = world.heard().concat();
+        assert!(answer.contains(expected), "{answer}");
+    }
+}
