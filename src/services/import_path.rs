@@ -8,7 +8,6 @@ use crate::protocol::headers;
 use crate::router::Watch as _;
 use crate::tracing::Journal;
 use crate::tracing::request::{DESTINATION, DISABLED};
-use std::borrow::Cow;
 
 /// A message, and the accounts that it has come through.
 pub(super) struct ImportPath<'a> {
@@ -18,6 +17,8 @@ pub(super) struct ImportPath<'a> {
     pub(super) echo: bool,
     /// It has come from another server.
     pub(super) is_routed: bool,
+    /// It is a response, or a stream says it. So no permission was checked for its subject.
+    pub(super) is_answer: bool,
     /// The subject that subscribers see, if it is not the one by which the message is routed.
     pub(super) shown: Option<&'a [u8]>,
     pub(super) describe: Describe<'a>,
@@ -55,6 +56,7 @@ impl<'a> ImportPath<'a> {
             sender,
             echo,
             is_routed: false,
+            is_answer: false,
             shown: None,
             describe,
             passed: Vec::new(),
@@ -120,20 +122,14 @@ impl<'a> ImportPath<'a> {
 }
 
 impl Crossing<'_> {
-    /// Whether the message gets other headers. A destination that was not read here must not cross
-    /// either: another server may read it, and publish there in the other account.
-    pub(super) fn changes(&self, block: &[u8]) -> bool {
-        self.is_traced || headers::has(block, DESTINATION)
-    }
-
-    /// The headers of the message in the other account. Other servers send the events of its trace
-    /// to `way_back`. Without one, they do not trace it.
-    pub(super) fn headers<'h>(&self, block: &'h [u8], way_back: Option<&[u8]>) -> Cow<'h, [u8]> {
-        if self.changes(block) {
-            let destination = way_back.unwrap_or(DISABLED.as_bytes());
-            Cow::Owned(headers::with(block, DESTINATION, destination))
-        } else {
-            Cow::Borrowed(block)
-        }
+    /// The headers of the message in the other account; `None` if they stay as they are. Other
+    /// servers send the events of its trace to `way_back`. Without one, they do not trace it.
+    ///
+    /// A destination that was not read here must not cross either: another server may read it, and
+    /// publish there in the other account.
+    pub(super) fn headers(&self, block: &[u8], way_back: Option<&[u8]>) -> Option<Vec<u8>> {
+        let destination = way_back.unwrap_or(DISABLED.as_bytes());
+        let changes = self.is_traced || headers::has(block, DESTINATION);
+        changes.then(|| headers::with(block, DESTINATION, destination))
     }
 }

@@ -30,6 +30,7 @@
 //! - A message passes each export once. A chain that comes to the same export again ends there.
 //! - Whatever the imports are, one message causes a limited amount of work and recursion
 //!   ([`CROSSINGS_STEPS_MAX`], [`CROSSINGS_NESTED_MAX`]).
+//! - No response, and nothing that a stream says, becomes a request to JetStream in any account.
 //! - Accounts that import streams of the exporting account get the message too, but not the
 //!   accounts that it has come from.
 //!
@@ -68,6 +69,7 @@ use latency::{Failure, Measured, Outcome};
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{Awaited, Replies};
+pub use requests::is_for_jetstream;
 use server_quota::ServerQuota;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -169,6 +171,7 @@ impl Services {
         let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         import_path.shown = shown;
+        import_path.is_answer = true;
         let scope = Scope::published(account);
         self.travel(router, scope, message, None, &mut import_path)
     }
@@ -321,6 +324,10 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
+        if import_path.is_answer && is_for_jetstream(message.subject) {
+            // It counts as delivered, or a consumer would try again at once.
+            return true;
+        }
         if self.nested == 0 {
             self.crossings_steps = 0;
         }

@@ -14,6 +14,7 @@ use crate::model::ResponseKind;
 use crate::protocol::headers;
 use crate::protocol::message::{Message, write_tail};
 use crate::router::Router;
+use crate::subject::tokens;
 use crate::tracing::request::TraceRequest;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -83,7 +84,8 @@ impl Services {
         let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
         let is_followed = import_path.journal.is_some() && router.interest().has_remote_interest();
         let way_back = is_followed.then(|| self.await_events(router, importer, import, message));
-        let headers = crossing.headers(&headers, way_back.flatten().as_deref());
+        let changed = crossing.headers(&headers, way_back.flatten().as_deref());
+        let headers = changed.unwrap_or(headers);
         let mut tail = Vec::with_capacity(reply.len() + headers.len() + message.tail.len());
         let line = write_tail(&mut tail, &reply, &headers, message.payload());
         let tail = Bytes::from(tail);
@@ -203,6 +205,15 @@ impl Services {
 /// so it stays as it is in all accounts. The operator imports the service `$JS.ACK.>` for it.
 pub(super) fn is_ack(reply: &[u8]) -> bool {
     reply.starts_with(b"$JS.ACK.")
+}
+
+/// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where
+/// answers and deliveries go, and could so ask for what they may not publish.
+pub fn is_for_jetstream(subject: &[u8]) -> bool {
+    subject.strip_prefix(b"$JS.").is_some_and(|rest| {
+        let mut tokens = tokens(rest);
+        matches!(tokens.next(), Some(b"API" | b"ACK")) || tokens.next() == Some(b"API")
+    })
 }
 
 /// What a service is told of its requester, as JSON.

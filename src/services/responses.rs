@@ -152,11 +152,12 @@ impl Services {
         let mut tail = Vec::new();
         let (mut moved, mut shared) = (*message, shared);
         let answer = answer.map(|key| self.replies.subject(key));
-        if answer.is_some() || crossing.changes(message.headers()) {
+        let changed = crossing.headers(message.headers(), None);
+        if answer.is_some() || changed.is_some() {
             let subject = answer.as_deref().unwrap_or_default();
-            let headers = crossing.headers(message.headers(), None);
+            let headers = changed.as_deref().unwrap_or(message.headers());
             let payload = message.payload();
-            moved = Message::write(message.subject, subject, &headers, payload, &mut tail);
+            moved = Message::write(message.subject, subject, headers, payload, &mut tail);
             shared = None;
         }
         let reached = to.filter(|_| crossing.goes_on).is_some_and(|subject| {
@@ -166,7 +167,9 @@ impl Services {
             };
             let scope = Scope::served(importer);
             import_path.passed.push(export);
+            let was_answer = std::mem::replace(&mut import_path.is_answer, true);
             let reached = self.travel(router, scope, &moved, shared, import_path);
+            import_path.is_answer = was_answer;
             import_path.passed.pop();
             reached
         });

@@ -37,7 +37,8 @@ use crate::protocol::dialect::Dialect;
 use crate::protocol::dialect::client::{Delivered, Deliveries};
 use crate::protocol::message::Message;
 use crate::router::{Batch, Published, Publisher, Router, Sender};
-use crate::subject::{Subject, tokens};
+use crate::services::is_for_jetstream;
+use crate::subject::Subject;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -90,15 +91,13 @@ impl Interest for Clients<'_> {
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
-        !is_for_jetstream(subject) && self.router.is_wanted(self.account, subject)
+        self.router.is_wanted(self.account, subject)
     }
 
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
-        !is_for_jetstream(subject)
-            && self
-                .router
-                .has_subscription(self.account, subject, group.is_empty())
+        self.router
+            .has_subscription(self.account, subject, group.is_empty())
             && (group.is_empty() || self.router.is_heard_in_group(scope, subject, group))
     }
 }
@@ -330,15 +329,6 @@ impl AccountHome {
             });
         }
     }
-}
-
-/// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where
-/// answers and deliveries go, and could so ask for what they may not publish.
-fn is_for_jetstream(subject: &[u8]) -> bool {
-    subject.strip_prefix(b"$JS.").is_some_and(|rest| {
-        let mut tokens = tokens(rest);
-        matches!(tokens.next(), Some(b"API" | b"ACK")) || tokens.next() == Some(b"API")
-    })
 }
 
 impl Role for AccountHome {

@@ -13,7 +13,9 @@ on_both_servers!(
 here!(
     cve_2022_26652,
     a_stored_subject_opens_no_other_account,
-    an_answer_is_no_request
+    an_answer_is_no_request,
+    an_answer_is_no_request_in_another_account,
+    a_pull_for_an_import_without_a_service_ends
 );
 
 /// Names of accounts and streams became names of files, also outside the store.
@@ -234,8 +236,7 @@ fn an_answer_is_no_request(launch: Launch) {
     let server = start(launch, folder.path().to_str().expect("text"));
     let mut client = server.join(OPTIONS);
     client.ask("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
-    let consumer = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
-    client.ask("$JS.API.CONSUMER.CREATE.S.C", consumer);
+    client.ask("$JS.API.CONSUMER.CREATE.S.C", CONSUMER);
     let pull = "$JS.API.CONSUMER.MSG.NEXT.S.C $JS.API.STREAM.DELETE.S";
     client.publish(pull, br#"{"no_wait":true,"batch":1}"#);
     // The deletion would come before the second answer at the latest.
@@ -243,13 +244,68 @@ fn an_answer_is_no_request(launch: Launch) {
         assert_eq!(client.ask("$JS.API.STREAM.NAMES", "")["total"], 1);
     }
     client.ask("S", "");
-    client.publish(pull, b"1");
+    client.publish(pull, b"2");
     for _ in 0..2 {
         let info = client.ask("$JS.API.CONSUMER.INFO.S.C", "");
-        assert_eq!(info["num_pending"], 1, "it goes to nobody: {info}");
+        let deliveries = info["delivered"]["consumer_seq"].as_u64();
+        assert!(matches!(deliveries, Some(0 | 1)), "{info}");
     }
 }
 
+/// A server on which the user `b` can use the API of account A at `a.>`, and the service `svc` of A.
+/// Both accounts have the stream `S`, with one message and the consumer `C`.
+fn with_imports(launch: Launch, folder: &Folder) -> (Server, [RawClient; 2]) {
+    let accounts = r#"accounts {
+        A {jetstream: enabled, users: [{user: a, password: p}],
+           exports: [{service: "$JS.API.>"}, {service: svc}]},
+        B {jetstream: enabled, users: [{user: b, password: p}],
+           imports: [{service: {account: A, subject: "$JS.API.>"}, to: "a.>"},
+                     {service: {account: A, subject: svc}}]} }"#;
+    let store = folder.path().to_str().expect("text");
+    let server = start(launch.config_line(&accounts.replace('\n', " ")), store);
+    let clients = ["a", "b"].map(|user| {
+        let mut client = join(&server, user);
+        client.ask("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
+        client.ask("$JS.API.CONSUMER.CREATE.S.C", CONSUMER);
+        client.ask("S", "");
+        client
+    });
+    (server, clients)
+}
+
+fn an_answer_is_no_request_in_another_account(launch: Launch) {
+    let folder = Folder::create().expect("a folder");
+    let (_server, [mut a, mut b]) = with_imports(launch, &folder);
+    // An empty delivery, to an import of the other account's API.
+    b.publish("$JS.API.CONSUMER.MSG.NEXT.S.C a.STREAM.DELETE.S", b"1");
+    // Empty responses of the other account, to the API of this one and to that import.
+    a.subscribe("svc");
+    for reply in ["$JS.API.STREAM.DELETE.S", "a.STREAM.DELETE.S"] {
+        b.publish(&format!("svc {reply}"), b"");
+        let request = a.message().expect("a request");
+        a.publish(&request.reply, b"");
+    }
+    // A deletion would come before the third answer at the latest.
+    for _ in 0..3 {
+        for client in [&mut a, &mut b] {
+            assert_eq!(client.ask("$JS.API.STREAM.NAMES", "")["total"], 1);
+        }
+    }
+}
+
+fn a_pull_for_an_import_without_a_service_ends(launch: Launch) {
+    let folder = Folder::create().expect("a folder");
+    let (_server, [_, mut b]) = with_imports(launch, &folder);
+    b.publish("$JS.API.CONSUMER.MSG.NEXT.S.C svc", b"2");
+    let has_ended = || {
+        let info = b.ask("$JS.API.CONSUMER.INFO.S.C", "");
+        info["delivered"]["consumer_seq"] == 1 && info["num_waiting"] == 0
+    };
+    assert!(wait_until(Duration::from_secs(10), has_ended));
+}
+
+const CONSUMER: &str =
+    r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
 const OPTIONS: &str = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
 
 fn start(launch: Launch, store: &str) -> Server {
