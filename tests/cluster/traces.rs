@@ -120,7 +120,7 @@ fn a_destination_that_was_not_checked_is_not_passed_on() {
           msg_trace: {dest: sampled}
         } }"#;
     let mesh = Mesh::new(&[Trunkline(2), NatsServer], Config::more(users));
-    let mut watcher = mesh.subscriber(1, &user("all"), &["x", "secret"]);
+    let mut watcher = mesh.subscriber(1, &user("all"), &["x", "$JS.API.X", "secret"]);
     mesh.settle(&user("all"));
     let mut publisher = mesh.servers[0].join(&user("few"));
     let far = format!(
@@ -135,6 +135,10 @@ fn a_destination_that_was_not_checked_is_not_passed_on() {
     for _ in 0..4 {
         assert_eq!(watcher.message().expect("a message").subject, "x");
     }
+    // The server replaces the first of these lines.
+    let replaced = hidden.replace("Nats-Trace-Hop", "Nats-Request-Info");
+    say(&mut publisher, &with_headers("HPUB $JS.API.X", &replaced));
+    assert_eq!(watcher.message().expect("a message").subject, "$JS.API.X");
     // nats-server sends its events in order.
     watcher.subscribe("end");
     say(

@@ -8,6 +8,7 @@
 //! Invariant: a home can trust the header. A client's own is replaced.
 
 use super::ConnectedUser;
+use super::message_trace::may_be_traced_elsewhere;
 use crate::events::client_info::{Detail, REQUEST_INFO};
 use crate::jetstream::advisory::AUDIT_SUBJECT;
 use crate::jetstream::api::{Call, may_be_audited};
@@ -17,6 +18,7 @@ use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::reply;
 use crate::session::role::Context;
+use crate::tracing::request::{DESTINATION, DISABLED};
 
 impl ConnectedUser {
     /// Publishes requests with a header that names this client, if the streams need it. Returns
@@ -38,7 +40,11 @@ impl ConnectedUser {
                 self.endpoint.send(reply::OK, context);
             }
             let message = &one.first;
-            let headers = headers::with(message.headers(), REQUEST_INFO, &info);
+            let mut headers = headers::with(message.headers(), REQUEST_INFO, &info);
+            if may_be_traced_elsewhere(&headers, context) {
+                // The client's own line may have hidden a destination from the check.
+                headers = headers::with(&headers, DESTINATION, DISABLED.as_bytes());
+            }
             let (mut tail, payload) = (Vec::new(), message.payload());
             let named = Message::write(
                 message.subject,
