@@ -4,7 +4,7 @@ use super::checks::{check_info, check_subject, has_wildcards, is_contained};
 use super::issues::Issues;
 use super::token::Token;
 use crate::base::go_text::go_quote;
-use crate::subject::covers;
+use crate::subject::{covers, unnumbered};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error};
 use serde_json::Value;
@@ -232,8 +232,9 @@ impl Import {
         }
         token.check(issues);
         let wanted = match (self.kind, self.to.as_str()) {
-            (Some(Kind::Service), to) if !to.is_empty() => to,
-            _ => &self.subject,
+            (Some(Kind::Service), "") => unnumbered(&self.subject),
+            (Some(Kind::Service), to) => unnumbered(to),
+            _ => self.subject.clone(),
         };
         // Stricter than nats-server's library, for which a token for `a.*` allows `a.>`.
         if !covers(token.claims.subject.as_bytes(), wanted.as_bytes()) {
@@ -333,7 +334,7 @@ fn compared_subject(import: &Import) -> String {
     if import.local_subject.is_empty() {
         return import.subject.clone();
     }
-    crate::subject::unnumbered(&import.local_subject)
+    unnumbered(&import.local_subject)
 }
 
 /// The first subject that another one contains. `None` if there is none.

@@ -49,6 +49,17 @@ pub(crate) struct Wanted<'a> {
     pub(crate) allow_trace: bool,
 }
 
+impl Wanted<'_> {
+    /// The subjects that it reaches in the exporting account. For a service, a token such as `$1`
+    /// is a wildcard.
+    fn reach(&self) -> String {
+        match self.kind {
+            ImportKind::Stream { .. } => self.subject.to_owned(),
+            ImportKind::Service { .. } => unnumbered(self.subject),
+        }
+    }
+}
+
 /// An import without faults of its own.
 #[derive(Debug)]
 pub(crate) struct Resolved {
@@ -136,9 +147,10 @@ impl Crossings {
         if !subjects::is_pattern(wanted.subject) {
             return Ok(None);
         }
-        let places = match exported.get(wanted.subject) {
+        let reach = wanted.reach();
+        let places = match exported.get(&reach) {
             [] => {
-                let covering = exported.covering(wanted.subject, &mut self.effort);
+                let covering = exported.covering(&reach, &mut self.effort);
                 covering.map_err(|Exhausted| TOO_MANY.to_owned())?
             }
             places => places,
@@ -158,7 +170,7 @@ impl Crossings {
         let importer = &accounts[wanted.importer.index()].name;
         let is_allowed = |place: usize| {
             let export = &accounts[wanted.exporter.index()].exports[place];
-            allows(export, wanted.subject, wanted.importer, importer)
+            allows(export, &wanted.reach(), wanted.importer, importer)
         };
         if !self.deciding(wanted)?.is_some_and(is_allowed) {
             let what = what(wanted.kind);

@@ -396,6 +396,20 @@ fn invalid_imports_are_refused() {
 }
 
 #[test]
+fn a_numbered_token_of_a_service_import_needs_a_wildcard_in_the_export() {
+    let text = |export: &str| {
+        format!(
+            "accounts {{
+               A {{ exports: [{{service: '{export}'}}] }}
+               B {{ imports: [{{service {{account: A, subject: 'a.$1'}}}}] }}
+             }}"
+        )
+    };
+    assert_eq!(account(&text("a.*"), B).imports.len(), 1);
+    assert!(refused(&text("a.$1")).ends_with("service import not authorized"));
+}
+
+#[test]
 fn the_most_specific_export_decides() {
     let text = |import: &str| {
         format!(
