@@ -252,7 +252,7 @@ fn an_answer_is_no_request(launch: Launch) {
     }
 }
 
-/// A server on which the user `b` can use the API of account A at `a.>`, and the service `svc` of A.
+/// A server on which the user `b` can use the API of account A at `a.>`, and its service `svc`.
 /// Both accounts have the stream `S`, with one message and the consumer `C`.
 fn with_imports(launch: Launch, folder: &Folder) -> (Server, [RawClient; 2]) {
     let accounts = r#"accounts {

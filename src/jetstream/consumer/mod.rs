@@ -116,7 +116,8 @@ pub struct Consumer {
     config: Box<ConsumerConfig>,
     /// The memory that it takes.
     config_bytes: usize,
-    terms: Terms,
+    /// The stream sets them before each call.
+    pub terms: Terms,
     message_bytes_max: u64,
     waits: AckWaits,
     /// Sampled acks in percent, and how far the next one is.
@@ -274,10 +275,6 @@ impl Consumer {
 
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
-    }
-
-    pub fn set_terms(&mut self, terms: Terms) {
-        self.terms = terms;
     }
 
     /// About the memory that it takes.

@@ -333,9 +333,9 @@ impl Requests {
         reply
     }
 
-    /// A message did not reach its client: ends the request in silence, if it still waits. Its reply
-    /// subject may seem to have a subscriber, as an import without a service does. Then the request
-    /// would get the same message without end.
+    /// A message did not reach its client: ends the request in silence, if it still waits. Its
+    /// reply subject may seem to have a subscriber, as an import without a service does. Then the
+    /// request would get the same message without end.
     pub(super) fn give_up(&mut self, reply: &[u8]) {
         let mut lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
         let key = lines.find(|key| *self.entries[*key].reply == *reply);

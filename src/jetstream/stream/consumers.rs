@@ -413,7 +413,7 @@ impl Stream {
             return false;
         };
         let mut outputs = Vec::new();
-        entry.consumer.set_terms(terms);
+        entry.consumer.terms = terms;
         tell(&mut entry.consumer, &mut self.log, &mut outputs);
         let name = Rc::clone(&entry.name);
         self.take_outputs(&name, Some(key), outputs);
@@ -454,7 +454,7 @@ impl Stream {
                 continue;
             };
             entry.is_ready = false;
-            entry.consumer.set_terms(terms);
+            entry.consumer.terms = terms;
             let mut outputs = Vec::new();
             let log = &mut self.log;
             let look_at = match entry.consumer.config() {

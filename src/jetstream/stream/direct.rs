@@ -1,8 +1,9 @@
 //! Direct gets: messages as they are, with their origin in headers.
 
 use super::Stream;
-use super::get::{Search, filter, nanos, still_matches};
+use super::get::{Search, filter, nanos};
 use super::job::{Rest, Slice};
+use super::subject_walk::{SubjectWalk, Walked};
 use crate::base::budget::price;
 use crate::jetstream::api::MessageRequest;
 use crate::jetstream::json::Time;
@@ -44,17 +45,12 @@ struct Batch {
 /// The last messages of many subjects at one point of the stream.
 #[derive(Debug)]
 struct Lasts {
-    filter: Filter,
+    walk: SubjectWalk,
     from: Sequence,
     /// Inclusive.
     up_to: Sequence,
     batch: u64,
-    at: u32,
-    are_all: bool,
-    subjects: Vec<SubjectId>,
-    /// The end of the log when these were found.
-    listed_at: Position,
-    /// The last message found so far of the subject at the end of `subjects`, where newer ones lie
+    /// The last message found so far of the subject at which the walk stands, where newer ones lie
     /// beyond `up_to`, and where the search for it goes on.
     older: Option<(Sequence, Sequence)>,
     /// Ascending as soon as all subjects are looked at.
@@ -302,14 +298,13 @@ impl Lasts {
         };
         Lasts {
             // Without a pattern, a filter would mean all subjects.
-            are_all: patterns.is_empty(),
-            filter: Filter::new(patterns),
+            walk: match patterns.is_empty() {
+                true => SubjectWalk::ended(),
+                false => SubjectWalk::new(Filter::new(patterns)),
+            },
             from: request.sequence,
             up_to,
             batch: if batch == 0 { u64::MAX } else { batch },
-            at: 0,
-            subjects: Vec::new(),
-            listed_at: stream.log.end(),
             older: None,
             found: VecDeque::new(),
             is_sorted: false,
@@ -321,21 +316,14 @@ impl Lasts {
         if !self.is_sorted {
             let mut slice = Slice::new(&stream.log, LASTS_MAX);
             while slice.goes_on(&stream.log) {
-                let Some(subject) = self.subjects.last().copied() else {
-                    if self.are_all {
-                        return self.begin(stream, to);
+                match self.walk.step(&stream.log) {
+                    Walked::At(subject, state) => {
+                        if self.look_at(subject, state, stream) {
+                            self.walk.pass();
+                        }
                     }
-                    let (at, found) = (&mut self.at, &mut self.subjects);
-                    self.are_all = stream.log.subjects(&self.filter, at, found);
-                    self.listed_at = stream.log.end();
-                    continue;
-                };
-                let log = &stream.log;
-                let is_it =
-                    log.end() == self.listed_at || still_matches(subject, &self.filter, log);
-                let state = log.subject_state(subject).filter(|_| is_it);
-                if state.is_none_or(|state| self.look_at(subject, state, stream)) {
-                    self.subjects.pop();
+                    Walked::Searching => self.older = None,
+                    Walked::End => return self.begin(stream, to),
                 }
                 if self.found.len() > LASTS_MAX {
                     stream.inform(to, TOO_MANY, b"");

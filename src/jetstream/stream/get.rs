@@ -2,7 +2,7 @@
 
 use super::Stream;
 use super::job::Rest;
-use crate::base::budget::price;
+use super::subject_walk::still_matches;
 use crate::jetstream::api::{self, MessageRequest, MessageShown};
 use crate::jetstream::errors::NO_MESSAGE_FOUND;
 use crate::jetstream::json::Time;
@@ -95,15 +95,6 @@ impl Search {
             Search::Nothing => Found::End,
         }
     }
-}
-
-/// Whether a subject that an earlier slice has found matches. Another one may have its id by now.
-pub(super) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
-    let mut name = Vec::new();
-    log.subject_name(id, &mut name);
-    let each = price::NODE + name.len() / price::SUBJECT_BYTES;
-    log.meter.count(filter.patterns().len() * each);
-    filter.matches(&name)
 }
 
 /// The messages of a subject or pattern; `None` if it is neither.

@@ -1,8 +1,9 @@
 //! What requests show of a stream.
 
 use super::Stream;
-use super::get::{filter, still_matches};
+use super::get::filter;
 use super::job::{Job, Rest};
+use super::subject_walk::{SubjectWalk, Walked};
 use crate::base::budget::price;
 use crate::jetstream::api::Lost;
 use crate::jetstream::api::{
@@ -11,7 +12,7 @@ use crate::jetstream::api::{
 use crate::jetstream::config::add_server;
 use crate::jetstream::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::jetstream::json::Time;
-use crate::jetstream::store::{Filter, Found, Sequence, SubjectId};
+use crate::jetstream::store::{Filter, Found, Sequence};
 use std::collections::BTreeMap;
 
 /// The answer to a request that shows the stream: it was created or updated, or only asked for.
@@ -22,10 +23,7 @@ pub(super) struct Show {
     answer: &'static str,
     offset: usize,
     /// The subjects to count.
-    filter: Option<Filter>,
-    at: u32,
-    are_all: bool,
-    found: Vec<SubjectId>,
+    walk: Option<SubjectWalk>,
     /// How many subjects match.
     total: usize,
     /// The first of them by name, as many as may be before or on the page.
@@ -58,10 +56,7 @@ impl Show {
             kind,
             answer,
             offset: usize::try_from(request.offset).unwrap_or(0),
-            at: 0,
-            are_all: filter.is_none(),
-            filter,
-            found: Vec::new(),
+            walk: filter.map(SubjectWalk::new),
             total: 0,
             subjects: BTreeMap::new(),
             skipped: 0,
@@ -74,7 +69,7 @@ impl Show {
 
     /// Whether the answer has a list, which may take much memory while it is made.
     pub(super) fn has_list(&self) -> bool {
-        self.filter.is_some() || self.gaps_from.is_some()
+        self.walk.is_some() || self.gaps_from.is_some()
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
@@ -159,29 +154,24 @@ impl Show {
 
     /// Does one slice of the count of messages by subject. Returns whether it is complete.
     fn count_subjects(&mut self, stream: &Stream) -> bool {
-        let Some(filter) = &self.filter else {
+        let Some(walk) = &mut self.walk else {
             return true;
         };
         let mut name = Vec::new();
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
-            let Some(id) = self.found.pop() else {
-                if self.are_all || self.total > SUBJECTS_MAX {
-                    return true;
-                }
-                self.are_all = stream.log.subjects(filter, &mut self.at, &mut self.found);
-                continue;
+            let (id, state) = match walk.step(&stream.log) {
+                Walked::At(id, state) if self.total <= SUBJECTS_MAX => (id, state),
+                Walked::At(..) | Walked::End => return true,
+                Walked::Searching => continue,
             };
-            if let Some(state) = stream.log.subject_state(id)
-                && still_matches(id, filter, &stream.log)
-            {
-                stream.log.subject_name(id, &mut name);
-                stream.log.meter.count(price::LOOK_UP + name.len());
-                let name = String::from_utf8_lossy(&name).into_owned();
-                self.total += usize::from(self.subjects.insert(name, state.count).is_none());
-                if self.subjects.len() > self.offset.saturating_add(SUBJECTS_SHOWN) {
-                    self.subjects.pop_last();
-                }
+            walk.pass();
+            stream.log.subject_name(id, &mut name);
+            stream.log.meter.count(price::LOOK_UP + name.len());
+            let name = String::from_utf8_lossy(&name).into_owned();
+            self.total += usize::from(self.subjects.insert(name, state.count).is_none());
+            if self.subjects.len() > self.offset.saturating_add(SUBJECTS_SHOWN) {
+                self.subjects.pop_last();
             }
         }
         false

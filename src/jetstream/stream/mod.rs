@@ -41,6 +41,7 @@ mod rewrites;
 mod room;
 mod saved;
 mod schedules;
+mod subject_walk;
 mod timetable;
 mod view;
 

@@ -2,12 +2,11 @@
 
 use super::Stream;
 use super::job::Rest;
+use super::subject_walk::{SubjectWalk, Walked};
 use crate::jetstream::api::{self, Purged};
 use crate::jetstream::config::{Retention, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
-use crate::jetstream::store::{
-    CHOSEN_SEQUENCE_MAX, Filter, Found, LogState, Removal, Sequence, SubjectId,
-};
+use crate::jetstream::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
 #[derive(Debug)]
@@ -108,11 +107,7 @@ impl Purge {
 
 /// Removes the oldest messages of all subjects that have too many.
 #[derive(Debug, Default)]
-pub(super) struct TrimSubjects {
-    at: u32,
-    found: Vec<SubjectId>,
-    are_all: bool,
-}
+pub(super) struct TrimSubjects(SubjectWalk);
 
 impl TrimSubjects {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
@@ -121,21 +116,13 @@ impl TrimSubjects {
         };
         let mut slice = stream.slice_of_removals();
         while slice.goes_on(&stream.log) {
-            let Some(subject) = self.found.last() else {
-                if self.are_all {
-                    return Rest::Idle;
-                }
-                let all = Filter::all();
-                self.are_all = stream.log.subjects(&all, &mut self.at, &mut self.found);
-                continue;
-            };
-            match stream.log.subject_state(*subject) {
-                Some(state) if state.count > max => {
+            match self.0.step(&stream.log) {
+                Walked::At(_, state) if state.count > max => {
                     stream.remove(state.first, Removal::Plain, Why::Purge);
                 }
-                _ => {
-                    self.found.pop();
-                }
+                Walked::At(..) => self.0.pass(),
+                Walked::Searching => {}
+                Walked::End => return Rest::Idle,
             }
         }
         Rest::More

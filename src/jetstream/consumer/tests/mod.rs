@@ -92,7 +92,7 @@ impl World {
         }
         let moment = moment(0);
         let mut consumer = Consumer::new("c", config.clone(), &STREAM, &log, moment);
-        consumer.set_terms(TERMS);
+        consumer.terms = TERMS;
         let mut world = World {
             log,
             config,
@@ -133,7 +133,7 @@ impl World {
     fn crash(&mut self) {
         let (config, time) = (self.config.clone(), moment(self.millis));
         self.consumer = Consumer::restored("c", config, &STREAM, &self.state, &self.log, time);
-        self.consumer.set_terms(TERMS);
+        self.consumer.terms = TERMS;
         while !self.consumer.prepare(&self.log) {}
         self.asked.clear();
     }

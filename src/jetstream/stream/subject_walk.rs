@@ -1,0 +1,80 @@
+//! A walk over the subjects of a stream that takes several slices. *Control path.*
+//!
+//! Between two slices, a subject may lose its last message, and another one may get its id.
+
+use crate::base::budget::price;
+use crate::jetstream::store::{Filter, Log, Position, SubjectId, SubjectState};
+
+/// Visits the subjects that match a filter. Those that come or go meanwhile may be missing.
+#[derive(Debug, Default)]
+pub(super) struct SubjectWalk {
+    filter: Filter,
+    at: u32,
+    are_all_found: bool,
+    found: Vec<SubjectId>,
+    /// The end of the log when these were found.
+    found_at: Position,
+}
+
+/// Where a walk stands.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Walked {
+    /// It stays there until [`SubjectWalk::pass`], or until the subject is gone.
+    At(SubjectId, SubjectState),
+    /// Ask again.
+    Searching,
+    End,
+}
+
+impl SubjectWalk {
+    pub(super) fn new(filter: Filter) -> SubjectWalk {
+        SubjectWalk {
+            filter,
+            ..SubjectWalk::default()
+        }
+    }
+
+    /// A walk that is at its end.
+    pub(super) fn ended() -> SubjectWalk {
+        SubjectWalk {
+            are_all_found: true,
+            ..SubjectWalk::default()
+        }
+    }
+
+    /// Does a limited amount of work, and counts it in the meter of the log.
+    pub(super) fn step(&mut self, log: &Log) -> Walked {
+        let Some(id) = self.found.last().copied() else {
+            if self.are_all_found {
+                return Walked::End;
+            }
+            self.are_all_found = log.subjects(&self.filter, &mut self.at, &mut self.found);
+            self.found_at = log.end();
+            return Walked::Searching;
+        };
+        let is_certain = self.filter.is_all() || log.end() == self.found_at;
+        match log.subject_state(id) {
+            Some(state) if is_certain || still_matches(id, &self.filter, log) => {
+                Walked::At(id, state)
+            }
+            _ => {
+                self.pass();
+                Walked::Searching
+            }
+        }
+    }
+
+    /// Leaves the subject at which it stands.
+    pub(super) fn pass(&mut self) {
+        self.found.pop();
+    }
+}
+
+/// Whether a subject that an earlier slice has found matches. Another one may have its id by now.
+pub(super) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
+    let mut name = Vec::new();
+    log.subject_name(id, &mut name);
+    let each = price::NODE + name.len() / price::SUBJECT_BYTES;
+    log.meter.count(filter.patterns().len() * each);
+    filter.matches(&name)
+}
