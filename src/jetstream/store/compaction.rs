@@ -61,6 +61,8 @@ struct Compaction {
     /// The length of the new file.
     to: u32,
     copied: Copied,
+    /// Bytes of the values of states and their changes that were copied.
+    state_bytes: u32,
     /// What the commit records say that were read.
     commit: Commit,
     /// Sequences of older segments of which the old file says what is removed.
@@ -253,6 +255,7 @@ impl Files {
             end: file.durable,
             to: HEAD_BYTES,
             copied: Copied::default(),
+            state_bytes: 0,
             commit: Commit {
                 start: 0,
                 first: 0,
@@ -311,6 +314,8 @@ impl Files {
             (Copying::Replace, Ok(_)) => {
                 present.stage = Stage::Replaced;
                 let copied = std::mem::take(&mut present.copied);
+                self.states.take_copied(present.old);
+                self.states.add_copied(present.old, present.state_bytes);
                 self.erasures.file_is_replaced(present.old, &copied);
                 self.cache.forget(|number| number == present.old);
                 segments[index].is_replaced(&copied, present.to);
@@ -395,7 +400,9 @@ impl Compaction {
                 // before that, the copy would lack the removal, and bring the state back.
                 Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
                     let latest = states.latest(name).filter(|_| !states.is_removed(name));
-                    latest.is_some_and(|latest| latest <= self.old)
+                    let is_in_use = latest.is_some_and(|latest| latest <= self.old);
+                    self.state_bytes += length(bytes.len()) * u32::from(is_in_use);
+                    is_in_use
                 }
                 Record::RemoveState { name } => {
                     states.latest(name).is_some_and(|latest| latest <= self.old)

@@ -129,7 +129,7 @@ impl Log {
             };
             match files.states.hold(number, has_any) {
                 None => break,
-                Some(Hold::Value(_)) => return false,
+                Some(Hold::Value) => return false,
                 Some(Hold::Removal(name)) => self.remove_state(&name),
             }
         }

@@ -440,6 +440,13 @@ impl Opening {
         }
         if let Some(files) = &mut log.files {
             files.states.note(record, number);
+            if self.is_copy
+                && matches!(record, Record::PutState { .. } | Record::ChangeState { .. })
+            {
+                files
+                    .states
+                    .add_copied(number, super::record::length(bytes));
+            }
         }
         match record {
             Record::Message(message) => {

@@ -177,6 +177,13 @@ impl Segment {
         messages.saturating_sub(self.alive_bytes)
     }
 
+    /// Another copy would lack these bytes of records that are no messages.
+    pub(super) fn needs_no_more(&mut self, bytes: u32) {
+        if let Some(file) = &mut self.file {
+            file.other_bytes = file.other_bytes.saturating_sub(bytes);
+        }
+    }
+
     /// The file can not be copied.
     pub(super) fn keep_file(&mut self) {
         if let Some(file) = &mut self.file {

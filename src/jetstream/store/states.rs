@@ -5,23 +5,36 @@
 //!
 //! A state that was removed stays noted too, as long as older files may have a value of it: without
 //! the record of its removal, it would come back with the next start.
+//!
+//! The copy of a file has the states that were in use then. When copies have much more of them than
+//! is in use now, the oldest one is given up as their place, and may be copied again.
 
 use super::Log;
 use super::orders::FileNumber;
 use super::record::Record;
 use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 #[derive(Debug, Default)]
 pub(super) struct States {
     by_name: HashMap<Box<[u8]>, State, Keyed>,
     /// By the file with the latest value.
-    by_file: BTreeSet<(FileNumber, Box<[u8]>)>,
+    values: BTreeSet<(FileNumber, Box<[u8]>)>,
+    /// Those that were removed, by the file that says so.
+    removals: BTreeSet<(FileNumber, Box<[u8]>)>,
     /// What it takes to write all of them anew.
     bytes: u64,
+    /// Removals that are not durable yet, each with the number of its change.
+    fresh_removals: VecDeque<(u64, Box<[u8]>)>,
+    /// Bytes of values and their changes in each copy of a file, and the sum.
+    in_copies: BTreeMap<FileNumber, u32>,
+    in_copies_bytes: u64,
 }
+
+/// The memory for a removed state, with a name of the greatest length.
+const REMOVAL_BYTES: usize = 640;
 
 /// What a state takes at most beside its name and value: the head of its record, and perhaps a
 /// wave and a file of its own.
@@ -34,14 +47,16 @@ struct State {
     /// No older file has a record of it.
     oldest: FileNumber,
     is_removed: bool,
+    /// The number of the change that has removed it; 0 if that is not known.
+    removed_by: u64,
     bytes: u64,
 }
 
 /// What keeps a file from being removed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Hold {
-    /// This state has its latest value there, or earlier. Its owner must write it anew.
-    Value(Box<[u8]>),
+    /// A state has its latest value there, or earlier. Its owner must write it anew.
+    Value,
     /// The removal of this state must be written anew.
     Removal(Box<[u8]>),
 }
@@ -84,38 +99,88 @@ impl States {
         file: FileNumber,
         has_any: impl Fn(Range<FileNumber>) -> bool,
     ) -> Option<Hold> {
-        loop {
-            let (latest, name) = self.by_file.first().filter(|(latest, _)| *latest <= file)?;
-            let state = self.by_name.get(name)?;
-            if !state.is_removed {
-                return Some(Hold::Value(name.clone()));
-            }
-            if has_any(state.oldest..*latest) {
-                return Some(Hold::Removal(name.clone()));
-            }
-            let name = name.clone();
-            self.bytes -= state.bytes;
-            self.by_file.remove(&(*latest, name.clone()));
-            self.by_name.remove(&name);
+        if self.value_up_to(file).is_some() {
+            return Some(Hold::Value);
         }
+        loop {
+            let (latest, name) = self
+                .removals
+                .first()
+                .filter(|(latest, _)| *latest <= file)?;
+            let name = name.clone();
+            if has_any(self.by_name.get(&name)?.oldest..*latest) {
+                return Some(Hold::Removal(name));
+            }
+            self.forget(&name);
+        }
+    }
+
+    /// The state with the oldest value, if that is in `file` or before it.
+    fn value_up_to(&self, file: FileNumber) -> Option<&[u8]> {
+        let first = self.values.first().filter(|(latest, _)| *latest <= file);
+        first.map(|(_, name)| &**name)
+    }
+
+    /// So many changes are durable. Forgets the states that have begun and ended in one file.
+    pub(super) fn are_durable(&mut self, changes: u64) {
+        while let Some((change, _)) = self.fresh_removals.front()
+            && *change <= changes
+            && let Some((change, name)) = self.fresh_removals.pop_front()
+        {
+            let is_over =
+                |state: &State| state.removed_by == change && state.oldest == state.latest;
+            if self.by_name.get(&name).is_some_and(is_over) {
+                self.forget(&name);
+            }
+        }
+    }
+
+    /// Notes that the copy of a file has these further bytes of values and their changes.
+    pub(super) fn add_copied(&mut self, file: FileNumber, bytes: u32) {
+        *self.in_copies.entry(file).or_default() += bytes;
+        self.in_copies_bytes += u64::from(bytes);
+    }
+
+    /// Takes back all that was noted for the copy of a file, and returns it.
+    pub(super) fn take_copied(&mut self, file: FileNumber) -> u32 {
+        let bytes = self.in_copies.remove(&file).unwrap_or(0);
+        self.in_copies_bytes -= u64::from(bytes);
+        bytes
+    }
+
+    /// The oldest copy with states, if most of those in copies are not in use.
+    fn outdated_copy(&self) -> Option<FileNumber> {
+        let oldest = self.in_copies.keys().next().copied();
+        oldest.filter(|_| self.in_copies_bytes > 2 * self.bytes)
     }
 
     /// Without a value, the state is removed.
     fn set(&mut self, name: &[u8], value: Option<&[u8]>, file: FileNumber) {
-        let known = self.by_name.get(name).copied();
-        if let Some(state) = known {
-            self.by_file.remove(&(state.latest, name.into()));
-            self.bytes -= state.bytes;
-        }
         let state = State {
             latest: file,
-            oldest: known.map_or(file, |state| state.oldest),
+            oldest: self.forget(name).map_or(file, |state| state.oldest),
             is_removed: value.is_none(),
+            removed_by: 0,
             bytes: (STATE_EXTRA_BYTES + name.len() + value.map_or(0, <[u8]>::len)) as u64,
         };
         self.bytes += state.bytes;
         self.by_name.insert(name.into(), state);
-        self.by_file.insert((file, name.into()));
+        self.like(state).insert((file, name.into()));
+    }
+
+    fn forget(&mut self, name: &[u8]) -> Option<State> {
+        let (name, state) = self.by_name.remove_entry(name)?;
+        self.like(state).remove(&(state.latest, name));
+        self.bytes -= state.bytes;
+        Some(state)
+    }
+
+    /// The values or the removals.
+    fn like(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
+        match state.is_removed {
+            true => &mut self.removals,
+            false => &mut self.values,
+        }
     }
 }
 
@@ -133,30 +198,68 @@ impl Log {
 
     pub fn remove_state(&mut self, name: &[u8]) {
         self.append_record(&Record::RemoveState { name });
+        if let Some(files) = &mut self.files
+            && let Some(state) = files.states.by_name.get_mut(name)
+        {
+            state.removed_by = self.changes;
+            files
+                .states
+                .fresh_removals
+                .push_back((self.changes, name.into()));
+        }
     }
 
-    /// A state of which the value is in a file without messages. If the owner puts it anew, the
-    /// file can go.
+    /// About the memory for states that were removed, and of which older files have a value.
+    pub fn removed_states_bytes(&self) -> usize {
+        let files = self.files.as_ref();
+        files.map_or(0, |files| files.states.removals.len() * REMOVAL_BYTES)
+    }
+
+    /// A state of which the value keeps space on the disk from being freed, until its owner puts it
+    /// anew.
+    pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
+        self.state_in_empty_file()
+            .or_else(|| self.state_in_outdated_copy())
+    }
+
+    /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
+    /// looked at for being copied again.
+    fn state_in_outdated_copy(&mut self) -> Option<Box<[u8]>> {
+        let files = self.files.as_mut()?;
+        loop {
+            let copy = files.states.outdated_copy()?;
+            if let Some(name) = files.states.value_up_to(copy) {
+                return Some(name.into());
+            }
+            let bytes = files.states.take_copied(copy);
+            if let Some(index) = self.segments.with_file(copy) {
+                self.segments[index].needs_no_more(bytes);
+                files
+                    .compactor
+                    .look_at(&self.segments[index], self.segment_bytes_max);
+            }
+        }
+    }
+
+    /// A state that keeps a file without messages.
     ///
     /// There is none while such files take less than twice the bytes of all states. Otherwise
     /// states that fill a file would be written anew without end: the new file has no messages
     /// either.
-    pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
+    fn state_in_empty_file(&self) -> Option<Box<[u8]>> {
         let last = self.segments.back()?.number();
-        let files = self.files.as_mut()?;
+        let files = self.files.as_ref()?;
         let empty = files.emptied.newest_before(last)?;
-        let Hold::Value(name) = files.states.hold(empty, |_| true)? else {
-            return None;
-        };
+        let name = files.states.value_up_to(empty)?;
         let mut held_bytes = 0;
-        for number in files.emptied.among(files.states.latest(&name)?..last) {
+        for number in files.emptied.among(files.states.latest(name)?..last) {
             if let Some(index) = self.segments.with_file(number)
                 && self.segments[index].alive() == 0
             {
                 held_bytes += u64::from(self.segments[index].content.end());
             }
             if held_bytes > 2 * files.states.bytes {
-                return Some(name);
+                return Some(name.into());
             }
         }
         None
@@ -195,10 +298,7 @@ mod tests {
         states.put(b"a", b"", FileNumber(1));
         assert_eq!(held(&mut states, 0, &[]), None);
         // A file between the value and now may have changes of it.
-        assert_eq!(
-            held(&mut states, 2, &[1, 2]),
-            Some(Hold::Value((*b"a").into()))
-        );
+        assert_eq!(held(&mut states, 2, &[1, 2]), Some(Hold::Value));
         states.put(b"a", b"", FileNumber(3));
         assert_eq!(held(&mut states, 2, &[1, 2]), None);
     }
@@ -215,7 +315,7 @@ mod tests {
             Some(Hold::Removal((*b"a").into()))
         );
         assert_eq!(held(&mut states, 3, &[3]), None);
-        assert!(states.by_name.is_empty() && states.by_file.is_empty());
+        assert!(states.by_name.is_empty() && states.removals.is_empty());
         assert_eq!(states.bytes, 0);
     }
 }

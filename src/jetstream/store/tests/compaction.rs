@@ -48,6 +48,56 @@ fn overwritten_messages_give_their_space_back() {
 }
 
 #[test]
+fn removed_states_give_their_space_back_after_they_were_copied() {
+    for is_restarted in [false, true] {
+        let mut run = Run::new(0);
+        let write = |run: &mut Run| {
+            run.log.set_segment_bytes_max(20_000);
+            while let Some(name) = run.log.outdated_state() {
+                run.put_state(&name, &[0; 500]);
+            }
+            run.log.flush();
+            run.settle();
+        };
+        let message = |run: &mut Run| {
+            let message = Message::random(&mut run.rng, 1, 10);
+            run.store(message);
+        };
+        // Each file has a small message, and states that outlive its copying.
+        for name in 0..200 {
+            message(&mut run);
+            run.put_state(&[name], &[0; 5000]);
+            write(&mut run);
+        }
+        if is_restarted {
+            run.disk.kill();
+            run.recover_and_compare();
+        }
+        let full = run.disk.bytes();
+        for name in 1..200 {
+            run.remove_state(&[name]);
+            message(&mut run);
+            write(&mut run);
+        }
+        let used = run.disk.bytes();
+        assert!(full > 1_000_000 && used < 200_000, "{used} of {full}");
+        run.disk.crash();
+        run.recover_and_compare();
+    }
+}
+
+#[test]
+fn states_that_end_in_their_first_file_are_forgotten() {
+    let mut run = Run::new(0);
+    run.put_state(b"brief", b"value");
+    run.remove_state(b"brief");
+    assert!(run.log.removed_states_bytes() > 0, "the write may fail");
+    run.log.flush();
+    run.settle();
+    assert_eq!(run.log.removed_states_bytes(), 0);
+}
+
+#[test]
 fn states_that_fill_several_files_are_not_written_without_end() {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(1000);
