@@ -25,6 +25,8 @@ pub struct Slab<T> {
     open: Vec<usize>,
     /// The empty chunk that is kept.
     spare: usize,
+    /// Chunks without memory.
+    freed: usize,
     len: usize,
 }
 
@@ -48,6 +50,7 @@ impl<T> Default for Slab<T> {
             chunks: Vec::new(),
             open: Vec::new(),
             spare: usize::MAX,
+            freed: 0,
             len: 0,
         }
     }
@@ -64,6 +67,12 @@ impl<T> Slab<T> {
 
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Values for which it has memory beyond its first chunk. Each one that is left may keep a
+    /// whole chunk.
+    pub fn further_capacity(&self) -> usize {
+        self.chunks.len().saturating_sub(self.freed + 1) * CHUNK
     }
 
     /// All keys lie below this one.
@@ -94,6 +103,7 @@ impl<T> Slab<T> {
         let place = chunk.next();
         let key = key_of(index, place);
         if chunk.vacant == NONE {
+            self.freed -= usize::from(place == 0);
             chunk.slots.reserve_exact(CHUNK - place);
             chunk.slots.push(SlabSlot::Taken(value));
         } else {
@@ -188,6 +198,7 @@ impl<T> Slab<T> {
 
     fn add_chunk(&mut self) -> usize {
         let index = self.chunks.len();
+        self.freed += 1;
         self.chunks.push(Chunk {
             slots: Vec::new(),
             vacant: NONE,
@@ -209,6 +220,7 @@ impl<T> Slab<T> {
             let chunk = &mut self.chunks[index];
             chunk.slots = Vec::new();
             chunk.vacant = NONE;
+            self.freed += 1;
         } else {
             self.spare = index;
         }

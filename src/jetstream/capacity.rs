@@ -210,16 +210,25 @@ impl Share {
     pub fn excess(&self) -> u64 {
         let pool = &self.pool;
         let (max, used) = (pool.max.load(Relaxed), pool.used());
-        let for_all = max - max / RESERVE_PART;
-        let equal_part = for_all / pool.holders.load(Relaxed).max(1);
+        let (for_all, equal_part) = self.parts();
         let unfair = self.bytes.saturating_sub(equal_part);
         let in_reserve = used.saturating_sub(for_all).min(unfair);
         used.saturating_sub(max).max(in_reserve).min(self.bytes)
     }
 
-    /// Whether the home may take no more.
-    pub fn is_full(&self) -> bool {
-        self.room() == 0 || self.excess() > 0
+    /// What the home may take in addition.
+    pub fn allowance(&self) -> u64 {
+        let (for_all, equal_part) = self.parts();
+        let of_reserve = equal_part.saturating_sub(self.bytes).min(self.room());
+        for_all.saturating_sub(self.pool.used()).max(of_reserve)
+    }
+
+    /// The bytes of the pool without the reserve, and what each of its holders is due of them.
+    fn parts(&self) -> (u64, u64) {
+        let max = self.pool.max.load(Relaxed);
+        let for_all = max - max / RESERVE_PART;
+        let holders = self.pool.holders.load(Relaxed) + u64::from(self.bytes == 0);
+        (for_all, for_all / holders.max(1))
     }
 }
 

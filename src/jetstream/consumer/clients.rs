@@ -44,7 +44,7 @@ impl Consumer {
         if let Some(status) = refusal(&request, requests, ahead, interest) {
             return say_status(outputs, reply, status);
         }
-        if requests.is_full() || self.terms.forbid_more(requests.bytes()) {
+        if requests.is_full() || self.terms.is_short_of_memory && !requests.are_few() {
             // A client that waits for heartbeats would ask again at once after an error.
             if request.idle_heartbeat.0 <= 0 {
                 say_status(outputs, reply, Status::TooManyWaiting);

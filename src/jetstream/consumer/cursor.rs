@@ -46,6 +46,8 @@ struct Lasts {
     left: u64,
     /// All are before this sequence, and the cursor goes on here after them.
     end: Sequence,
+    /// While the list is not complete: how long it may become.
+    len_max: usize,
     /// Messages that were removed before the list was complete and in order.
     removed_early: Vec<Sequence>,
 }
@@ -114,11 +116,11 @@ impl Cursor {
         cursor
     }
 
-    /// About the memory for the last messages of subjects.
+    /// About the memory for the last messages of subjects, also for those that are not found yet.
     pub(super) fn bytes(&self) -> usize {
         let lasts = self.lasts.as_ref();
         lasts.map_or(0, |lasts| {
-            lasts.sequences.len() * (size_of::<Sequence>() + 1)
+            lasts.sequences.len().max(lasts.len_max) * (size_of::<Sequence>() + 1)
         })
     }
 
@@ -287,10 +289,12 @@ impl Lasts {
             .extend(lasts.filter(|last| wanted.contains(last)));
         self.left += (self.sequences.len() - before) as u64;
         self.are_gone.resize(self.sequences.len(), false);
+        self.len_max = usize::try_from(log.state().subjects).unwrap_or(0);
     }
 
     /// All subjects were looked at.
     fn complete(&mut self) {
+        self.len_max = 0;
         self.sequences.sort_unstable();
         for sequence in std::mem::take(&mut self.removed_early) {
             self.removed(sequence);

@@ -6,8 +6,8 @@ use super::config::AckPolicy;
 use super::cursor::Next;
 use super::output::{Delivery, Output, ReplySubject};
 use super::{
-    Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, Side, Status, ack_subject, say,
-    say_ended,
+    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
+    say, say_ended,
 };
 use crate::base::clock::Now;
 use crate::jetstream::store::{Log, Lookup, Sequence, Stored};
@@ -204,7 +204,8 @@ impl Consumer {
     pub(super) fn is_full(&self) -> bool {
         let room = usize::try_from(self.config.max_ack_pending).unwrap_or(0);
         let is_at_limit = room > 0 && self.pending.len() >= room;
-        self.awaits_acks() && (is_at_limit || self.terms.forbid_more(self.pending.bytes()))
+        let is_short = self.terms.is_short_of_memory && self.pending.len() >= FEW;
+        self.awaits_acks() && (is_at_limit || is_short)
     }
 
     /// The next message that was not delivered yet.

@@ -96,17 +96,13 @@ pub struct Terms {
 }
 
 /// What a consumer takes beside its configuration, with the first of its messages and requests.
-const OWN_BYTES: usize = 8 << 10;
+pub const OWN_BYTES: usize = 8 << 10;
 
-/// What pending messages may take while memory is short, and waiting requests too.
-const SHORT_BYTES: usize = OWN_BYTES / 2;
-
-impl Terms {
-    /// Whether pending messages or waiting requests that take `bytes` may take no more.
-    fn forbid_more(self, bytes: usize) -> bool {
-        self.is_short_of_memory && bytes >= SHORT_BYTES
-    }
-}
+/// Pending messages that a consumer may have while memory is short, and waiting requests too. They
+/// are within [`OWN_BYTES`], so they take nothing from other accounts.
+const FEW: usize = 32;
+/// The same for the reply subjects of these requests.
+const FEW_REPLY_BYTES: usize = 2 << 10;
 
 /// One consumer of a stream.
 #[derive(Debug)]

@@ -151,9 +151,9 @@ impl Pending {
         self.entries.len()
     }
 
-    /// About the memory that they take.
+    /// About the memory that they take beyond that of a few.
     pub(super) fn bytes(&self) -> usize {
-        self.len() * UNACKED_BYTES
+        self.entries.further_capacity() * UNACKED_BYTES
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -16,7 +16,7 @@ use super::output::{Event, ReplySubject};
 use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{Status, Unfilled};
-use super::{Moment, Rest};
+use super::{FEW, FEW_REPLY_BYTES, Moment, Rest};
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
 use crate::jetstream::json::Nanos;
@@ -184,9 +184,14 @@ impl Requests {
         u64::try_from(self.wanted).unwrap_or(u64::MAX)
     }
 
-    /// About the memory that they take.
+    /// About the memory that they take beyond that of a few.
     pub(super) fn bytes(&self) -> usize {
-        self.len() * REQUEST_BYTES + self.reply_bytes
+        let replies = self.reply_bytes.saturating_sub(2 * FEW_REPLY_BYTES);
+        self.entries.further_capacity() * REQUEST_BYTES + replies
+    }
+
+    pub(super) fn are_few(&self) -> bool {
+        self.len() < FEW && self.reply_bytes < FEW_REPLY_BYTES
     }
 
     pub(super) fn is_full(&self) -> bool {

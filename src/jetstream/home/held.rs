@@ -148,8 +148,8 @@ pub(super) struct SharedUse {
     /// The share hears of it once in a slice.
     bytes: u64,
     share: Share,
-    /// What it said then. So most messages read nothing that other shards write.
-    was_full: bool,
+    /// What it has allowed then in addition. So most messages read nothing that other shards write.
+    allowance: u64,
 }
 
 impl SharedUse {
@@ -157,7 +157,7 @@ impl SharedUse {
         SharedUse {
             bytes: 0,
             share: Share::new(pool),
-            was_full: false,
+            allowance: 0,
         }
     }
 
@@ -165,8 +165,12 @@ impl SharedUse {
         self.bytes
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.was_full && self.share.is_full()
+    /// What the home may take in addition. It may be as old as one slice, unless it is nothing.
+    pub(super) fn allowance(&self) -> u64 {
+        match self.allowance {
+            0 => self.share.allowance(),
+            allowance => allowance,
+        }
     }
 
     /// A stream that has taken `counted` bytes takes `now` bytes.
@@ -174,9 +178,9 @@ impl SharedUse {
         self.bytes = self.bytes - std::mem::replace(counted, now) + now;
     }
 
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         self.share.set_bytes(self.bytes);
-        self.was_full = self.share.is_full();
+        self.allowance = self.share.allowance();
     }
 }
 
@@ -240,9 +244,9 @@ impl Usage {
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
-        let server = match self.index.is_full() {
-            true => 0,
-            false => leased.saturating_add(beyond_lease),
+        let server = match self.index.allowance() {
+            0 => 0,
+            _ => leased.saturating_add(beyond_lease),
         };
         Room {
             account: used.max.saturating_sub(used.bytes),

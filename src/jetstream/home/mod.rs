@@ -285,7 +285,7 @@ impl Home {
         };
         self.usage.cache.update(key, held);
         let room = self.usage.room(held, None);
-        held.stream.set_short_of_memory(self.usage.assets.is_full());
+        held.stream.allow_memory(self.usage.assets.allowance());
         if held.run(&room, time, clients) {
             self.agenda.busy.add(key);
         }

@@ -5,6 +5,7 @@ use super::Home;
 use crate::base::budget::price;
 use crate::jetstream::advisory::{Action, Advisory};
 use crate::jetstream::api::{Call, Kind, Place};
+use crate::jetstream::config::memory_of;
 use crate::jetstream::consumer::Interest;
 use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON};
 use crate::jetstream::registrar::{Decision, Order, Registrar, Used};
@@ -42,6 +43,10 @@ impl Home {
             headers: message.headers,
             body: message.payload,
         };
+        if !call.is_of_asset() {
+            // The request before may have taken much.
+            self.usage.assets.settle();
+        }
         let errors_before = self.api.errors;
         match (call.place(), stream) {
             (Place::Home, Some(key)) => {
@@ -90,7 +95,7 @@ impl Home {
             return false;
         };
         let stream = &mut held.stream;
-        stream.set_short_of_memory(self.usage.assets.is_full());
+        stream.allow_memory(self.usage.assets.allowance());
         let has_responder = match request.call.kind {
             Kind::DirectGet | Kind::DirectGetLast if !stream.config().allow_direct => false,
             Kind::ConsumerNext => stream.next_messages(request, time, clients),
@@ -143,7 +148,9 @@ impl Home {
     fn carry_out(&mut self, request: &Request<'_>, order: Order, clients: &mut dyn Interest) {
         let Call { kind, stream, .. } = request.call;
         let key = match order {
-            Order::Create(entry) if self.usage.assets.is_full() => {
+            Order::Create(entry)
+                if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
+            {
                 self.registrar.remove(&entry.config.name);
                 return self.refuse_request(request, INSUFFICIENT_RESOURCES);
             }
@@ -160,7 +167,7 @@ impl Home {
                     return;
                 };
                 let subjects = config.subjects.clone();
-                held.stream.set_short_of_memory(self.usage.assets.is_full());
+                held.stream.allow_memory(self.usage.assets.allowance());
                 if let Err(error) = held.stream.update(*config) {
                     let old = held.stream.config().clone();
                     self.registrar.take_back(old);

@@ -13,7 +13,7 @@ use crate::jetstream::config::{
 use crate::jetstream::consumer::config::{
     self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings,
 };
-use crate::jetstream::consumer::{Consumer, Interest, Moment, Status};
+use crate::jetstream::consumer::{Consumer, Interest, Moment, OWN_BYTES, Status};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{self, Nanos, Time};
 use crate::jetstream::store::Sequence;
@@ -46,20 +46,8 @@ enum Change {
 
 impl Introduce {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let before = stream.consumers.bytes();
         if !stream.consumers.prepare(&self.name, &stream.log) {
-            // The last messages of many subjects take memory that was not known at the request.
-            let growth = stream.check_growth(before, stream.consumers.bytes());
-            let (Err(error), Change::Created) = (growth, self.change) else {
-                return Rest::More;
-            };
-            stream.remove_consumer(&self.name, &Status::ConsumerDeleted);
-            stream.answer(
-                &self.to,
-                b"",
-                &api::answer(self.answer, Err::<Success, _>(error)),
-            );
-            return Rest::Idle;
+            return Rest::More;
         }
         // The numbers are those before the first delivery.
         let info = stream.shown_consumer(&self.name).map(Some);
@@ -282,7 +270,12 @@ impl Stream {
             .map(|own| own.counts(self.time));
         let is_heard = counts.is_some_and(|counts| counts.is_bound);
         config::update(old, &new, is_heard)?;
-        self.check_growth(memory_of(old), memory_of(&new))?;
+        // With other filters, it may list the last messages of subjects anew, like a new consumer.
+        let before = match old.filters().eq(new.filters()) {
+            true => memory_of(old),
+            false => 0,
+        };
+        self.check_growth(before, memory_of(&new))?;
         self.update_consumer(&old.name, new);
         Ok(())
     }
@@ -299,9 +292,7 @@ impl Stream {
         if max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
-        if self.is_short_of_memory {
-            return Err(errors::INSUFFICIENT_RESOURCES);
-        }
+        self.check_growth(0, OWN_BYTES + memory_of(new))?;
         match self.config.retention {
             Retention::WorkQueue => config::check_work_queue(new, counted, &self.log.meter),
             _ => Ok(()),

@@ -522,7 +522,7 @@ impl Stream {
     fn terms(&self) -> Terms {
         Terms {
             releases: self.config.retention != Retention::Limits,
-            is_short_of_memory: self.is_short_of_memory,
+            is_short_of_memory: self.allowance == 0,
         }
     }
 

@@ -99,7 +99,8 @@ pub struct Stream {
     config: StreamConfig,
     /// The memory that it takes.
     config_bytes: usize,
-    is_short_of_memory: bool,
+    /// What it and its consumers may take in addition.
+    allowance: u64,
     created: Time,
     log: Log,
     ids: MessageIds,
@@ -165,7 +166,7 @@ impl Stream {
             names: Secrets::from_seed(seed),
             rewrites: Rewrites::new(&config),
             config_bytes: memory_of(&config),
-            is_short_of_memory: false,
+            allowance: u64::MAX,
             config,
             created,
             log,
@@ -251,18 +252,18 @@ impl Stream {
 
     /// About the memory for the stream itself and its consumers.
     pub fn asset_bytes(&self) -> u64 {
-        (self.config_bytes + self.consumers.bytes()) as u64
+        (self.config_bytes + self.consumers.bytes() + self.log.removed_states_bytes()) as u64
     }
 
-    /// Says whether the account's streams and consumers have all the memory that they may take.
-    /// Then no consumer is added, no configuration grows, and consumers keep little.
-    pub fn set_short_of_memory(&mut self, is_short: bool) {
-        self.is_short_of_memory = is_short;
+    /// Says how much more memory the stream and its consumers may take. Without any, consumers go
+    /// on with little.
+    pub fn allow_memory(&mut self, bytes: u64) {
+        self.allowance = bytes;
     }
 
-    /// Refuses to go from `before` to `after` bytes, if that is more and memory is short.
+    /// Refuses to go from `before` to `after` bytes, if there is no memory for it.
     fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
-        match self.is_short_of_memory && after > before {
+        match after.saturating_sub(before) as u64 > self.allowance {
             true => Err(INSUFFICIENT_RESOURCES),
             false => Ok(()),
         }

@@ -412,12 +412,15 @@ fn streams_and_consumers_have_a_limit_in_bytes() {
     let is_refused =
         |number: &usize| world.lacks_memory_for_consumer(&format!("n{number}"), json!({}));
     assert!((40..60).contains(&(0..100).find(is_refused).expect("a limit")));
-    assert!((ASSETS_MAX / 8 * 7..ASSETS_MAX).contains(&capacity.assets.used()));
+    assert!((ASSETS_MAX / 8 * 6..ASSETS_MAX / 8 * 7).contains(&capacity.assets.used()));
+    capacity.assets.set_max(capacity.assets.used() / 7 * 8);
     assert!(world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
 
     // What exists can be asked for again, but cannot grow.
     assert!(!world.lacks_memory_for_consumer("n0", json!({})));
     assert!(world.lacks_memory_for_consumer("n0", json!({"description": "more"})));
+    assert!(!world.lacks_memory_for_consumer("n1", json!({})));
+    assert!(world.lacks_memory_for_consumer("n1", json!({"filter_subject": "a.*"})));
     let stream =
         |subjects: &[&str]| json!({"name": "S", "storage": "memory", "subjects": subjects});
     assert!(!world.lacks_memory("STREAM.CREATE.S", &stream(&["a.>"])));
@@ -469,6 +472,41 @@ fn messages_without_acks_count_and_consumers_go_on_with_few() {
         unacked.extend(heard.into_iter().filter(|one| one.starts_with("a.1")));
     }
     assert_eq!(count, STORED);
+}
+
+#[test]
+fn a_configuration_must_fit() {
+    let (mut world, _) = World::with_few_assets();
+    let metadata = json!({"list": ",".repeat(2000)});
+    assert!(world.lacks_memory(
+        "STREAM.CREATE.T",
+        &json!({"name": "T", "metadata": metadata})
+    ));
+    assert!(world.lacks_memory_for_consumer("large", json!({"metadata": metadata})));
+    assert!(!world.lacks_memory_for_consumer("small", json!({})));
+}
+
+#[test]
+fn few_messages_without_acks_count_for_the_memory_that_they_keep() {
+    let (mut world, capacity) = World::with_few_assets();
+    (0..1280).for_each(|_| world.send("a.1", "", ""));
+    world.heard();
+    let before = capacity.assets.used();
+    let delivered = world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "1280");
+    let ack = |world: &mut World, message: &String| {
+        world.ask(message.split('|').nth(1).expect("a reply subject"), "");
+    };
+    for some in delivered.chunks(128) {
+        some[1..]
+            .iter()
+            .for_each(|message| ack(&mut world, message));
+    }
+    assert_eq!(capacity.assets.used(), before + 9 * 128 * 128);
+    delivered
+        .iter()
+        .step_by(128)
+        .for_each(|message| ack(&mut world, message));
+    assert_eq!(capacity.assets.used(), before);
 }
 
 #[test]
