@@ -43,6 +43,16 @@ struct Waiting {
     payload: usize,
 }
 
+/// The memory that a buffer of an idle stream keeps. There may be very many streams.
+pub const KEPT_BYTES: usize = 2 << 10;
+
+/// Gives back the memory of a queue if it is empty.
+pub fn shrink<T>(queue: &mut VecDeque<T>) {
+    if queue.is_empty() {
+        queue.shrink_to(KEPT_BYTES / size_of::<T>());
+    }
+}
+
 impl Answers {
     /// Holds back an answer until the log is durable up to `rests_on`.
     pub fn push(&mut self, rests_on: Position, answer: Answer<'_>) {
@@ -107,6 +117,16 @@ impl Answers {
         self.bytes.len() - self.left
     }
 
+    /// Gives memory back if no answer waits.
+    pub fn shrink(&mut self) {
+        if self.waiting.is_empty() {
+            self.left = 0;
+            self.bytes.clear();
+            self.bytes.shrink_to(KEPT_BYTES);
+            shrink(&mut self.waiting);
+        }
+    }
+
     /// Frees the bytes that have left, as soon as they are more than those that wait. So each byte
     /// is moved once at most.
     fn free(&mut self) {
@@ -121,6 +141,23 @@ impl Answers {
 mod tests {
     use super::*;
     use crate::jetstream::store::Log;
+
+    #[test]
+    fn memory_is_given_back_when_all_have_left() {
+        let mut answers = Answers::default();
+        let answer = Answer {
+            to: b"to",
+            headers: b"",
+            payload: &[7; 1000],
+        };
+        (0..1000).for_each(|_| answers.push(Position::default(), answer));
+        for _ in 0..1000 {
+            answers.shrink();
+            assert_eq!(answers.pop(Position::default()), Some(answer));
+        }
+        answers.shrink();
+        assert!(answers.bytes.capacity() <= KEPT_BYTES && answers.waiting.capacity() < 100);
+    }
 
     #[test]
     fn answers_leave_in_order_when_they_are_durable() {

@@ -9,7 +9,7 @@ use crate::base::clock::Now;
 use std::time::Duration;
 
 /// Messages whose wait for an ack can end in one slice.
-const EXPIRIES_A_SLICE: usize = 1024;
+const EXPIRIES_A_SLICE: usize = 256;
 
 impl Consumer {
     /// When [`Consumer::run`] has something to do, if no event comes first.

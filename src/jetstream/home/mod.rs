@@ -337,6 +337,7 @@ impl Home {
             if self.answers.is_ready(own) {
                 return self.answers.pop(own).map(Outgoing::from);
             }
+            self.answers.shrink();
             let key = self.agenda.speaking.first()?;
             if self.audits.have_begun() && self.pass_on_answer(key) {
                 continue;
@@ -346,9 +347,11 @@ impl Home {
                 self.agenda.last_speaker = Some(key);
                 return self.streams.get_mut(key)?.stream.next_message();
             }
-            let held = self.streams.get_mut(key);
-            if held.is_some_and(|held| held.stream.has_caught_up()) {
-                self.agenda.busy.add(key);
+            if let Some(held) = self.streams.get_mut(key) {
+                held.stream.shrink();
+                if held.stream.has_caught_up() {
+                    self.agenda.busy.add(key);
+                }
             }
             self.agenda.speaking.take();
         }

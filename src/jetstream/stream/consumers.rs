@@ -12,6 +12,7 @@ use super::{Moment, Stream};
 use crate::base::budget::{Meter, price};
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
+use crate::jetstream::answers::shrink;
 use crate::jetstream::api::ConsumerInfo;
 use crate::jetstream::config::Retention;
 use crate::jetstream::consumer::config::ConsumerConfig;
@@ -283,6 +284,12 @@ impl Consumers {
         self.wants_durable || !self.held.is_empty()
     }
 
+    pub(super) fn shrink(&mut self) {
+        shrink(&mut self.outputs);
+        shrink(&mut self.held);
+        shrink(&mut self.events);
+    }
+
     /// The next output that may leave.
     fn pop(&mut self, durable: Position) -> Option<FromConsumer> {
         let is_durable = |held: &FromConsumer| held.output.rests_on <= durable;
@@ -540,6 +547,8 @@ impl Stream {
                     continue;
                 }
                 Action::Event(event) => {
+                    // It may become an advisory, in the same slice.
+                    self.log.meter.count(price::ERROR);
                     self.consumers.events.push_back((Rc::clone(name), event));
                     continue;
                 }

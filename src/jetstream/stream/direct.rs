@@ -133,6 +133,9 @@ impl DirectGet {
                     Found::End => 0,
                     Found::Message(sequence) => sequence,
                 };
+                if stream.must_wait_for_disk(sequence) {
+                    return Rest::Reading;
+                }
                 match stream.send(to, sequence, *no_headers, None) {
                     Outcome::Reading => return Rest::Reading,
                     Outcome::Gone => stream.inform(to, NOT_FOUND, b""),
@@ -155,6 +158,12 @@ enum Outcome {
 }
 
 impl Stream {
+    /// Whether a copy of a message would wait for the disk, behind too many others.
+    pub(super) fn must_wait_for_disk(&self, sequence: Sequence) -> bool {
+        self.answers.bytes() > WAITING_BYTES_MAX
+            && self.log.position_of(sequence) > self.log.durable()
+    }
+
     /// Sends a message. In a batch it has the number of those that follow, and the sequence of the
     /// one before.
     fn send(

@@ -128,6 +128,9 @@ impl Get {
         let shown = match found {
             Found::More(_) => return Rest::More,
             Found::End => Err(NO_MESSAGE_FOUND),
+            Found::Message(sequence) if stream.must_wait_for_disk(sequence) => {
+                return Rest::Reading;
+            }
             Found::Message(sequence) => match stream.log.get(sequence) {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Gone | Lookup::Damaged => Err(NO_MESSAGE_FOUND),

@@ -216,7 +216,12 @@ impl Stream {
 
     /// Whether something that it wants to say waits until the log is durable.
     pub fn awaits_log(&self) -> bool {
-        self.answers.bytes() > 0 || self.consumers.await_log()
+        self.held_back_bytes() > 0 || self.consumers.await_log()
+    }
+
+    /// Bytes of the answers that wait for that.
+    pub fn held_back_bytes(&self) -> usize {
+        self.answers.bytes()
     }
 
     /// The stream is deleted. Returns what is left of it, its answers that have not left yet, and

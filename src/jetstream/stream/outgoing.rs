@@ -1,7 +1,7 @@
 //! What a stream and its consumers say to clients, as messages. *Hot path.*
 
 use super::{FromConsumer, Stream};
-use crate::jetstream::answers::Answer;
+use crate::jetstream::answers::{Answer, KEPT_BYTES, shrink};
 use crate::jetstream::consumer::{Action, Delivery, Event};
 use crate::jetstream::store::Lookup;
 use crate::protocol::headers;
@@ -78,6 +78,19 @@ impl Stream {
     /// [`Stream::has_message`] says no. Then [`Stream::run_consumers`] has work.
     pub fn has_caught_up(&mut self) -> bool {
         self.draft.next.is_none() && std::mem::take(&mut self.draft.is_behind)
+    }
+
+    /// Gives back the memory of buffers that are empty. To be called when [`Stream::has_message`]
+    /// says no.
+    pub fn shrink(&mut self) {
+        self.answers.shrink();
+        self.reads.shrink();
+        self.consumers.shrink();
+        shrink(&mut self.jobs);
+        for buffer in [&mut self.draft.headers, &mut self.name] {
+            buffer.clear();
+            buffer.shrink_to(KEPT_BYTES);
+        }
     }
 
     /// The next message that may leave, if it is an answer for such a reply subject: that subject,

@@ -714,3 +714,18 @@ fn headers_have_their_limit_in_a_batch_too() {
         assert!(answer.contains(expected), "{answer}");
     }
 }
+
+#[test]
+fn copies_of_a_message_do_not_pile_up_while_the_disk_writes_it() {
+    for get in ["$JS.API.DIRECT.GET.S", "$JS.API.STREAM.MSG.GET.S"] {
+        let mut world = World::new(AccountLimits::default());
+        world.create_stream(r#","allow_direct":true"#);
+        world.is_disk_idle = true;
+        world.ask("a.1", &"x".repeat(100_000));
+        (0..20).for_each(|_| world.send(get, "", r#"{"seq":1}"#));
+        let held = world.home.streams.get_mut(0).expect("the stream");
+        assert!(held.stream.held_back_bytes() < 500_000);
+        world.is_disk_idle = false;
+        assert_eq!(world.heard().len(), 21);
+    }
+}
