@@ -325,8 +325,7 @@ impl Services {
         import_path: &mut ImportPath<'_>,
     ) -> bool {
         if import_path.is_answer && is_for_jetstream(message.subject) {
-            // It counts as delivered, or a consumer would try again at once.
-            return true;
+            return false;
         }
         if self.nested == 0 {
             self.crossings_steps = 0;

@@ -54,6 +54,10 @@ impl Services {
             return false;
         }
         let asks_server = import.from == accounts.system() && subject.starts_with(SYSTEM_PREFIX);
+        if asks_server && is_ack(message.reply()) {
+            // This reply subject would stay as it is, like that of an operator's request.
+            return false;
+        }
         let bytes = message.tail.len() + subject.len();
         if asks_server && !self.server_quota.may_ask(importer, bytes, router.now()) {
             self.counters.requests_refused += 1;

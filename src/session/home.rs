@@ -96,8 +96,10 @@ impl Interest for Clients<'_> {
 
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
-        self.router
-            .has_subscription(self.account, subject, group.is_empty())
+        !is_own(subject)
+            && self
+                .router
+                .has_subscription(self.account, subject, group.is_empty())
             && (group.is_empty() || self.router.is_heard_in_group(scope, subject, group))
     }
 }
@@ -254,7 +256,8 @@ impl AccountHome {
             self.change_interest(&change, context);
         }
         while let Some(outgoing) = self.home.next_message() {
-            if is_for_jetstream(outgoing.to) {
+            if is_own(outgoing.to) {
+                self.home.undelivered();
                 continue;
             }
             let (reply, headers, payload) = (outgoing.reply, outgoing.headers, outgoing.payload);
@@ -329,6 +332,12 @@ impl AccountHome {
             });
         }
     }
+}
+
+/// Whether a home takes the subject for a request, an ack or an answer to flow control. It says
+/// nothing there.
+fn is_own(subject: &[u8]) -> bool {
+    is_for_jetstream(subject) || subject.starts_with(b"$JS.FC.")
 }
 
 impl Role for AccountHome {

@@ -15,7 +15,7 @@ here!(
     a_stored_subject_opens_no_other_account,
     an_answer_is_no_request,
     an_answer_is_no_request_in_another_account,
-    a_pull_for_an_import_without_a_service_ends
+    a_pull_that_no_client_can_get_ends
 );
 
 /// Names of accounts and streams became names of files, also outside the store.
@@ -243,13 +243,6 @@ fn an_answer_is_no_request(launch: Launch) {
     for _ in 0..2 {
         assert_eq!(client.ask("$JS.API.STREAM.NAMES", "")["total"], 1);
     }
-    client.ask("S", "");
-    client.publish(pull, b"2");
-    for _ in 0..2 {
-        let info = client.ask("$JS.API.CONSUMER.INFO.S.C", "");
-        let deliveries = info["delivered"]["consumer_seq"].as_u64();
-        assert!(matches!(deliveries, Some(0 | 1)), "{info}");
-    }
 }
 
 /// A server on which the user `b` can use the API of account A at `a.>`, and its service `svc`.
@@ -293,15 +286,24 @@ fn an_answer_is_no_request_in_another_account(launch: Launch) {
     }
 }
 
-fn a_pull_for_an_import_without_a_service_ends(launch: Launch) {
+fn a_pull_that_no_client_can_get_ends(launch: Launch) {
     let folder = Folder::create().expect("a folder");
     let (_server, [_, mut b]) = with_imports(launch, &folder);
-    b.publish("$JS.API.CONSUMER.MSG.NEXT.S.C svc", b"2");
-    let has_ended = || {
-        let info = b.ask("$JS.API.CONSUMER.INFO.S.C", "");
-        info["delivered"]["consumer_seq"] == 1 && info["num_waiting"] == 0
-    };
-    assert!(wait_until(Duration::from_secs(10), has_ended));
+    let replies = [
+        "svc",
+        "$JS.API.INFO",
+        "a.INFO",
+        "$JS.FC.x",
+        "$SYS.REQ.USER.INFO",
+    ];
+    for (reply, deliveries) in replies.into_iter().zip(1..) {
+        b.publish(&format!("$JS.API.CONSUMER.MSG.NEXT.S.C {reply}"), b"2");
+        let has_ended = || {
+            let info = b.ask("$JS.API.CONSUMER.INFO.S.C", "");
+            info["delivered"]["consumer_seq"] == deliveries && info["num_waiting"] == 0
+        };
+        assert!(wait_until(Duration::from_secs(10), has_ended), "{reply}");
+    }
 }
 
 const CONSUMER: &str =

@@ -37,8 +37,10 @@ struct Batch {
     count: Count,
     /// How many messages follow, as soon as they are counted.
     pending: Option<u64>,
-    /// The last message of the stream when they were counted.
-    counted_up_to: Sequence,
+    /// The last message of the stream at the request. Later ones may be copies that the batch itself
+    /// has sent.
+    last: Sequence,
+    is_counted_again: bool,
     sent: Sent,
 }
 
@@ -106,7 +108,8 @@ impl DirectGet {
                     left: batch,
                     count: Count::new(from),
                     pending: None,
-                    counted_up_to: stream.state().last,
+                    last: stream.state().last,
+                    is_counted_again: false,
                     sent,
                 }),
             }
@@ -247,6 +250,9 @@ impl Batch {
                 return self.end(stream, to, pending);
             }
             let sequence = match stream.log.next(self.next, &self.filter) {
+                Found::Message(sequence) if sequence > self.last && self.sent.last > 0 => {
+                    return self.end(stream, to, pending);
+                }
                 Found::Message(sequence) => sequence,
                 Found::More(next) => {
                     self.next = next;
@@ -276,10 +282,9 @@ impl Batch {
     }
 
     fn end(&mut self, stream: &mut Stream, to: &[u8], pending: u64) -> Rest {
-        let last = stream.state().last;
-        if last > self.counted_up_to {
-            // Messages have come meanwhile.
-            self.counted_up_to = last;
+        if stream.state().last > self.last && !self.is_counted_again {
+            // Messages have come meanwhile. More may come in each slice, so they count only once.
+            self.is_counted_again = true;
             self.left = 0;
             self.count = Count::new(self.next);
             self.pending = None;

@@ -331,10 +331,12 @@ impl Stream {
             self.publish_scheduled(room),
             self.publish_waiting(room),
         ];
-        if rests.contains(&Rest::More) {
+        if rests[0] == Rest::More {
             return Rest::More;
         }
+        // Schedules may never be done, and each of their messages may add a job.
         match self.run_jobs() {
+            _ if rests.contains(&Rest::More) => Rest::More,
             Rest::Idle if rests.contains(&Rest::Reading) => Rest::Reading,
             rest => rest,
         }

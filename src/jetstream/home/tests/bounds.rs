@@ -729,3 +729,22 @@ fn copies_of_a_message_do_not_pile_up_while_the_disk_writes_it() {
         assert_eq!(world.heard().len(), 21);
     }
 }
+
+#[test]
+fn a_batch_ends_although_messages_come_in_each_slice() {
+    let mut world = World::new(AccountLimits::default());
+    world.create_stream(r#","storage":"memory","allow_direct":true"#);
+    (0..2000).for_each(|_| world.send("a.1", "", ""));
+    world.heard();
+    world.send("$JS.API.DIRECT.GET.S", "", r#"{"seq":1,"batch":100000}"#);
+    for _ in 0..100 {
+        (0..10).for_each(|_| world.send("a.1", "", ""));
+        world.home.run(world.time, &mut world.clients);
+        while let Some(message) = world.home.next_message() {
+            if message.headers.starts_with(b"NATS/1.0 204") {
+                return assert!(message.headers.ends_with(b"Sequence: 2000\r\n\r\n"));
+            }
+        }
+    }
+    panic!("the batch has no end");
+}
