@@ -76,11 +76,7 @@ impl Run {
                     self.log.change_state(&name, &value);
                 }
             }
-            3 => {
-                if self.model.states.remove(&name[..]).is_some() {
-                    self.log.remove_state(&name);
-                }
-            }
+            3 => self.remove_state(&name),
             _ => {
                 let (log, model) = (&mut self.log, &mut self.model);
                 let before = model.last;
@@ -119,11 +115,17 @@ impl Run {
         self.remember();
     }
 
-    fn put_state(&mut self, name: &[u8], value: &[u8]) {
+    pub(super) fn put_state(&mut self, name: &[u8], value: &[u8]) {
         self.log.put_state(name, value);
         let state = self.model.states.entry(name.into()).or_default();
         state.value = value.to_vec();
         state.changes.clear();
+    }
+
+    pub(super) fn remove_state(&mut self, name: &[u8]) {
+        if self.model.states.remove(name).is_some() {
+            self.log.remove_state(name);
+        }
     }
 
     /// Gives the orders to the disk.
