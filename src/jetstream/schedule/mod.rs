@@ -54,6 +54,17 @@ impl Schedule {
         !matches!(self, Schedule::At(_))
     }
 
+    /// The first time from `now` on, for a schedule that was stored at `stored`. A period keeps its
+    /// beat, or frequent restarts would put it off for ever.
+    pub fn first(&self, stored: u64, now: u64) -> Option<u64> {
+        let Schedule::Every(period) = self else {
+            return self.next(stored, now);
+        };
+        let (start, period) = (rounded(stored), u64::try_from(period.as_nanos()).ok()?);
+        let beats = now.saturating_sub(start).div_ceil(period).max(1);
+        start.checked_add(beats.checked_mul(period)?)
+    }
+
     /// The next time after `after`. If that is already over, the first one after `now`.
     pub fn next(&self, after: u64, now: u64) -> Option<u64> {
         let find = |after: u64| match self {
@@ -181,6 +192,9 @@ mod tests {
         assert_eq!(next("0 * * * * *"), Some(at("2026-12-23T12:01:00Z")));
         let past = at("2026-12-23T11:00:00Z");
         assert_eq!(next("@at 2026-12-23T11:00:00Z"), Some(past), "it is due");
+        let every = Schedule::Every(Duration::from_secs(10));
+        assert_eq!(every.first(then, now), Some(at("2026-12-23T12:00:10Z")));
+        assert_eq!(every.first(then, then), every.next(then, then));
     }
 
     #[test]

@@ -184,7 +184,7 @@ impl Stream {
     pub(super) fn schedule(&mut self, sequence: Sequence, block: &[u8], time: u64) {
         self.log.meter.count(price::SCHEDULE);
         let order = Order::read(block).ok();
-        if let Some(next) = order.and_then(|order| order.schedule.next(time, self.time.wall)) {
+        if let Some(next) = order.and_then(|order| order.schedule.first(time, self.time.wall)) {
             self.schedules.times.set(sequence, next);
         }
     }
