@@ -59,6 +59,11 @@ impl<W: Watch> Delivering<'_, W> {
             && let Some(group) = fanout.only_group()
         {
             let each = fanout.price(copy.run.first.tail.len()) + self.price_of_refusals(fanout);
+            if copy.run.count == 1 {
+                budget.charge(each);
+                let reached = self.deliver_drawn(copy, fanout, group, group.weight);
+                return (usize::from(reached), 1);
+            }
             let part = &paid_part(copy.run, each, budget);
             let copy = Copy { run: part, ..*copy };
             let reached = self.share_out(&copy, fanout, group, group.weight);

@@ -151,7 +151,7 @@ impl<W: Watch> Delivering<'_, W> {
 
     /// Draws a member for a single message. Returns whether the message has a recipient.
     #[inline]
-    fn deliver_drawn(
+    pub(super) fn deliver_drawn(
         &mut self,
         copy: &Copy<'_>,
         fanout: &Fanout,

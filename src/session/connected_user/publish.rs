@@ -104,7 +104,10 @@ impl ConnectedUser {
         if self.granted.is_some() && self.is_refused(run, shared, context) {
             return;
         }
-        if self.is_special(run, context) {
+        let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
+        if (may_be_special(message.subject) || may_be_special(message.reply()))
+            && self.is_special(run, context)
+        {
             return;
         }
         let options = &self.profile.options;
@@ -206,20 +209,15 @@ impl ConnectedUser {
 
     /// Refuses subjects and replies that are reserved for the server. Some requests are published
     /// in another way. Returns whether nothing is left to do.
-    #[inline]
+    #[inline(never)]
     fn is_special(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
         let message = &run.first;
-        let may_be = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
-        if !may_be(message.subject) && !may_be(message.reply()) {
-            return false;
-        }
         let is_request =
             |subject: &[u8]| subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.");
         self.refuse_reserved(message, context)
             || (is_request(message.subject) && self.publish_with_name(run, context))
     }
 
-    #[inline(never)]
     fn refuse_reserved(&self, message: &Message<'_>, context: &mut Context<'_>) -> bool {
         let subject = message.subject;
         if self.is_server_subject(subject, context) {
