@@ -223,6 +223,9 @@ impl Log {
                 files.has_read(&mut self.segments, file, range, result);
             }
             (Purpose::Remove(removed), None) => {
+                for number in &removed {
+                    files.states.take_copied(*number);
+                }
                 files.cache.forget(|number| removed.contains(&number));
                 self.segments
                     .retain(|segment| !removed.contains(&segment.number()));

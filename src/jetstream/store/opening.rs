@@ -475,6 +475,9 @@ impl Opening {
             }
             Record::RemoveState { name } => {
                 self.states.remove(*name);
+                if let Some(files) = &mut log.files {
+                    files.states.removal_is_durable(name);
+                }
             }
             Record::Erased => {}
             Record::Commit(commit) => {

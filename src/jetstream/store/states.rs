@@ -121,17 +121,30 @@ impl States {
         first.map(|(_, name)| &**name)
     }
 
-    /// So many changes are durable. Forgets the states that have begun and ended in one file.
+    /// So many changes are durable.
     pub(super) fn are_durable(&mut self, changes: u64) {
         while let Some((change, _)) = self.fresh_removals.front()
             && *change <= changes
             && let Some((change, name)) = self.fresh_removals.pop_front()
         {
-            let is_over =
-                |state: &State| state.removed_by == change && state.oldest == state.latest;
-            if self.by_name.get(&name).is_some_and(is_over) {
-                self.forget(&name);
+            if self
+                .by_name
+                .get(&name)
+                .is_some_and(|state| state.removed_by == change)
+            {
+                self.removal_is_durable(&name);
             }
+        }
+    }
+
+    /// Forgets a removed state if it has begun and ended in one file.
+    pub(super) fn removal_is_durable(&mut self, name: &[u8]) {
+        if self
+            .by_name
+            .get(name)
+            .is_some_and(|state| state.oldest == state.latest)
+        {
+            self.forget(name);
         }
     }
 
@@ -209,7 +222,7 @@ impl Log {
         }
     }
 
-    /// About the memory for states that were removed, and of which older files have a value.
+    /// About the memory for states that were removed, in another file than their first one.
     pub fn removed_states_bytes(&self) -> usize {
         let files = self.files.as_ref();
         files.map_or(0, |files| files.states.removals.len() * REMOVAL_BYTES)

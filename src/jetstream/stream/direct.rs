@@ -61,6 +61,17 @@ struct Lasts {
     sent: Sent,
 }
 
+/// Copies of messages that gets have made before these were durable.
+#[derive(Debug, Default)]
+pub(super) struct Copies {
+    pub(super) bytes: usize,
+    /// What the first of them waits for.
+    rest_on: Position,
+}
+
+/// Further gets wait until the first of so many bytes have left.
+const COPIES_BYTES_MAX: usize = 4 << 20;
+
 /// What the client has got.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
@@ -161,10 +172,15 @@ enum Outcome {
 }
 
 impl Stream {
-    /// Whether a copy of a message would wait for the disk, behind too many others.
-    pub(super) fn must_wait_for_disk(&self, sequence: Sequence) -> bool {
-        self.answers.bytes() > WAITING_BYTES_MAX
-            && self.log.position_of(sequence) > self.log.durable()
+    /// Whether a copy of a message would wait for the disk, behind too many other copies. With each
+    /// write there is room again.
+    pub(super) fn must_wait_for_disk(&mut self, sequence: Sequence) -> bool {
+        let durable = self.log.durable();
+        if self.copies.rest_on <= durable {
+            self.copies.bytes = 0;
+            self.copies.rest_on = self.log.end();
+        }
+        self.copies.bytes > COPIES_BYTES_MAX && self.log.position_of(sequence) > durable
     }
 
     /// Sends a message. In a batch it has the number of those that follow, and the sequence of the
@@ -195,6 +211,9 @@ impl Stream {
         answers.write(rests_on, to, &headers, |bytes| {
             bytes.extend_from_slice(stored.payload());
         });
+        if !is_alone && batch.is_none() {
+            self.copies.bytes += size;
+        }
         self.log.meter.count(price::LOOK_UP + size / price::COPIED);
         Outcome::Sent(size as u64)
     }

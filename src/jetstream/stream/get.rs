@@ -141,7 +141,10 @@ impl Get {
         let payload = api::answer(self.answer, shown);
         match is_durable {
             true => stream.inform(&self.to, b"", &payload),
-            false => stream.answer(&self.to, b"", &payload),
+            false => {
+                stream.copies.bytes += payload.len();
+                stream.answer(&self.to, b"", &payload);
+            }
         }
         Rest::Idle
     }

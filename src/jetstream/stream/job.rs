@@ -16,7 +16,7 @@ use crate::jetstream::store::Log;
 pub enum Rest {
     /// There is more to do: call again in a later turn.
     More,
-    /// A message is being read from a file: call again when that is done.
+    /// A message is being read from a file, or written to one: call again when that is done.
     Reading,
     /// Nothing to do before the next event, or [`Stream::next_time`].
     Idle,

@@ -58,6 +58,7 @@ use crate::base::secrets::Secrets;
 use crate::subject::Subject;
 use batches::Batches;
 use counters::Waiting;
+use direct::Copies;
 use fast::FastBatches;
 use ids::MessageIds;
 use info::Show;
@@ -118,6 +119,7 @@ pub struct Stream {
     answers: Answers,
     /// Answers that have a durable message only. They overtake the others.
     reads: Answers,
+    copies: Copies,
     jobs: VecDeque<Job>,
     /// Answers with long lists. Only the first one is worked on.
     listings: VecDeque<Show>,
@@ -180,6 +182,7 @@ impl Stream {
             ack_start: ack_start.into(),
             answers: Answers::default(),
             reads: Answers::default(),
+            copies: Copies::default(),
             jobs: VecDeque::new(),
             listings: VecDeque::new(),
             is_remembering: false,
@@ -216,12 +219,7 @@ impl Stream {
 
     /// Whether something that it wants to say waits until the log is durable.
     pub fn awaits_log(&self) -> bool {
-        self.held_back_bytes() > 0 || self.consumers.await_log()
-    }
-
-    /// Bytes of the answers that wait for that.
-    pub fn held_back_bytes(&self) -> usize {
-        self.answers.bytes()
+        self.answers.bytes() > 0 || self.consumers.await_log()
     }
 
     /// The stream is deleted. Returns what is left of it, its answers that have not left yet, and
@@ -252,7 +250,7 @@ impl Stream {
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
         let times = self.lifetimes.bytes() + self.schedules.bytes();
-        self.log.index_bytes() + (self.ids.bytes() + times) as u64
+        self.log.index_bytes() + (self.ids.bytes() + self.last_id.len() + times) as u64
     }
 
     /// About the memory for the stream itself and its consumers.

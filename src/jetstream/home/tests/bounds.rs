@@ -719,14 +719,16 @@ fn headers_have_their_limit_in_a_batch_too() {
 fn copies_of_a_message_do_not_pile_up_while_the_disk_writes_it() {
     for get in ["$JS.API.DIRECT.GET.S", "$JS.API.STREAM.MSG.GET.S"] {
         let mut world = World::new(AccountLimits::default());
-        world.create_stream(r#","allow_direct":true"#);
+        world.create_stream(r#","allow_direct":true,"max_msgs":1"#);
         world.is_disk_idle = true;
-        world.ask("a.1", &"x".repeat(100_000));
-        (0..20).for_each(|_| world.send(get, "", r#"{"seq":1}"#));
-        let held = world.home.streams.get_mut(0).expect("the stream");
-        assert!(held.stream.held_back_bytes() < 500_000);
+        world.ask("a.1", &"x".repeat(1_100_000));
+        (0..10).for_each(|_| world.send(get, "", r#"{"last_by_subj":"a.1"}"#));
+        // The gets that have waited find this one.
+        world.ask("a.1", "later");
         world.is_disk_idle = false;
-        assert_eq!(world.heard().len(), 21);
+        let heard = world.heard();
+        let copies = heard.iter().filter(|one| one.len() > 1_000_000).count();
+        assert!(heard.len() == 12 && (3..=4).contains(&copies), "{copies}");
     }
 }
 

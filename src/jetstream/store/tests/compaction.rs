@@ -95,6 +95,7 @@ fn states_that_end_in_their_first_file_are_forgotten() {
     run.log.flush();
     run.settle();
     assert_eq!(run.log.removed_states_bytes(), 0);
+    assert_eq!(run.open().log.removed_states_bytes(), 0);
 }
 
 #[test]
