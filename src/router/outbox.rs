@@ -355,7 +355,6 @@ impl Outboxes {
         let copied = outbox.room(&mut self.spare);
         match shared {
             None if tail.len() < SHARED_TAIL_BYTES => {
-                copied.reserve(head.len() + tail.len());
                 copied.extend_from_slice(head);
                 copied.extend_from_slice(tail);
             }
