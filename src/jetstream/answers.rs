@@ -4,6 +4,7 @@
 //! Answers leave in the order in which they were made, and positions ascend. So a single queue
 //! holds them, in one buffer: an acknowledgement costs no allocation.
 
+use super::buffers::{KEPT_BYTES, shrink};
 use super::store::Position;
 use crate::base::budget::price;
 use std::collections::VecDeque;
@@ -41,16 +42,6 @@ struct Waiting {
     to: usize,
     headers: usize,
     payload: usize,
-}
-
-/// The memory that a buffer of an idle stream keeps. There may be very many streams.
-pub const KEPT_BYTES: usize = 2 << 10;
-
-/// Gives back the memory of a queue if it is empty.
-pub fn shrink<T>(queue: &mut VecDeque<T>) {
-    if queue.is_empty() {
-        queue.shrink_to(KEPT_BYTES / size_of::<T>());
-    }
 }
 
 impl Answers {

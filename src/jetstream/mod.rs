@@ -10,6 +10,7 @@
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
 //! | `answers` | what waits until the log is durable |
+//! | `buffers` | when a stream gives memory back |
 //! | `schedule` | when scheduled messages are due |
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `api` | requests and answers, as types |
@@ -20,6 +21,7 @@
 pub mod advisory;
 pub mod answers;
 pub mod api;
+mod buffers;
 pub mod capacity;
 pub mod config;
 pub mod consumer;

@@ -6,6 +6,7 @@
 //! Patterns with `*` in many places can make every comparison visit every node, and no structure
 //! avoids that. So a [`Comparison`] has a limit, and the configuration that needs more is refused.
 
+use super::buffers::is_oversized;
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use crate::base::budget::{Mark, Meter, price};
 use crate::base::keyed::Keyed;
@@ -103,6 +104,14 @@ impl Patterns {
         self.top.is_none()
     }
 
+    /// Memory of nodes that are gone, which the others keep.
+    pub(super) fn unused_bytes(&self) -> usize {
+        self.nodes
+            .further_capacity()
+            .saturating_sub(self.nodes.len())
+            * size_of::<Node>()
+    }
+
     pub(super) fn insert(&mut self, pattern: &[u8], owner: u32) {
         let nodes = &mut self.nodes;
         let mut at = *self
@@ -139,7 +148,11 @@ impl Patterns {
                 return;
             };
             self.nodes.remove(at);
-            self.nodes[parent].next.remove(token);
+            let next = &mut self.nodes[parent].next;
+            next.remove(token);
+            if is_oversized(next.len(), next.capacity()) {
+                next.shrink_to(next.len() * 2);
+            }
             at = parent;
         }
     }

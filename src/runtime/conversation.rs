@@ -207,22 +207,26 @@ impl Conversation {
 
     /// The next event in the bytes that were read.
     fn next_parsed(&mut self) -> io::Result<Option<Heard>> {
-        while let Some((heard, len)) = next(&self.incoming[self.heard..])? {
+        let mut found = None;
+        while found.is_none()
+            && let Some((heard, len)) = next(&self.incoming[self.heard..])?
+        {
             if self.incoming[self.heard..].starts_with(PING) {
                 self.outgoing.extend_from_slice(PONG);
             }
             self.heard += len;
-            if heard.is_some() {
-                return Ok(heard);
-            }
+            found = heard;
         }
-        self.incoming.drain(..self.heard);
-        self.heard = 0;
-        if self.incoming.is_empty() {
+        // After an event, the conversation may be idle for long.
+        if found.is_none() || self.heard >= self.incoming.len() / 2 {
+            self.incoming.drain(..self.heard);
+            self.heard = 0;
+        }
+        if self.incoming.len() < READ_AT_ONCE && (found.is_some() || self.incoming.is_empty()) {
             // One large message may have made it large.
             self.incoming.shrink_to(READ_AT_ONCE);
         }
-        Ok(None)
+        Ok(found)
     }
 
     fn read_some(&mut self) -> io::Result<()> {

@@ -155,7 +155,7 @@ impl Services {
         let changed = crossing.headers(message.headers(), None);
         if answer.is_some() || changed.is_some() {
             let subject = answer.as_deref().unwrap_or_default();
-            let headers = changed.as_deref().unwrap_or(message.headers());
+            let headers = changed.as_deref().unwrap_or_else(|| message.headers());
             let payload = message.payload();
             moved = Message::write(message.subject, subject, headers, payload, &mut tail);
             shared = None;

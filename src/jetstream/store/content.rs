@@ -18,6 +18,9 @@ pub(super) const PIECE_BYTES: usize = 256 << 10;
 /// The memory that a tail begins with.
 const TAIL_BYTES_MIN: usize = 512;
 
+/// Bytes of removed messages for which a tail is not closed early. No limit counts them.
+const TAIL_REMOVED_KEPT: usize = 32 << 10;
+
 #[derive(Debug, Default)]
 pub(super) struct Content {
     pieces: Vec<Piece>,
@@ -132,7 +135,8 @@ impl Content {
     pub(super) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
         if offset >= self.tail_start {
             self.tail_removed += size;
-            return None;
+            let is_sparse = self.tail_removed > TAIL_REMOVED_KEPT.max(self.tail.len() / 2);
+            return is_sparse.then(|| self.close())?;
         }
         let index = self.piece_at(offset)?;
         self.pieces[index].removed += size;
@@ -250,5 +254,20 @@ impl Piece {
             removed,
             need: Cell::new(Need::Used),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tail_is_closed_when_much_of_it_is_removed() {
+        let mut content = Content::new(0);
+        let size = TAIL_REMOVED_KEPT + 2;
+        content.room(size, &mut None).resize(size, 0);
+        assert_eq!(content.release(2, TAIL_REMOVED_KEPT), None);
+        assert_eq!(content.release(1, 1), Some(0..length(size)));
+        assert_eq!(content.tail_bytes(), 0);
     }
 }

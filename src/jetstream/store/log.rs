@@ -10,8 +10,8 @@ use super::segment::{self, Entry, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
 use super::{
-    Count, Filter, Found, LogState, Lookup, NewMessage, Removal, Removed, Sequence, Storage,
-    Stored, SubjectId, SubjectState, record,
+    Count, Filter, Found, LogMemory, LogState, Lookup, NewMessage, Removal, Removed, Sequence,
+    Storage, Stored, SubjectId, SubjectState, record,
 };
 use crate::base::budget::{Mark, Meter, price};
 use crate::subject::Subject;
@@ -107,10 +107,14 @@ impl Log {
         self.bytes
     }
 
-    /// About the memory for the places and subjects of the messages.
-    pub fn index_bytes(&self) -> u64 {
+    #[inline]
+    pub fn memory(&self) -> LogMemory {
         let each = size_of::<Entry>() + size_of::<Sequence>();
-        self.messages * each as u64 + self.subjects.bytes() as u64
+        let files = self.files.as_ref();
+        LogMemory {
+            index: self.messages * each as u64 + self.subjects.bytes() as u64,
+            removed_states: files.map_or(0, |files| files.states.removals_bytes()),
+        }
     }
 
     pub fn state(&self) -> LogState {

@@ -166,6 +166,15 @@ pub enum Removal {
     Erase,
 }
 
+/// About the bytes of memory that a log takes beside its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogMemory {
+    /// For the places and the subjects of messages.
+    pub index: u64,
+    /// For states that were removed in another file than their first one.
+    pub removed_states: u64,
+}
+
 /// What streams show as their state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {

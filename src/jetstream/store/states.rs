@@ -10,8 +10,10 @@
 //! is in use now, the oldest one is given up as their place, and may be copied again.
 
 use super::Log;
+use super::files::Files;
 use super::orders::FileNumber;
 use super::record::Record;
+use super::segments::Segments;
 use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,7 +36,7 @@ pub(super) struct States {
 }
 
 /// The memory for a removed state, with a name of the greatest length.
-const REMOVAL_BYTES: usize = 640;
+const REMOVAL_BYTES: u64 = 640;
 
 /// What a state takes at most beside its name and value: the head of its record, and perhaps a
 /// wave and a file of its own.
@@ -90,6 +92,10 @@ impl States {
 
     pub(super) fn is_removed(&self, name: &[u8]) -> bool {
         self.by_name.get(name).is_some_and(|state| state.is_removed)
+    }
+
+    pub(super) fn removals_bytes(&self) -> u64 {
+        self.removals.len() as u64 * REMOVAL_BYTES
     }
 
     /// What keeps `file` from being removed. `has_any` says whether a file exists
@@ -222,60 +228,12 @@ impl Log {
         }
     }
 
-    /// About the memory for states that were removed, in another file than their first one.
-    pub fn removed_states_bytes(&self) -> usize {
-        let files = self.files.as_ref();
-        files.map_or(0, |files| files.states.removals.len() * REMOVAL_BYTES)
-    }
-
     /// A state of which the value keeps space on the disk from being freed, until its owner puts it
     /// anew.
     pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
-        self.state_in_empty_file()
-            .or_else(|| self.state_in_outdated_copy())
-    }
-
-    /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
-    /// looked at for being copied again.
-    fn state_in_outdated_copy(&mut self) -> Option<Box<[u8]>> {
-        let files = self.files.as_mut()?;
-        loop {
-            let copy = files.states.outdated_copy()?;
-            if let Some(name) = files.states.value_up_to(copy) {
-                return Some(name.into());
-            }
-            let bytes = files.states.take_copied(copy);
-            if let Some(index) = self.segments.with_file(copy) {
-                self.segments[index].needs_no_more(bytes);
-                files
-                    .compactor
-                    .look_at(&self.segments[index], self.segment_bytes_max);
-            }
-        }
-    }
-
-    /// A state that keeps a file without messages.
-    ///
-    /// There is none while such files take less than twice the bytes of all states. Otherwise
-    /// states that fill a file would be written anew without end: the new file has no messages
-    /// either.
-    fn state_in_empty_file(&self) -> Option<Box<[u8]>> {
-        let last = self.segments.back()?.number();
-        let files = self.files.as_ref()?;
-        let empty = files.emptied.newest_before(last)?;
-        let name = files.states.value_up_to(empty)?;
-        let mut held_bytes = 0;
-        for number in files.emptied.among(files.states.latest(name)?..last) {
-            if let Some(index) = self.segments.with_file(number)
-                && self.segments[index].alive() == 0
-            {
-                held_bytes += u64::from(self.segments[index].content.end());
-            }
-            if held_bytes > 2 * files.states.bytes {
-                return Some(name.into());
-            }
-        }
-        None
+        let (files, segments) = (self.files.as_mut()?, &mut self.segments);
+        let in_empty_file = files.state_in_empty_file(segments);
+        in_empty_file.or_else(|| files.state_in_outdated_copy(segments, self.segment_bytes_max))
     }
 
     fn append_record(&mut self, record: &Record<'_>) {
@@ -290,6 +248,51 @@ impl Log {
         if let Some(files) = &mut self.files {
             files.states.note(record, number);
         }
+    }
+}
+
+impl Files {
+    /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
+    /// looked at for being copied again.
+    fn state_in_outdated_copy(
+        &mut self,
+        segments: &mut Segments,
+        bytes_max: usize,
+    ) -> Option<Box<[u8]>> {
+        loop {
+            let copy = self.states.outdated_copy()?;
+            if let Some(name) = self.states.value_up_to(copy) {
+                return Some(name.into());
+            }
+            let bytes = self.states.take_copied(copy);
+            if let Some(index) = segments.with_file(copy) {
+                segments[index].needs_no_more(bytes);
+                self.compactor.look_at(&segments[index], bytes_max);
+            }
+        }
+    }
+
+    /// A state that keeps a file without messages.
+    ///
+    /// There is none while such files take less than twice the bytes of all states. Otherwise
+    /// states that fill a file would be written anew without end: the new file has no messages
+    /// either.
+    fn state_in_empty_file(&self, segments: &Segments) -> Option<Box<[u8]>> {
+        let last = segments.back()?.number();
+        let empty = self.emptied.newest_before(last)?;
+        let name = self.states.value_up_to(empty)?;
+        let mut held_bytes = 0;
+        for number in self.emptied.among(self.states.latest(name)?..last) {
+            if let Some(index) = segments.with_file(number)
+                && segments[index].alive() == 0
+            {
+                held_bytes += u64::from(segments[index].content.end());
+            }
+            if held_bytes > 2 * self.states.bytes {
+                return Some(name.into());
+            }
+        }
+        None
     }
 }
 

@@ -21,6 +21,7 @@ use crate::base::key_table::KeyTable;
 use crate::base::keyed::Keyed;
 use crate::base::slab::Slab;
 use crate::base::small_bytes::SmallBytes;
+use crate::jetstream::buffers::is_oversized;
 use crate::subject::{Subject, tokens};
 use std::collections::VecDeque;
 
@@ -117,9 +118,10 @@ impl Subjects {
         std::mem::take(&mut self.changes) * 2 * price::NODE
     }
 
-    /// About their memory, without the lists of messages.
+    /// About their memory, without the lists of messages. Few nodes may keep that of many.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+            .max(self.nodes.further_capacity() * size_of::<Node>())
     }
 
     pub(super) fn find(&self, subject: &[u8]) -> Option<SubjectId> {
@@ -220,6 +222,9 @@ impl Subjects {
                     state.last = between.pop_back()?;
                 } else if let Ok(index) = between.binary_search(&sequence) {
                     between.remove(index);
+                }
+                if is_oversized(between.len(), between.capacity()) {
+                    between.shrink_to(between.len() * 2);
                 }
                 None
             }

@@ -12,8 +12,8 @@ use super::{Moment, Stream};
 use crate::base::budget::{Meter, price};
 use crate::base::clock::Now;
 use crate::base::slab::Slab;
-use crate::jetstream::answers::shrink;
 use crate::jetstream::api::ConsumerInfo;
+use crate::jetstream::buffers::shrink;
 use crate::jetstream::config::Retention;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::consumer::{
@@ -29,7 +29,8 @@ use std::time::Duration;
 /// The consumers of one stream.
 #[derive(Debug, Default)]
 pub struct Consumers {
-    entries: Slab<Entry>,
+    /// Boxed, because one that is left keeps the memory of a whole chunk.
+    entries: Slab<Box<Entry>>,
     names: BTreeMap<Rc<str>, u32>,
     readers: Readers,
     /// Those with something to do.
@@ -147,14 +148,14 @@ impl Consumers {
     pub(super) fn insert(&mut self, consumer: Consumer, created: Time) {
         let filter = consumer.filter().clone();
         let name: Rc<str> = consumer.name().into();
-        let key = self.entries.insert(Entry {
+        let key = self.entries.insert(Box::new(Entry {
             name: Rc::clone(&name),
             consumer,
             created,
             is_ready: true,
             wake: Now::NEVER,
             counted: 0,
-        });
+        }));
         self.names.insert(name, key);
         self.readers.insert(key, &filter);
         self.recount(key);
@@ -162,7 +163,7 @@ impl Consumers {
 
     /// About the memory that they take.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.readers.unused_bytes()
     }
 
     fn recount(&mut self, key: u32) {

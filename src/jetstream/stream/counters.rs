@@ -18,12 +18,12 @@ use std::collections::VecDeque;
 /// Messages that wait for the last value of a subject.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    letters: VecDeque<Letter>,
+    pub(super) letters: VecDeque<Letter>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Letter {
+pub(super) struct Letter {
     subject: Box<[u8]>,
     reply: Box<[u8]>,
     headers: Box<[u8]>,

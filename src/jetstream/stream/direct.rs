@@ -37,8 +37,8 @@ struct Batch {
     count: Count,
     /// How many messages follow, as soon as they are counted.
     pending: Option<u64>,
-    /// The last message of the stream at the request. Later ones may be copies that the batch itself
-    /// has sent.
+    /// The last message of the stream at the request. Later ones may be copies that the batch
+    /// itself has sent.
     last: Sequence,
     is_counted_again: bool,
     sent: Sent,

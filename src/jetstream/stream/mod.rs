@@ -250,12 +250,12 @@ impl Stream {
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
         let times = self.lifetimes.bytes() + self.schedules.bytes();
-        self.log.index_bytes() + (self.ids.bytes() + self.last_id.len() + times) as u64
+        self.log.memory().index + (self.ids.bytes() + self.last_id.len() + times) as u64
     }
 
     /// About the memory for the stream itself and its consumers.
     pub fn asset_bytes(&self) -> u64 {
-        (self.config_bytes + self.consumers.bytes() + self.log.removed_states_bytes()) as u64
+        (self.config_bytes + self.consumers.bytes()) as u64 + self.log.memory().removed_states
     }
 
     /// Says how much more memory the stream and its consumers may take. Without any, consumers go

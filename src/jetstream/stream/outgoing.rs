@@ -1,7 +1,8 @@
 //! What a stream and its consumers say to clients, as messages. *Hot path.*
 
 use super::{FromConsumer, Stream};
-use crate::jetstream::answers::{Answer, KEPT_BYTES, shrink};
+use crate::jetstream::answers::Answer;
+use crate::jetstream::buffers::{KEPT_BYTES, shrink};
 use crate::jetstream::consumer::{Action, Delivery, Event};
 use crate::jetstream::store::Lookup;
 use crate::protocol::headers;
@@ -87,6 +88,9 @@ impl Stream {
         self.reads.shrink();
         self.consumers.shrink();
         shrink(&mut self.jobs);
+        shrink(&mut self.listings);
+        shrink(&mut self.waiting.letters);
+        self.last_id.shrink_to(KEPT_BYTES);
         for buffer in [&mut self.draft.headers, &mut self.name] {
             buffer.clear();
             buffer.shrink_to(KEPT_BYTES);

@@ -4,6 +4,7 @@
 
 use crate::base::budget::Meter;
 use crate::base::keyed::Keyed;
+use crate::jetstream::buffers::is_oversized;
 use crate::jetstream::patterns::Patterns;
 use crate::jetstream::store::Filter;
 use crate::subject::Pattern;
@@ -46,6 +47,14 @@ impl Readers {
                 self.of_one.remove(pattern);
             }
         }
+        if is_oversized(self.of_one.len(), self.of_one.capacity()) {
+            self.of_one.shrink_to(self.of_one.len() * 2);
+        }
+    }
+
+    /// Memory that was needed for filters that are gone, and is kept by others.
+    pub(super) fn unused_bytes(&self) -> usize {
+        self.patterns.unused_bytes()
     }
 
     /// Calls `visit` for each consumer that wants `subject`, once. Counts the work in `meter`.
@@ -97,5 +106,16 @@ mod tests {
             readers.remove(reader, filter);
         }
         assert!(readers.of_one.is_empty() && readers.patterns.is_empty());
+    }
+
+    #[test]
+    fn filters_that_are_gone_leave_little_memory() {
+        let texts: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
+        let many = filter(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut readers = Readers::default();
+        readers.insert(0, &filter(&["stays"]));
+        readers.insert(1, &many);
+        readers.remove(1, &many);
+        assert!(readers.of_one.capacity() < 10);
     }
 }

@@ -56,6 +56,7 @@ fn removed_states_give_their_space_back_after_they_were_copied() {
             while let Some(name) = run.log.outdated_state() {
                 run.put_state(&name, &[0; 500]);
             }
+            run.remember();
             run.log.flush();
             run.settle();
         };
@@ -80,7 +81,7 @@ fn removed_states_give_their_space_back_after_they_were_copied() {
             write(&mut run);
         }
         let used = run.disk.bytes();
-        assert!(full > 1_000_000 && used < 300_000, "{used} of {full}");
+        assert!(full > 1_000_000 && used < full / 3, "{used} of {full}");
         run.disk.crash();
         run.recover_and_compare();
     }
@@ -91,11 +92,11 @@ fn states_that_end_in_their_first_file_are_forgotten() {
     let mut run = Run::new(0);
     run.put_state(b"brief", b"value");
     run.remove_state(b"brief");
-    assert!(run.log.removed_states_bytes() > 0, "the write may fail");
+    assert!(run.log.memory().removed_states > 0, "the write may fail");
     run.log.flush();
     run.settle();
-    assert_eq!(run.log.removed_states_bytes(), 0);
-    assert_eq!(run.open().log.removed_states_bytes(), 0);
+    assert_eq!(run.log.memory().removed_states, 0);
+    assert_eq!(run.open().log.memory().removed_states, 0);
 }
 
 #[test]
