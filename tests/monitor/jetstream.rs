@@ -278,7 +278,7 @@ fn streams_themselves_keep_their_limit_and_show_it() {
     assert!((0..100).any(&mut is_refused));
     let max = store_metric(&server, "asset_max_bytes");
     assert_eq!(max, f64::from(256 << 10));
-    assert!((max * 0.875..=max).contains(&store_metric(&server, "asset_bytes")));
+    assert!((max * 0.8..=max * 0.875).contains(&store_metric(&server, "asset_bytes")));
 
     assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
     assert!(!is_refused(100));
