@@ -7,52 +7,8 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+#[macro_use]
 mod support;
-
-/// Makes tests with one, two and four shards from functions that take the number of shards.
-macro_rules! on_1_2_and_4_shards {
-    ($($behaviour:ident),+ $(,)?) => {$(
-        mod $behaviour {
-            #[test]
-            fn on_1_shard() {
-                super::$behaviour(1);
-            }
-            #[test]
-            fn on_2_shards() {
-                super::$behaviour(2);
-            }
-            #[test]
-            fn on_4_shards() {
-                super::$behaviour(4);
-            }
-        }
-    )+};
-}
-
-/// The same for functions that take a [`support::Launch`], and for `nats-server`.
-macro_rules! on_both_servers {
-    ($($behaviour:ident),+ $(,)?) => {$(
-        mod $behaviour {
-            use crate::support::Launch;
-            #[test]
-            fn on_1_shard() {
-                super::$behaviour(Launch::trunkline(1));
-            }
-            #[test]
-            fn on_2_shards() {
-                super::$behaviour(Launch::trunkline(2));
-            }
-            #[test]
-            fn on_4_shards() {
-                super::$behaviour(Launch::trunkline(4));
-            }
-            #[test]
-            fn on_nats_server() {
-                super::$behaviour(Launch::nats_server().expect("nats-server is installed"));
-            }
-        }
-    )+};
-}
 
 #[path = "behaviour/actors.rs"]
 mod actors;

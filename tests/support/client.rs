@@ -251,7 +251,7 @@ impl RawClient {
     }
 
     /// Waits for data other than the broker's `PING`s.
-    fn await_bytes(&mut self, deadline: Instant) -> io::Result<()> {
+    pub(super) fn await_bytes(&mut self, deadline: Instant) -> io::Result<()> {
         loop {
             while self.answer_ping() {}
             let may_be_ping = !self.leaves_pings && PING.starts_with(&self.unread);

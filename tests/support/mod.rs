@@ -8,6 +8,7 @@
 //! - [`http`] asks for monitoring pages.
 //! - [`Certificates`] are an authority and certificates for the servers and clients of a test.
 //!
+//! - [`jetstream`] has a server that keeps its store over restarts, and a client of its API.
 //! - [`peer`] plays another server of a cluster.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
 //! - [`filter`] restricts a server as service managers and containers do.
@@ -18,9 +19,13 @@
 // Each test binary compiles this folder and uses only parts of it.
 #![allow(dead_code, unused_imports)]
 
+#[macro_use]
+mod macros;
+
 mod client;
 pub(crate) mod filter;
 pub(crate) mod http;
+pub(crate) mod jetstream;
 pub(crate) mod peer;
 mod server;
 mod tls;

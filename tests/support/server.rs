@@ -83,6 +83,11 @@ impl Launch {
         })
     }
 
+    /// Whether this starts Trunkline, for checks of what nats-server does not promise.
+    pub(crate) fn is_trunkline(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "--shards")
+    }
+
     /// Another program with the same flags, such as a release build.
     pub(crate) fn program(mut self, program: impl Into<PathBuf>) -> Self {
         self.program = program.into();

@@ -1,0 +1,1 @@
+//! The streams of a server over starts, reloads and limits.

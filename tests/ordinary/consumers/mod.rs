@@ -1,0 +1,1 @@
+//! What consumers deliver, and what they remember.

@@ -1,0 +1,1 @@
+//! Streams on disks that are full, damaged or failing.

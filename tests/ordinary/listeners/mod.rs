@@ -1,0 +1,1 @@
+//! Listeners, configuration files and logs as operators have them.

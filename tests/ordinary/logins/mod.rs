@@ -1,0 +1,1 @@
+//! Logins: tokens, resolvers and callouts, on every listener.

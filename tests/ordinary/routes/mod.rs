@@ -1,0 +1,1 @@
+//! Clusters as operators set them up.

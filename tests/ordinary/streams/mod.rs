@@ -1,0 +1,1 @@
+//! What streams store, refuse and publish again.
