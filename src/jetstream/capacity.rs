@@ -10,6 +10,7 @@
 //! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -50,6 +51,35 @@ pub struct Pool {
     taken: AtomicU64,
     /// The sum of all `max_bytes`.
     reserved: AtomicU64,
+}
+
+/// What had no room for something that a client wanted of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// The account, for a message.
+    Account,
+    /// The server, for a message.
+    Server,
+    /// The memory for streams and consumers themselves.
+    Assets,
+}
+
+/// The refusals of one stream for lack of room, until its home logs and counts them.
+#[derive(Debug, Default)]
+pub struct Shortages(Cell<Option<(Shortage, u64)>>);
+
+impl Shortages {
+    /// Notes one refusal. The home looks after each request, so all have the same reason.
+    pub fn note(&self, shortage: Shortage) {
+        let count = self.0.get().map_or(0, |(_, count)| count);
+        self.0.set(Some((shortage, count + 1)));
+    }
+
+    /// The reason and the number of the refusals since the last call.
+    #[inline]
+    pub fn take(&self) -> Option<(Shortage, u64)> {
+        self.0.take()
+    }
 }
 
 /// What a home gets at once while there is plenty.
