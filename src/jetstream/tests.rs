@@ -48,6 +48,7 @@ impl Account {
             version: "1".to_owned(),
             domain: String::new(),
             unknown_fields: UnknownFields::Refuse,
+            max_payload: 1 << 20,
             limits: ServerLimits::default(),
             capacity: Arc::new(Capacity::new(1 << 40, 1 << 40)),
         });

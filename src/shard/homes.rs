@@ -252,6 +252,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
             max_request_batch: options.max_request_batch,
             default_max_consumers: options.default_max_consumers,
         },
+        max_payload: settings.payload_max,
         capacity: Arc::clone(&settings.capacity),
     })
 }

@@ -34,6 +34,8 @@ pub struct Server {
     pub domain: String,
     pub unknown_fields: UnknownFields,
     pub limits: ServerLimits,
+    /// Bytes of the largest message that a client can send.
+    pub max_payload: usize,
     /// All accounts share it.
     pub capacity: Arc<Capacity>,
 }

@@ -280,6 +280,7 @@ fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
         version: "1".to_owned(),
         domain: String::new(),
         unknown_fields: UnknownFields::Refuse,
+        max_payload: 1 << 20,
         limits: ServerLimits::default(),
         capacity,
     };

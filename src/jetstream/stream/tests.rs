@@ -20,6 +20,7 @@ fn stream(fields: &str) -> Stream {
         version: "1".to_owned(),
         domain: String::new(),
         unknown_fields: UnknownFields::Refuse,
+        max_payload: 1 << 20,
         limits,
         capacity: Arc::default(),
     });
