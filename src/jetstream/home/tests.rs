@@ -57,6 +57,11 @@ impl Interest for Clients {
 impl Disk {
     fn work(&mut self, order: &FileOrder) -> Bytes {
         self.directory = Some(Arc::clone(&order.directory));
+        if matches!(order.work, Work::List) {
+            let files = self.files.iter();
+            let files = files.map(|(number, file)| (*number, file.len() as u64));
+            return FileNumber::listing(&files.collect::<Vec<_>>());
+        }
         let file = self.files.entry(order.file).or_default();
         match &order.work {
             Work::Make => file.clear(),
@@ -84,7 +89,7 @@ impl Disk {
                 self.files.clear();
                 self.directory = None;
             }
-            Work::Sync | Work::SyncDirectory | Work::Quarantine => {}
+            Work::Sync | Work::SyncDirectory | Work::Quarantine | Work::List => {}
         }
         Bytes::new()
     }

@@ -61,6 +61,8 @@ pub struct Opening {
 
 #[derive(Debug)]
 enum Phase {
+    /// Waits for the list of the files.
+    Listing,
     Heads(Vec<(FileNumber, u64)>),
     /// Waits for the content of the first file.
     Content,
@@ -184,6 +186,14 @@ impl Opening {
         opening
     }
 
+    /// Begins to open the log in `directory`, of which the caller does not know the files.
+    pub fn listing(directory: Arc<StreamDirectory>, seed: u64) -> Opening {
+        let mut opening = Opening::new(directory, Vec::new(), 1, seed);
+        opening.order(FileNumber(0), Work::List, false);
+        opening.phase = Phase::Listing;
+        opening
+    }
+
     /// Opens a log that is as it was when all files were synced. Nothing is written then.
     pub fn of_durable_files(mut self) -> Opening {
         self.is_durable = true;
@@ -211,6 +221,15 @@ impl Opening {
         }
         let results = std::mem::take(&mut self.results);
         match std::mem::replace(&mut self.phase, Phase::Sync) {
+            Phase::Listing => match results.last() {
+                Some(Ok(listing)) => {
+                    let (directory, files) = (&self.directory, FileNumber::listed(listing));
+                    *self = Opening::new(Arc::clone(directory), files, self.first, self.seed);
+                    Step::More
+                }
+                Some(Err(error)) => Step::Failed(*error),
+                None => Step::Failed(FileError::Failed),
+            },
             Phase::Heads(files) => match results.into_iter().collect::<Result<Vec<_>, _>>() {
                 Ok(heads) => {
                     self.plan(&files, &heads);

@@ -1,5 +1,6 @@
 //! Work on files, as values. The owner of the log has it done and reports each result. *Hot path.*
 
+use super::record::{u32_at, u64_at};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -62,6 +63,9 @@ pub enum Work {
         offset: u32,
         bytes: u32,
     },
+    /// Find the files of the log. [`FileNumber::listing`] makes the result. The file does not
+    /// matter.
+    List,
     Remove,
     /// Make the content of the file `by` durable, and give it the name of this one, whose content
     /// goes.
@@ -89,6 +93,22 @@ impl FileNumber {
     /// The name in the stream's directory.
     pub fn name(self) -> String {
         format!("{:08x}.seg", self.0)
+    }
+
+    /// The result of [`Work::List`] for these files with their lengths.
+    pub fn listing(files: &[(FileNumber, u64)]) -> Bytes {
+        let mut bytes = Vec::new();
+        for (number, length) in files {
+            bytes.extend(number.0.to_le_bytes());
+            bytes.extend(length.to_le_bytes());
+        }
+        bytes.into()
+    }
+
+    /// The reverse of [`FileNumber::listing`].
+    pub(super) fn listed(listing: &[u8]) -> Vec<(FileNumber, u64)> {
+        let file = |file| Some((FileNumber(u32_at(file, 0)?), u64_at(file, 4)?));
+        listing.chunks_exact(12).filter_map(file).collect()
     }
 
     /// The number in a name that [`FileNumber::name`] has made.

@@ -217,6 +217,15 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
     Ok(found)
 }
 
+/// The files of the log in a stream's directory, with their lengths.
+pub(super) fn segments_in(path: &Path) -> io::Result<Vec<(FileNumber, u64)>> {
+    let entries = entries(fs::read_dir(path)?)?.into_iter();
+    let numbered = entries.filter_map(|(name, path)| Some((FileNumber::parse(&name)?, path)));
+    numbered
+        .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
+        .collect()
+}
+
 /// Names and paths of what is in a directory. Names that are no text are left out: they are not of
 /// this store.
 fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {

@@ -1,6 +1,6 @@
 //! Does file orders, and waits for each. *On threads that may wait.*
 
-use super::directory::StoreDirectory;
+use super::directory::{StoreDirectory, segments_in};
 use super::unsynced::Unsynced;
 use crate::jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
 use bytes::Bytes;
@@ -118,6 +118,7 @@ impl Chain<'_> {
             },
             Work::Truncate { bytes } => self.file(number)?.set_len(u64::from(bytes))?,
             Work::Read { offset, bytes } => return read(self.file(number)?, offset, bytes),
+            Work::List => return Ok(FileNumber::listing(&segments_in(&self.stream)?)),
             Work::Remove => {
                 self.sync_others()?;
                 match fs::remove_file(self.path(number)) {

@@ -165,6 +165,9 @@ impl Disk {
             self.files.clear();
             return Ok(Default::default());
         }
+        if matches!(order.work, Work::List) {
+            return Ok(FileNumber::listing(&self.list()));
+        }
         if let Work::Replace { by } = order.work {
             return self.replace(order.file, by);
         }
@@ -199,7 +202,7 @@ impl Disk {
                 file.is_there = false;
                 self.quarantine.push(order.file);
             }
-            Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } => {}
+            Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } | Work::List => {}
         }
         Ok(Default::default())
     }
