@@ -1,7 +1,7 @@
 //! When a scheduled message is due: a point in time, a period, or a cron pattern. *Control path.*
 //!
-//! The patterns are nats-server's (`scheduler.go`, `cron.go`). If the time of a repeated message
-//! passes while the server is down, the message is not sent later for it.
+//! The patterns are nats-server's (`scheduler.go`, `cron.go`). A repeated message is sent once for
+//! all its times that have passed while the server was down.
 
 mod cron;
 

@@ -113,8 +113,11 @@ impl Stream {
             self.begin(Job::Purge(Box::new(purge)));
         }
         self.end_schedule(checked.wishes);
-        if checked.has_schedule && checked.is_wanted {
-            self.schedule(sequence, new.headers, new.time);
+        if checked.is_wanted {
+            match checked.has_schedule {
+                true => self.begin_schedule(sequence, new.headers, new.time),
+                false => self.supersede_schedule(subject, checked.wishes),
+            }
         }
         if let Some(copy) = copy {
             self.republish(&copy, new, sequence);

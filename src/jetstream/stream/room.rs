@@ -88,20 +88,15 @@ impl Stream {
             }
         }
         // The rest follows in later slices.
-        let _ = self.discard_old();
+        let _ = self.remove_beyond_limits();
     }
 
-    /// A stream that discards new messages removes old ones for its limits only after an update.
-    /// Otherwise damage that brings deleted messages back would cost it valid ones.
-    fn discard_old(&mut self) -> Rest {
-        match self.config.discard {
-            Discard::New => Rest::Idle,
-            _ => self.remove_beyond_limits(),
-        }
-    }
-
-    /// Removes the oldest messages beyond `max_msgs` and `max_bytes`.
+    /// Removes the oldest messages beyond `max_msgs` and `max_bytes`. A stream that discards new
+    /// messages loses none to these limits, also when an update lowers them or seals the stream.
     pub(super) fn remove_beyond_limits(&mut self) -> Rest {
+        if self.config.discard == Discard::New {
+            return Rest::Idle;
+        }
         let messages_max = StreamConfig::limit(self.config.max_msgs).unwrap_or(u64::MAX);
         let bytes_max = StreamConfig::limit(self.config.max_bytes).unwrap_or(u64::MAX);
         if messages_max == u64::MAX && bytes_max == u64::MAX {
@@ -120,7 +115,7 @@ impl Stream {
 
     /// Removes messages that are too many, too large or too old.
     pub(super) fn trim(&mut self) -> Rest {
-        match self.discard_old() {
+        match self.remove_beyond_limits() {
             Rest::More => Rest::More,
             _ => self.end_old(),
         }

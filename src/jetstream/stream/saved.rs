@@ -241,10 +241,7 @@ impl Remember {
                     }
                     stream.last_id.clear();
                     stream.last_id.extend_from_slice(id);
-                    if wishes.has(Name::Schedule) {
-                        stream.schedule(sequence, &headers, time);
-                    }
-                    stream.remember_schedule(&wishes);
+                    stream.remember_schedule(sequence, &headers, &wishes, time);
                 }
                 _ => {}
             }

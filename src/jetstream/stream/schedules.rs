@@ -1,7 +1,8 @@
 //! Scheduled messages: a message that has a schedule is published to its target when it is due.
 //!
-//! The schedule of a subject is its last message, and comes back with it after a restart. So no
-//! names are kept here.
+//! A subject has one schedule at most. A later message of that subject ends it, unless this message
+//! names a scheduler: so a schedule may publish to a subject that has a schedule itself. Nothing
+//! but the messages is stored, and a restart finds the schedules in them.
 
 use super::checks::Origin;
 use super::headers::{Name, Wishes};
@@ -16,10 +17,11 @@ use crate::jetstream::config::{StreamConfig, overlap};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{Time, read_time};
 use crate::jetstream::schedule::Schedule;
-use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored};
+use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored, SubjectId};
 use crate::protocol::headers;
 use crate::subject::{Subject, is_publishable};
 use jiff::tz::TimeZone;
+use std::collections::BTreeMap;
 
 /// What the headers of a scheduled message say.
 #[derive(Debug)]
@@ -36,18 +38,81 @@ struct Order<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Schedules {
     times: Timetable,
+    by_subject: BTreeMap<SubjectId, Sequence>,
+    known: BTreeMap<Sequence, Known>,
     /// Whether a message that is due is on its way into memory.
     is_reading: bool,
+}
+
+/// A message with a schedule.
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    subject: SubjectId,
+    /// When it is due first.
+    first: u64,
+    /// After a restart: the later messages of its subject that are not known to name a scheduler.
+    /// It runs when there are none.
+    doubts: u64,
 }
 
 /// When a message is tried again that the stream has refused.
 const RETRY_NANOS: u64 = 10_000_000_000;
 
+/// A schedule in `by_subject` and in `known`.
+const KNOWN_BYTES: usize = 64;
+
 impl Schedules {
+    /// Sets the schedule of a subject, in place of an earlier one.
+    fn insert(&mut self, sequence: Sequence, known: Known) {
+        self.end(known.subject);
+        self.by_subject.insert(known.subject, sequence);
+        self.known.insert(sequence, known);
+        if known.doubts == 0 {
+            self.times.set(sequence, known.first);
+        }
+    }
+
+    /// Ends the schedule of a subject. Its message stays.
+    fn end(&mut self, subject: SubjectId) {
+        if let Some(sequence) = self.by_subject.get(&subject) {
+            self.removed(*sequence);
+        }
+    }
+
+    /// After a restart: one more message of a subject names a scheduler.
+    fn clear_doubt(&mut self, subject: SubjectId) {
+        if let Some(sequence) = self.by_subject.get(&subject)
+            && let Some(known) = self.known.get_mut(sequence)
+            && known.doubts > 0
+        {
+            known.doubts -= 1;
+            if known.doubts == 0 {
+                self.times.set(*sequence, known.first);
+            }
+        }
+    }
+
+    /// After a restart: the schedule of a subject has said when it is due next.
+    fn move_to(&mut self, subject: SubjectId, next: u64) {
+        if let Some(sequence) = self.by_subject.get(&subject)
+            && let Some(known) = self.known.get_mut(sequence)
+        {
+            known.first = next;
+            if known.doubts == 0 {
+                self.times.set(*sequence, next);
+            }
+        }
+    }
+
     /// A message is gone.
     #[inline]
     pub(super) fn removed(&mut self, sequence: Sequence) {
-        self.times.remove(sequence);
+        if !self.known.is_empty()
+            && let Some(known) = self.known.remove(&sequence)
+        {
+            self.by_subject.remove(&known.subject);
+            self.times.remove(sequence);
+        }
     }
 
     /// Whether the last message of a subject has a schedule. `None` if there is no message.
@@ -58,7 +123,7 @@ impl Schedules {
 
     /// About its memory.
     pub(super) fn bytes(&self) -> usize {
-        self.times.bytes()
+        self.times.bytes() + self.known.len() * KNOWN_BYTES
     }
 
     /// When the next message is due.
@@ -180,27 +245,81 @@ pub(super) fn check(
 }
 
 impl Stream {
-    /// Notes when a message is due that was stored at `time`.
-    pub(super) fn schedule(&mut self, sequence: Sequence, block: &[u8], time: u64) {
-        self.log.meter.count(price::SCHEDULE);
-        let order = Order::read(block).ok();
-        if let Some(next) = order.and_then(|order| order.schedule.first(time, self.time.wall)) {
-            self.schedules.times.set(sequence, next);
+    /// Begins the schedule of a message that was just stored.
+    pub(super) fn begin_schedule(&mut self, sequence: Sequence, block: &[u8], time: u64) {
+        self.add_schedule(sequence, block, [time, self.time.wall], 0);
+    }
+
+    /// Ends the schedule of a subject, for a message without one that was just stored.
+    #[inline]
+    pub(super) fn supersede_schedule(&mut self, subject: &[u8], wishes: &Wishes<'_>) {
+        if !self.schedules.known.is_empty()
+            && !wishes.has(Name::Scheduler)
+            && let Some((subject, _)) = self.log.subject(subject)
+        {
+            self.schedules.end(subject);
         }
     }
 
-    /// Takes in what a message says of the schedule that has published it, after a restart.
-    pub(super) fn remember_schedule(&mut self, stored: &Wishes<'_>) {
-        let next = stored.get(Name::ScheduleNext).and_then(|next| {
+    /// Adds the schedule of a message that was `stored` at that time. It is due `from` that time on.
+    fn add_schedule(
+        &mut self,
+        sequence: Sequence,
+        block: &[u8],
+        [stored, from]: [u64; 2],
+        doubts: u64,
+    ) {
+        self.log.meter.count(price::SCHEDULE);
+        let order = Order::read(block).ok();
+        let first = order.and_then(|order| order.schedule.first(stored, from));
+        if let (Some(first), Some(subject)) = (first, self.log.subject_of(sequence)) {
+            let known = Known {
+                subject,
+                first,
+                doubts,
+            };
+            self.schedules.insert(sequence, known);
+        }
+    }
+
+    /// Takes in what a stored message says of schedules, after a restart. Messages come in order.
+    ///
+    /// A schedule that publishes stores a message. So it has missed each time after the stream's
+    /// last message, and it makes up for these with one message.
+    pub(super) fn remember_schedule(
+        &mut self,
+        sequence: Sequence,
+        block: &[u8],
+        wishes: &Wishes<'_>,
+        time: u64,
+    ) {
+        if !wishes.has(Name::Schedule) && !wishes.has(Name::Scheduler) {
+            return;
+        }
+        let subject = self.log.subject_of(sequence);
+        let state = subject.and_then(|subject| self.log.subject_state(subject));
+        let (Some(subject), Some(state)) = (subject, state) else {
+            return;
+        };
+        let missed_from = self.state().last_time.saturating_add(1);
+        if wishes.has(Name::Schedule) {
+            let later = match state.first == sequence {
+                true => state.count - 1,
+                // The server has ended during its rollup, so the count has earlier messages too.
+                false => u64::from(state.last != sequence),
+            };
+            return self.add_schedule(sequence, block, [time, missed_from], later);
+        }
+        self.schedules.clear_doubt(subject);
+        let next = wishes.get(Name::ScheduleNext).and_then(|next| {
             let next = read_time(std::str::from_utf8(next).ok()?)?;
             u64::try_from(next.as_nanosecond()).ok()
         });
-        let scheduler = stored.get(Name::Scheduler).unwrap_or_default();
-        if let Some(next) = next
-            && self.schedules.has(scheduler, &self.log) == Some(true)
-            && let Some((_, state)) = self.log.subject(scheduler)
+        let scheduler = wishes.get(Name::Scheduler).unwrap_or_default();
+        if let Some(next) = next.filter(|next| *next >= missed_from)
+            && let Some((scheduler, _)) = self.log.subject(scheduler)
         {
-            self.schedules.times.set(state.last, next);
+            self.schedules.move_to(scheduler, next);
         }
     }
 
@@ -223,14 +342,8 @@ impl Stream {
             let Some((due, sequence)) = self.schedules.times.due(self.time.wall) else {
                 return Rest::Idle;
             };
-            let subject = self.log.subject_of(sequence);
-            let state = subject.and_then(|subject| self.log.subject_state(subject));
-            if state.is_none_or(|state| state.last != sequence) {
-                // A later message without a schedule has ended this one.
-                self.schedules.removed(sequence);
-            } else if self.publish_due(sequence, due, &room.after(bytes, self.log.bytes()))
-                == Rest::Reading
-            {
+            let room = room.after(bytes, self.log.bytes());
+            if self.publish_due(sequence, due, &room) == Rest::Reading {
                 self.schedules.is_reading = true;
                 return Rest::Reading;
             }
@@ -253,12 +366,13 @@ impl Stream {
             return Rest::Idle;
         };
         let source = self.log.subject(order.source);
-        let other = match source.map(|(_, state)| self.log.get(state.last)) {
+        let content = match source.map(|(_, state)| self.log.get(state.last)) {
             Some(Lookup::Reading) => return Rest::Reading,
             Some(Lookup::Ready(stored)) => Some(content(&stored)),
-            _ => None,
+            None => Some(own.clone()),
+            // The source has a message, so the schedule's own content would be the wrong one.
+            Some(_) => None,
         };
-        let (block, payload) = other.as_ref().unwrap_or(&own);
         let next = match order.schedule.repeats() {
             true => order.schedule.next(due, self.time.wall),
             false => None,
@@ -268,20 +382,19 @@ impl Stream {
             self.schedules.removed(sequence);
             return Rest::Idle;
         };
-        let message = Publication {
-            subject: target,
-            reply: b"",
-            headers: &order.headers(block, &subject, next),
-            payload,
-        };
         // The next time comes first: the message may end its own schedule.
         let retry = self.time.wall + RETRY_NANOS;
         self.schedules.times.set(sequence, next.unwrap_or(retry));
-        self.log
-            .meter
-            .count(price::SCHEDULE + 2 * payload.len() / price::COPIED);
-        if !self.is_disk_behind() {
-            // Without room this time is left out. A schedule for one time is tried again.
+        self.log.meter.count(price::SCHEDULE);
+        // Without content or room this time is left out. A schedule for one time is tried again.
+        if let Some((block, payload)) = content.filter(|_| !self.is_disk_behind()) {
+            let message = Publication {
+                subject: target,
+                reply: b"",
+                headers: &order.headers(&block, &subject, next),
+                payload: &payload,
+            };
+            self.log.meter.count(3 * payload.len() / price::COPIED);
             let _ = self.accept(&message, room, Origin::Schedule);
         }
         Rest::Idle
