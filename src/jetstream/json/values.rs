@@ -1,21 +1,33 @@
 //! The values that Go writes in its own way: times, durations and bytes.
 
 use data_encoding::BASE64;
-use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
+use jiff::{SignedDuration, Timestamp};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
-/// Reads a time in RFC 3339. That has no years with a sign, at whose limits jiff may panic. A time
-/// before the year 0 in UTC would be written with one, and could not be read again.
+/// Reads a time in RFC 3339. A timestamp ends a day before the year 9999 does: later times are cut
+/// to that limit.
 pub fn read_time(text: &str) -> Option<Timestamp> {
-    const YEAR_0_SECONDS: i64 = -62_167_219_200;
+    let time = read_utc(text)?;
+    Some(Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX))
+}
+
+/// RFC 3339 has no years with a sign, at whose limits jiff may panic. A time before the year 0 in
+/// UTC would be written with one, and could not be read again.
+fn read_utc(text: &str) -> Option<DateTime> {
     if text.starts_with(['+', '-']) {
         return None;
     }
-    let time: Timestamp = text.parse().ok()?;
-    (time >= Timestamp::constant(YEAR_0_SECONDS, 0)).then_some(time)
+    let pieces = Pieces::parse(text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time()?);
+    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    let time = local.checked_sub(offset).ok()?;
+    (time.year() >= 0).then_some(time)
 }
 
 /// A duration in nanoseconds: Go's `time.Duration`. A request may contain a negative one.
@@ -45,13 +57,16 @@ impl Nanos {
 /// A point in time: Go's `time.Time`, in UTC. It is written in RFC 3339 with as many digits of the
 /// second as it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Time(Timestamp);
+pub struct Time(DateTime);
+
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 impl Time {
     /// The time since the Unix epoch in nanoseconds.
     pub fn from_nanos(since_epoch: i64) -> Time {
         // All 64-bit numbers are within the years that `jiff` knows.
-        Time(Timestamp::from_nanosecond(since_epoch.into()).unwrap_or_default())
+        let time = Timestamp::from_nanosecond(since_epoch.into()).unwrap_or_default();
+        Time(Offset::UTC.to_datetime(time))
     }
 
     /// The same, for the unsigned times of the store.
@@ -61,10 +76,8 @@ impl Time {
 
     /// Nanoseconds since the Unix epoch. Times before 1677 and after 2262 are cut to these limits.
     pub fn nanos(self) -> i64 {
-        let limited = self
-            .0
-            .as_nanosecond()
-            .clamp(i64::MIN.into(), i64::MAX.into());
+        let nanos = self.0.duration_since(EPOCH).as_nanos();
+        let limited = nanos.clamp(i64::MIN.into(), i64::MAX.into());
         i64::try_from(limited).unwrap_or_default()
     }
 
@@ -77,20 +90,19 @@ impl Time {
 /// Go's zero time: the first of January of the year 1.
 impl Default for Time {
     fn default() -> Time {
-        const ZERO_SECONDS: i64 = -62_135_596_800;
-        Time(Timestamp::from_second(ZERO_SECONDS).unwrap_or_default())
+        Time(DateTime::constant(1, 1, 1, 0, 0, 0, 0))
     }
 }
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        write!(f, "{}Z", self.0)
     }
 }
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&self.0)
+        serializer.collect_str(self)
     }
 }
 
@@ -116,7 +128,7 @@ impl<'de> Deserialize<'de> for Time {
                 if text.is_empty() {
                     return Ok(Time::default());
                 }
-                read_time(text).map(Time).ok_or_else(|| {
+                read_utc(text).map(Time).ok_or_else(|| {
                     let layout = "2006-01-02T15:04:05Z07:00";
                     E::custom(format!(
                         "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""
