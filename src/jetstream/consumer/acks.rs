@@ -1,7 +1,7 @@
 //! Acks of all kinds. *Hot path.*
 //!
 //! A message is found by its sequence in the stream. The other numbers in an ack subject come back
-//! from the client, and only tell others about the ack.
+//! from the client, and decide about no message.
 
 use super::ack::Ack;
 use super::config::AckPolicy;
@@ -38,9 +38,9 @@ impl Consumer {
             self.activity.acked(time.now);
         }
         match ack {
-            Ack::Done => self.settle(sequence, true, time.now, outputs),
+            Ack::Done => self.settle(numbers, true, time.now, outputs),
             Ack::Next(request) => {
-                self.settle(sequence, true, time.now, outputs);
+                self.settle(numbers, true, time.now, outputs);
                 // The reply is for the messages, not for the ack.
                 return self.request(request, reply, time, interest, outputs);
             }
@@ -55,14 +55,20 @@ impl Consumer {
                         }),
                     );
                     match delay {
-                        Some(delay) => self.pending.delay(sequence, time.now.after(delay)),
+                        Some(delay) => {
+                            self.pending.delay(sequence, time.now.after(delay));
+                            self.notes.changed(time.now);
+                        }
                         None => self.deliver_again(sequence, time.now, outputs),
                     }
                 }
             }
-            Ack::Progress => self.pending.progress(sequence, time.now, &self.waits),
+            Ack::Progress => {
+                self.pending.progress(sequence, time.now, &self.waits);
+                self.notes.changed(time.now);
+            }
             Ack::Terminate(reason) => {
-                self.settle(sequence, false, time.now, outputs);
+                self.settle(numbers, false, time.now, outputs);
                 let reason = String::from_utf8_lossy(reason).into_owned();
                 say(
                     outputs,
@@ -85,16 +91,26 @@ impl Consumer {
     /// A message needs no further delivery, because its client says so.
     fn settle(
         &mut self,
-        sequence: Sequence,
+        numbers: &DeliveryNumbers,
         may_sample: bool,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
+        let sequence = numbers.stream_sequence;
         if sequence >= self.cursor.next() {
             return;
         }
         if self.config.ack_policy != AckPolicy::Explicit {
-            return self.settle_through(sequence, now, outputs);
+            let is_new = sequence > self.floor.stream_sequence;
+            self.settle_through(sequence, now, outputs);
+            if is_new {
+                // The ack may be that of a later delivery than the first one.
+                let acked = numbers
+                    .consumer_sequence
+                    .min(self.delivered.consumer_sequence);
+                self.floor.consumer_sequence = acked.max(self.floor.consumer_sequence);
+            }
+            return;
         }
         let settled = self.pending.remove(sequence);
         if let Some(entry) = &settled {
@@ -119,13 +135,15 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
-        let mut first = self.floor.stream_sequence + 1;
         if let Some(given_up) = self
             .given_up
             .first()
             .filter(|given_up| *given_up <= sequence)
         {
-            first = first.min(given_up);
+            let ranges = self.given_up.ranges();
+            for (first, last) in ranges.take_while(|(first, _)| *first <= sequence) {
+                self.release(first, last.min(sequence), outputs);
+            }
             self.given_up.remove_range(given_up, sequence);
             self.notes.changes.given_up.remove_range(given_up, sequence);
             self.notes.changes.settled.insert_range(given_up, sequence);
@@ -139,16 +157,19 @@ impl Consumer {
                 stream_sequence: sequence,
             };
             self.notes.changed(now);
-            self.drop_below_floor();
+            self.drop_below_floor(outputs);
         }
-        if first <= sequence {
-            self.release(first, sequence, outputs);
-        }
+    }
+
+    /// Whether [`Consumer::drop_below_floor`] has work.
+    pub(super) fn is_settling(&self) -> bool {
+        let first = self.pending.first();
+        first.is_some_and(|first| first.sequence <= self.floor.stream_sequence)
     }
 
     /// Takes some of the messages out that an ack for a later one has settled. Returns whether
     /// these were all.
-    pub(super) fn drop_below_floor(&mut self) -> bool {
+    pub(super) fn drop_below_floor(&mut self, outputs: &mut Vec<Output>) -> bool {
         for _ in 0..SETTLED_AT_ONCE {
             let first = self.pending.first().map(|entry| entry.sequence);
             let Some(first) = first.filter(|first| *first <= self.floor.stream_sequence) else {
@@ -157,6 +178,7 @@ impl Consumer {
             if let Some(entry) = self.pending.remove(first) {
                 let floor = &mut self.floor.consumer_sequence;
                 *floor = entry.consumer_sequence.max(*floor);
+                self.release(first, first, outputs);
             }
         }
         false
@@ -232,8 +254,12 @@ impl Consumer {
 
     /// Tells the stream that it need not keep these messages for this consumer.
     pub(super) fn release(&self, first: Sequence, last: Sequence, outputs: &mut Vec<Output>) {
-        if self.terms.releases {
-            say(outputs, Action::Release(first, last));
+        if !self.terms.releases {
+            return;
+        }
+        match outputs.last_mut().map(|output| &mut output.action) {
+            Some(Action::Release(_, end)) if *end + 1 == first => *end = last,
+            _ => say(outputs, Action::Release(first, last)),
         }
     }
 
@@ -243,7 +269,7 @@ impl Consumer {
         *progress += (*percent).min(100);
         if *progress >= 100 {
             *progress -= 100;
-            let took = now.since(entry.delivered_at()).as_nanos();
+            let took = entry.held_for(now).as_nanos();
             let event = Event::Acked {
                 sequence: entry.sequence,
                 consumer_sequence: entry.consumer_sequence,

@@ -1,4 +1,7 @@
 //! Whether clients still use a consumer. *Off the hot path.*
+//!
+//! Its threshold counts from the end of the last use. A pull request is a use as long as it waits,
+//! and a pending message until it is due again.
 
 use super::Moment;
 use crate::base::clock::Now;
@@ -10,12 +13,16 @@ pub(super) struct Activity {
     threshold: Duration,
     /// Differs between consumers, so that they do not all go at once.
     extra: Duration,
-    /// The last request, ack or delivery, or when the receiver stopped listening.
+    /// The end of the last use so far.
     last: Now,
+    /// While pull requests wait: when to look next whether their clients are still there.
+    next_look: Option<Now>,
     last_delivery: Now,
     has_delivered: bool,
     last_ack: Option<Now>,
 }
+
+const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
 
 impl Activity {
     pub(super) fn new(created: Moment) -> Activity {
@@ -23,6 +30,7 @@ impl Activity {
             threshold: Duration::ZERO,
             extra: Duration::from_millis(100 + created.wall % 900),
             last: created.now,
+            next_look: None,
             last_delivery: created.now,
             has_delivered: false,
             last_ack: None,
@@ -31,6 +39,9 @@ impl Activity {
 
     pub(super) fn set_threshold(&mut self, threshold: Duration, is_pull: bool) {
         self.threshold = threshold;
+        if threshold.is_zero() {
+            self.next_look = None;
+        }
         if is_pull && !threshold.is_zero() {
             self.threshold += self.extra;
         }
@@ -38,6 +49,22 @@ impl Activity {
 
     pub(super) fn seen(&mut self, now: Now) {
         self.last = now;
+    }
+
+    /// Says whether pull requests wait.
+    pub(super) fn set_waiting(&mut self, is_waiting: bool, now: Now) {
+        match (is_waiting, self.next_look) {
+            (true, Some(next)) if next > now => {}
+            (true, _) if self.threshold.is_zero() => {}
+            (true, _) => self.next_look = Some(now.after((self.threshold / 4).max(LOOK_EVERY_MIN))),
+            (false, Some(_)) => (self.last, self.next_look) = (now, None),
+            (false, None) => {}
+        }
+    }
+
+    /// When to look whether the clients of waiting requests are still there.
+    pub(super) fn next_look(&self) -> Now {
+        self.next_look.unwrap_or(Now::NEVER)
     }
 
     pub(super) fn delivered(&mut self, now: Now) {
@@ -57,13 +84,13 @@ impl Activity {
         [delivery, self.last_ack]
     }
 
-    /// When the consumer is deleted, if nothing happens until then. A client may work on its
-    /// messages for `ack_wait`; zero if it has none.
-    pub(super) fn ends_at(&self, ack_wait: Duration) -> Now {
-        if self.threshold.is_zero() {
+    /// When the consumer is deleted, if nothing happens until then. `last_due` is when the clients'
+    /// time for their last message is over.
+    pub(super) fn ends_at(&self, last_due: impl FnOnce() -> Option<Now>) -> Now {
+        if self.threshold.is_zero() || self.next_look.is_some() {
             return Now::NEVER;
         }
-        let last = self.last.max(self.last_delivery.after(ack_wait));
+        let last = self.last.max(last_due().unwrap_or(Now::ZERO));
         last.after(self.threshold)
     }
 }

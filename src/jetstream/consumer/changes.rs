@@ -14,10 +14,26 @@ use std::time::Duration;
 /// Why a message is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// By a limit or by request. Others are told if it was pending.
+    /// By its age or by request.
     Single,
-    /// With many others, which nats-server does not report.
+    /// By a limit, to make room for a newer message.
+    Displaced,
+    /// With many others.
     Purge,
+    /// With all others that a newer message replaces.
+    Rollup,
+}
+
+impl Removal {
+    /// Whether a newer message has caused it.
+    pub fn is_displacement(self) -> bool {
+        matches!(self, Removal::Displaced | Removal::Rollup)
+    }
+
+    /// Whether an advisory tells that the message was pending. nats-server has none for purges.
+    fn is_reported(self) -> bool {
+        matches!(self, Removal::Single | Removal::Displaced)
+    }
 }
 
 impl Consumer {
@@ -36,12 +52,23 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         self.cursor.removed(sequence);
+        self.forget(sequence, why, time, outputs);
+    }
+
+    /// A message was removed that the consumer may have delivered. It need not match the filter.
+    pub fn forget(
+        &mut self,
+        sequence: Sequence,
+        why: Removal,
+        time: Moment,
+        outputs: &mut Vec<Output>,
+    ) {
         self.forget_given_up(sequence, time.now);
         let Some(entry) = self.pending.remove(sequence) else {
             return;
         };
         self.removed_from_pending(&entry, time.now);
-        if why == Removal::Single {
+        if why.is_reported() {
             say(
                 outputs,
                 Action::Event(Event::Terminated {
@@ -54,6 +81,29 @@ impl Consumer {
         }
     }
 
+    /// A purge has left no message before `first` that matches the filter. What it has removed
+    /// counts as delivered and acknowledged.
+    pub fn purged(&mut self, first: Sequence, time: Moment) {
+        if self.displaced.len() > 0 || self.cursor.lasts_end() > 0 {
+            // Their deliveries move the numbers.
+            return;
+        }
+        let before = (self.delivered, self.floor);
+        self.cursor.skip_to(first);
+        let delivered = &mut self.delivered.stream_sequence;
+        *delivered = (self.cursor.next().saturating_sub(1)).max(*delivered);
+        match self.pending.first() {
+            None => self.floor = self.delivered,
+            Some(pending) => {
+                let floor = &mut self.floor.stream_sequence;
+                *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
+            }
+        }
+        if (self.delivered, self.floor) != before {
+            self.notes.changed(time.now);
+        }
+    }
+
     /// Replaces the configuration. The new one is complete, and [`config::update`] allows it.
     pub fn update(&mut self, new: ConsumerConfig, time: Moment, outputs: &mut Vec<Output>) {
         let old = std::mem::take(&mut *self.config);
@@ -63,7 +113,18 @@ impl Consumer {
         let has_new_rate = old.rate_limit != new.rate_limit;
         self.apply_config(new, time);
         if has_new_filter {
+            self.filtered_since = self.cursor.next();
+            self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
+        }
+        if old.backoff.len() != self.config.backoff.len() {
+            self.pending.sort(&self.waits);
+        }
+        if old.inactive_threshold != self.config.inactive_threshold {
+            self.activity.seen(time.now);
+        }
+        if let Side::Pull(requests) = &mut self.side {
+            requests.update(&self.config, time.now);
         }
         if let Side::Push(receiver) = &mut self.side {
             if has_new_receiver {
@@ -139,6 +200,8 @@ impl Consumer {
         self.pending = Default::default();
         self.inherited = Vec::new();
         self.given_up.clear();
+        self.displaced.clear();
+        self.unnoted_before = 0;
         self.cursor.restart(next);
         self.delivered = Progress {
             consumer_sequence: 0,

@@ -44,7 +44,9 @@ impl Consumer {
         if let Some(status) = refusal(&request, requests, ahead, interest) {
             return say_status(outputs, reply, status);
         }
-        if requests.is_full() || self.terms.is_short_of_memory && !requests.are_few() {
+        if !requests.make_room(time.now, interest)
+            || self.terms.is_short_of_memory && !requests.are_few()
+        {
             // A client that waits for heartbeats would ask again at once after an error.
             if request.idle_heartbeat.0 <= 0 {
                 say_status(outputs, reply, Status::TooManyWaiting);
@@ -53,6 +55,17 @@ impl Consumer {
         }
         self.activity.seen(time.now);
         requests.add(&request, reply, time.now);
+    }
+
+    /// Refuses a pull request that needs a later server.
+    pub fn refuse_level(&self, reply: &[u8], outputs: &mut Vec<Output>) {
+        let status = match self.side {
+            Side::Pull(_) => Status::RequiredApiLevel,
+            Side::Push(_) => Status::PushBased,
+        };
+        if !reply.is_empty() {
+            say_status(outputs, reply.into(), status);
+        }
     }
 
     /// Takes the pin from the client that has it.
@@ -73,6 +86,14 @@ impl Consumer {
                 .id()
                 .zip(requests.pins.as_ref()?.since()),
             Side::Push(_) => None,
+        }
+    }
+
+    /// Looks which clients are still there, before an answer shows them or depends on them.
+    pub fn look_for_clients(&mut self, time: Moment, interest: &mut dyn Interest) {
+        match &mut self.side {
+            Side::Pull(requests) => requests.drop_unheard(interest),
+            Side::Push(_) => _ = self.look_for_receiver(time, interest),
         }
     }
 

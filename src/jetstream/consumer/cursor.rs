@@ -143,6 +143,11 @@ impl Cursor {
         self.left + self.lasts.as_ref().map_or(0, |lasts| lasts.left)
     }
 
+    /// Whether [`Cursor::prepare`] is done.
+    pub(super) fn is_prepared(&self) -> bool {
+        matches!(self.work, Work::Done)
+    }
+
     /// Does one slice of the work before the first delivery. Returns whether all is done.
     pub(super) fn prepare(&mut self, log: &Log) -> bool {
         match &mut self.work {
@@ -258,6 +263,12 @@ impl Cursor {
             Some(lasts) if sequence < lasts.end => is_listing || lasts.find(sequence).is_some(),
             _ => sequence >= self.next,
         }
+    }
+
+    /// No message before `first` matches.
+    pub(super) fn skip_to(&mut self, first: Sequence) {
+        assert!(self.lasts.is_none(), "the lasts decide about the place");
+        self.next = self.next.max(first);
     }
 
     /// Goes on at `next`, before or behind the present place.

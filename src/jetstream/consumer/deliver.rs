@@ -4,13 +4,16 @@
 
 use super::config::AckPolicy;
 use super::cursor::Next;
+use super::displaced::MessageCopy;
+use super::notes::Origin;
 use super::output::{Delivery, Output, ReplySubject};
 use super::{
     Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
     say, say_ended,
 };
 use crate::base::clock::Now;
-use crate::jetstream::store::{Log, Lookup, Sequence, Stored};
+use crate::jetstream::store::{Log, Lookup, Sequence};
+use std::rc::Rc;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +41,8 @@ struct Candidate {
     is_again: bool,
     /// As the client sees it, with the ack subject.
     size: u64,
+    /// The message, if a newer one has displaced it.
+    copy: Option<Rc<MessageCopy>>,
 }
 
 /// Why no message can be delivered now.
@@ -58,14 +63,16 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Rest {
-        if !self.prepare(log) || !self.drop_below_floor() {
+        self.notes.origin = Origin::of(time);
+        if !self.prepare(log) || !self.drop_below_floor(outputs) {
             return Rest::More;
         }
         let has_more_due = self.do_due(time, interest, outputs);
-        match self.deliver(time, log, interest, outputs) {
+        let rest = match self.deliver(time, log, interest, outputs) {
             Stop::Rest(Rest::Idle) if has_more_due => Rest::More,
             Stop::Rest(rest) => rest,
             stop => {
+                self.displaced.clear();
                 if matches!(stop, Stop::Full) {
                     self.ask_for_acks(outputs);
                 }
@@ -76,7 +83,9 @@ impl Consumer {
                 }
                 if has_more_due { Rest::More } else { Rest::Idle }
             }
-        }
+        };
+        self.note_waiting(time.now);
+        rest
     }
 
     fn deliver(
@@ -126,12 +135,14 @@ impl Consumer {
                     requests.serve(request, size, time.now, &mut ended)
                 }
             };
-            self.note_delivery(&candidate, time.now, outputs);
+            self.note_delivery(&candidate, time.now);
             let delivery = Delivery {
                 to,
                 numbers: candidate.numbers,
                 headers_only: self.config.headers_only,
                 pin,
+                releases: self.terms.releases && !self.awaits_acks(),
+                copy: candidate.copy,
             };
             say(outputs, Action::Deliver(delivery));
             say_ended(&mut ended, outputs);
@@ -167,10 +178,19 @@ impl Consumer {
                 stream_sequence: sequence,
                 consumer_sequence: self.delivered.consumer_sequence + 1,
                 time,
-                pending: self.cursor.left() - u64::from(!is_again),
+                pending: self.cursor.left() + self.displaced.len() - u64::from(!is_again),
             };
+            let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
+            if let Some((_, copy)) = copy {
+                let (numbers, body) = (numbers(copy.time), self.shown_size(copy.parts()));
+                let copy = Some(Rc::clone(copy));
+                return self.when_ready(numbers, body, copy, time.now);
+            }
             let (numbers, body) = match log.get(sequence) {
-                Lookup::Ready(message) => (numbers(message.time), self.shown_size(&message)),
+                Lookup::Ready(message) => {
+                    let parts = [message.subject, message.headers(), message.payload()];
+                    (numbers(message.time), self.shown_size(parts))
+                }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
                     // The stream tells of removals. This one was lost with a damaged file.
@@ -182,22 +202,36 @@ impl Consumer {
                     continue;
                 }
             };
-            let size = (body + numbers.subject_len(&self.stream, &self.name)) as u64;
-            let paced = self.replay.ready_at(sequence, numbers.time, time.now);
-            let ready = match &self.side {
-                Side::Push(receiver) => paced.max(receiver.ready_at(size, time.now)),
-                Side::Pull(_) => paced,
-            };
-            if ready > time.now {
-                self.not_before = Some(ready);
-                return Err(Stop::Rest(Rest::Idle));
-            }
-            return Ok(Candidate {
-                numbers,
-                is_again,
-                size,
-            });
+            return self.when_ready(numbers, body, None, time.now);
         }
+    }
+
+    /// The next message, unless the rate limit or its original pause holds it back.
+    fn when_ready(
+        &mut self,
+        numbers: DeliveryNumbers,
+        body: usize,
+        copy: Option<Rc<MessageCopy>>,
+        now: Now,
+    ) -> Result<Candidate, Stop> {
+        let size = (body + numbers.subject_len(&self.stream, &self.name)) as u64;
+        let paced = self
+            .replay
+            .ready_at(numbers.stream_sequence, numbers.time, now);
+        let ready = match &self.side {
+            Side::Push(receiver) => paced.max(receiver.ready_at(size, now)),
+            Side::Pull(_) => paced,
+        };
+        if ready > now {
+            self.not_before = Some(ready);
+            return Err(Stop::Rest(Rest::Idle));
+        }
+        Ok(Candidate {
+            numbers,
+            is_again: self.pending.has_again(),
+            size,
+            copy,
+        })
     }
 
     /// Whether the clients have as many messages as allowed.
@@ -213,7 +247,16 @@ impl Consumer {
         if self.is_full() {
             return Err(Stop::Full);
         }
-        match self.cursor.peek(log) {
+        let stored = self.cursor.peek(log);
+        if let Some((sequence, copy)) = self.displaced.first()
+            && (stored == Next::End || sequence < self.cursor.next())
+        {
+            return match copy.position > log.durable() {
+                true => Err(Stop::Rest(Rest::Undurable)),
+                false => Ok(sequence),
+            };
+        }
+        match stored {
             Next::Message(sequence) if log.position_of(sequence) > log.durable() => {
                 Err(Stop::Rest(Rest::Undurable))
             }
@@ -224,16 +267,16 @@ impl Consumer {
     }
 
     /// Subject, headers and payload as the client gets them.
-    fn shown_size(&self, message: &Stored<'_>) -> usize {
-        let (headers, payload) = (message.headers().len(), message.payload().len());
+    fn shown_size(&self, parts: [&[u8]; 3]) -> usize {
+        let [subject, headers, payload] = parts.map(<[u8]>::len);
         let shown = match self.config.headers_only {
             true => headers_with_size(headers, payload),
             false => headers + payload,
         };
-        message.subject.len() + shown
+        subject + shown
     }
 
-    fn note_delivery(&mut self, candidate: &Candidate, now: Now, outputs: &mut Vec<Output>) {
+    fn note_delivery(&mut self, candidate: &Candidate, now: Now) {
         let DeliveryNumbers {
             deliveries,
             stream_sequence: sequence,
@@ -245,17 +288,18 @@ impl Consumer {
             consumer_sequence,
             stream_sequence: self.delivered.stream_sequence.max(sequence),
         };
-        if !candidate.is_again {
+        if candidate.copy.is_some() {
+            self.displaced.remove_first();
+        } else if !candidate.is_again {
             self.cursor.pass(sequence);
             self.replay.delivered(sequence, time, now);
         }
-        if self.awaits_acks() {
+        if self.awaits_acks() && candidate.copy.is_none() {
             let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
             self.pending
                 .delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
-        } else {
+        } else if self.pending.is_empty() {
             self.floor = self.delivered;
-            self.release(sequence, sequence, outputs);
         }
         self.activity.delivered(now);
         self.notes.changed(now);

@@ -6,7 +6,6 @@ use super::{
     Action, Consumer, Interest, Moment, Side, Status, ack_subject, say, say_ended, say_status,
 };
 use crate::base::clock::Now;
-use std::time::Duration;
 
 /// Messages whose wait for an ack can end in one slice.
 const EXPIRIES_A_SLICE: usize = 256;
@@ -27,6 +26,7 @@ impl Consumer {
             self.not_before.unwrap_or(Now::NEVER),
             paused_until,
             note_due,
+            self.activity.next_look(),
             self.inactive_at(),
         ];
         times.into_iter().fold(Now::NEVER, Now::min)
@@ -54,18 +54,22 @@ impl Consumer {
         for sequence in &due {
             self.deliver_again(*sequence, now, outputs);
         }
-        self.do_due_of_clients(now, interest, outputs);
-        if self.inactive_at() <= now {
-            let is_used = match &self.side {
-                Side::Pull(requests) => !requests.is_empty(),
-                Side::Push(_) => false,
-            };
+        if !due.is_empty() && !self.config.is_push() {
             self.activity.seen(now);
-            if !is_used {
-                say(outputs, Action::DeleteInactive);
-            }
+        }
+        self.do_due_of_clients(now, interest, outputs);
+        self.note_waiting(now);
+        if self.inactive_at() <= now {
+            self.activity.seen(now);
+            say(outputs, Action::DeleteInactive);
         }
         due.len() >= EXPIRIES_A_SLICE
+    }
+
+    /// Tells the clock of its activity whether pull requests wait.
+    pub(super) fn note_waiting(&mut self, now: Now) {
+        let is_waiting = matches!(&self.side, Side::Pull(requests) if !requests.is_empty());
+        self.activity.set_waiting(is_waiting, now);
     }
 
     fn do_due_of_clients(
@@ -83,6 +87,9 @@ impl Consumer {
                     say(outputs, Action::Event(unpinned));
                 }
                 requests.wake(now, is_full, interest, &mut heartbeats, &mut ended);
+                if self.activity.next_look() <= now {
+                    requests.drop_until_heard(interest);
+                }
             }
             Side::Push(receiver) if receiver.is_listening && receiver.next_heartbeat <= now => {
                 receiver.beat(now);
@@ -118,15 +125,10 @@ impl Consumer {
 
     /// When the consumer is deleted, unless a client uses it before.
     fn inactive_at(&self) -> Now {
-        let is_used = matches!(&self.side, Side::Push(receiver) if receiver.is_listening);
-        let ack_wait = match (&self.side, self.pending.is_empty()) {
-            (Side::Pull(_), false) => self.waits.longest(),
-            _ => Duration::ZERO,
-        };
-        if is_used {
-            Now::NEVER
-        } else {
-            self.activity.ends_at(ack_wait)
+        match &self.side {
+            Side::Push(receiver) if receiver.is_listening => Now::NEVER,
+            Side::Push(_) => self.activity.ends_at(|| None),
+            Side::Pull(_) => self.activity.ends_at(|| self.pending.last_due(&self.waits)),
         }
     }
 }

@@ -32,6 +32,7 @@ mod clients;
 pub mod config;
 mod cursor;
 mod deliver;
+mod displaced;
 mod due;
 mod notes;
 mod output;
@@ -42,13 +43,16 @@ mod push;
 mod ranges;
 mod replay;
 mod requests;
+mod restart;
 mod state;
 mod status;
 
 pub use ack_subject::{ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
 pub use changes::Removal;
 pub use deliver::Rest;
+pub use displaced::MessageCopy;
 pub use output::{Action, Delivery, Event, Output, ReplySubject};
+pub use ranges::SequenceSet;
 pub use requests::Interest;
 pub use state::{ConsumerState, Malformed, Progress};
 pub use status::{Status, Unfilled};
@@ -59,10 +63,10 @@ use crate::subject::Pattern;
 use activity::Activity;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
-use notes::Notes;
+use displaced::Displaced;
+use notes::{Notes, Origin};
 use pending::{AckWaits, Pending};
 use push::Receiver;
-use ranges::SequenceSet;
 use replay::Replay;
 use requests::Requests;
 use std::time::Duration;
@@ -127,6 +131,11 @@ pub struct Consumer {
     /// Messages that were delivered as often as allowed. Streams that keep messages for their
     /// consumers keep these until they are removed by hand.
     given_up: SequenceSet,
+    /// Delivered messages before this one may be those of an earlier filter.
+    filtered_since: Sequence,
+    /// Messages before this one may have been delivered before a crash, without a note in the log.
+    unnoted_before: Sequence,
+    displaced: Displaced,
     notes: Notes,
     side: Side,
     replay: Replay,
@@ -183,7 +192,7 @@ impl Consumer {
         consumer
     }
 
-    /// A consumer that a log has remembered. The waits for acks begin anew.
+    /// A consumer that a log has remembered. Waits for acks and delays go on.
     pub fn restored(
         name: &str,
         config: ConsumerConfig,
@@ -236,6 +245,9 @@ impl Consumer {
             pending: Pending::default(),
             inherited: Vec::new(),
             given_up: SequenceSet::default(),
+            filtered_since: 0,
+            unnoted_before: 0,
+            displaced: Displaced::default(),
             notes: Notes::default(),
             side,
             replay: Replay::default(),
@@ -243,6 +255,7 @@ impl Consumer {
             paused_until: None,
             not_before: None,
         };
+        consumer.notes.origin = Origin::of(time);
         consumer.apply_config(config, time);
         consumer
     }
@@ -280,7 +293,7 @@ impl Consumer {
             Side::Push(_) => 0,
         };
         let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
-        OWN_BYTES + self.config_bytes + requests + messages
+        OWN_BYTES + self.config_bytes + requests + messages + self.displaced.bytes()
     }
 
     /// The messages that the consumer wants to hear of.
@@ -296,7 +309,18 @@ impl Consumer {
             || (sequence > self.floor.stream_sequence && self.pending.get(sequence).is_some())
     }
 
-    /// The numbers for `time`. Requests without a listening client count until they are looked at.
+    /// Whether it may have delivered messages that its filter no longer lets through. It must hear
+    /// of their removal too, with [`Consumer::forget`].
+    pub fn has_earlier_filter(&self) -> bool {
+        let pending = self.pending.first().map(|entry| entry.sequence);
+        let firsts = [pending, self.given_up.first()];
+        firsts
+            .into_iter()
+            .flatten()
+            .any(|first| first < self.filtered_since)
+    }
+
+    /// The numbers for `time`. Clients that have gone count until [`Consumer::look_for_clients`].
     pub fn counts(&self, time: Moment) -> ConsumerCounts {
         let mut delivered = self.delivered;
         if delivered.stream_sequence == 0 {
@@ -332,8 +356,8 @@ impl Consumer {
         self.activity.last_times().map(|then| then.map(date))
     }
 
-    /// The consumer ends: tells the waiting clients why.
-    pub fn end(&mut self, status: &Status, outputs: &mut Vec<Output>) {
+    /// The consumer ends, or the server does: tells the waiting clients why.
+    pub fn end(&mut self, status: impl Fn(Unfilled) -> Status, outputs: &mut Vec<Output>) {
         if let Side::Pull(requests) = &mut self.side {
             let mut ended = Vec::new();
             requests.end_all(status, &mut ended);

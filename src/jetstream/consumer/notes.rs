@@ -4,10 +4,10 @@
 //! when a client waits for the answer to its ack, or when the last record is old. What is not yet
 //! written when the server stops is delivered again.
 
-use super::Consumer;
 use super::output::{Action, Output};
-use super::pending::Unacked;
-use super::state::{self, Changes, Delivered, Marks};
+use super::pending::{Unacked, Wait};
+use super::state::{self, Changes, Delivered, Marks, NotedWait};
+use super::{Consumer, Moment};
 use crate::base::clock::Now;
 use crate::jetstream::store::{Log, Position};
 use std::time::Duration;
@@ -21,6 +21,43 @@ pub(super) struct Notes {
     due: Option<Now>,
     /// Whether the next record is a whole state.
     is_whole: bool,
+    pub(super) origin: Origin,
+}
+
+/// What the wall clock has shown at the origin of the shard's clock, in nanoseconds since the Unix
+/// epoch. Only dates outlast a restart.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Origin(i128);
+
+const NANOS_A_MILLI: i128 = 1_000_000;
+
+impl Origin {
+    pub(super) fn of(time: Moment) -> Origin {
+        Origin(i128::from(time.wall) - i128::from(time.now.nanos()))
+    }
+
+    /// It is rounded up: no wait ends early.
+    fn date(self, nanos: i64) -> u64 {
+        let date = self.0 + i128::from(nanos) + (NANOS_A_MILLI - 1);
+        u64::try_from(date / NANOS_A_MILLI).unwrap_or(0)
+    }
+
+    /// The reverse.
+    pub(super) fn nanos(self, date: u64) -> i64 {
+        let nanos = i128::from(date) * NANOS_A_MILLI - self.0;
+        i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
+    }
+
+    fn noted(self, entry: &Unacked) -> Delivered {
+        Delivered {
+            consumer_sequence: entry.consumer_sequence,
+            deliveries: entry.deliveries,
+            wait: match entry.wait {
+                Wait::Since(since) => NotedWait::Since(self.date(since)),
+                Wait::Until(until) => NotedWait::Until(self.date(until)),
+            },
+        }
+    }
 }
 
 pub(super) enum Record {
@@ -68,6 +105,10 @@ impl Consumer {
     /// When [`Consumer::note`] has to be called at the latest. It may be called earlier, if the log
     /// is about to write anyway.
     pub fn note_due(&self) -> Option<Now> {
+        if self.is_settling() {
+            // After a crash, the rest would never be released.
+            return None;
+        }
         let is_much =
             self.pending.news_len() >= DELIVERIES_MAX || self.notes.answers.len() >= ANSWERS_MAX;
         if is_much {
@@ -118,7 +159,7 @@ impl Consumer {
         };
         state::write(&self.marks(), &whole, self.pending.len(), |note| {
             for entry in self.pending.iter() {
-                note(entry.sequence, Delivered::from(entry));
+                note(entry.sequence, self.notes.origin.noted(entry));
             }
         })
     }
@@ -126,9 +167,9 @@ impl Consumer {
     fn change(&mut self) -> Vec<u8> {
         let marks = self.marks();
         let changes = std::mem::take(&mut self.notes.changes);
-        let pending = &mut self.pending;
+        let (pending, origin) = (&mut self.pending, self.notes.origin);
         state::write(&marks, &changes, pending.news_len(), |note| {
-            pending.take_news(|entry| note(entry.sequence, Delivered::from(entry)));
+            pending.take_news(|entry| note(entry.sequence, origin.noted(entry)));
         })
     }
 
@@ -138,50 +179,6 @@ impl Consumer {
             delivered: self.delivered,
             floor: self.floor,
             lasts_end: self.cursor.lasts_end(),
-        }
-    }
-
-    /// Takes over the pending messages of a state, as far as they still exist.
-    pub(super) fn restore_pending(&mut self, state: &state::ConsumerState, log: &Log, now: Now) {
-        let mut are_gone = false;
-        for (sequence, delivered) in &state.pending {
-            if log.subject_of(*sequence).is_none() {
-                self.notes.changes.settled.insert(*sequence);
-                are_gone = true;
-                continue;
-            }
-            let Delivered {
-                consumer_sequence,
-                deliveries,
-            } = *delivered;
-            self.pending
-                .delivered(*sequence, consumer_sequence, deliveries, now, &self.waits);
-        }
-        self.pending.take_news(|_| ());
-        for sequence in state
-            .given_up
-            .ranges()
-            .flat_map(|(first, last)| first..=last)
-        {
-            if log.subject_of(sequence).is_some() {
-                self.given_up.insert(sequence);
-            } else {
-                self.notes.changes.settled.insert(sequence);
-                self.notes.changed(now);
-            }
-        }
-        if are_gone {
-            self.move_floor();
-            self.notes.changed(now);
-        }
-    }
-}
-
-impl From<&Unacked> for Delivered {
-    fn from(entry: &Unacked) -> Delivered {
-        Delivered {
-            consumer_sequence: entry.consumer_sequence,
-            deliveries: entry.deliveries,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What a consumer wants to have done. *Hot path.*
 
 use super::ack_subject::DeliveryNumbers;
+use super::displaced::MessageCopy;
 use super::status::Status;
 use crate::jetstream::store::{Position, Sequence};
 use std::rc::Rc;
@@ -31,8 +32,8 @@ pub enum Action {
     },
     /// For the advisories, if they have a subscriber.
     Event(Event),
-    /// The consumer needs these messages no longer, first and last. Streams that keep messages for
-    /// their consumers can remove them.
+    /// The consumer has delivered all these messages, first to last, and needs them no longer.
+    /// Streams that keep messages for their consumers can remove them, whatever its filter is now.
     Release(Sequence, Sequence),
     /// No client has used the consumer for a long time: it is to be deleted.
     DeleteInactive,
@@ -48,6 +49,10 @@ pub struct Delivery {
     pub headers_only: bool,
     /// The pin that the client shall name in its next request.
     pub pin: Option<Rc<str>>,
+    /// The message, if it is no longer in the log.
+    pub copy: Option<Rc<MessageCopy>>,
+    /// No ack follows: the message is released when this delivery has left.
+    pub releases: bool,
 }
 
 /// What other clients may want to know.

@@ -27,11 +27,9 @@ pub(super) struct Unacked {
     place: Place,
     /// Whether the log knows that the message was delivered.
     pub(super) is_known: bool,
-    /// Whether the log knows of the last delivery.
+    /// Whether the log knows of the last delivery, and of the wait.
     is_noted: bool,
-    /// When it was delivered, or the client last reported progress; for a delayed one, when the
-    /// delay ends.
-    since: Now,
+    pub(super) wait: Wait,
     order: Links,
     turn: Links,
     news: Links,
@@ -42,6 +40,16 @@ impl Unacked {
     pub(super) fn is_due(&self) -> bool {
         self.place == Place::Delivery
     }
+}
+
+/// The time that decides when a message is delivered again, in nanoseconds on the shard's clock. A
+/// time before the start of the server is negative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Wait {
+    /// It was delivered then, or the client reported progress.
+    Since(i64),
+    /// Its delay ends then.
+    Until(i64),
 }
 
 /// What a message waits for.
@@ -77,7 +85,7 @@ pub(super) struct Pending {
     /// Those to be delivered again, in this order.
     again: Chain<TURN>,
     again_len: usize,
-    /// Those with deliveries that the log does not know of, oldest delivery first.
+    /// Those with deliveries or waits that the log does not know of, oldest first.
     news: Chain<NEWS>,
     news_len: usize,
     redelivered: usize,
@@ -88,7 +96,7 @@ const TURN: usize = 1;
 const NEWS: usize = 2;
 
 /// What a message takes, with its places in the table and among the delays.
-const UNACKED_BYTES: usize = 128;
+const UNACKED_BYTES: usize = 136;
 
 /// Steps with a list of their own. Deliveries beyond have a deadline each.
 const STEPS_MAX: u32 = 32;
@@ -124,9 +132,12 @@ impl Linked<NEWS> for Unacked {
 }
 
 impl Unacked {
-    /// When it was delivered, or the client last reported progress.
-    pub(super) fn delivered_at(&self) -> Now {
-        self.since
+    /// How long the client has had it since its delivery, or since its last report of progress.
+    pub(super) fn held_for(&self, now: Now) -> Duration {
+        match self.wait {
+            Wait::Since(since) => duration(nanos(now).saturating_sub(since)),
+            Wait::Until(_) => Duration::ZERO,
+        }
     }
 }
 
@@ -139,10 +150,6 @@ impl AckWaits {
         let step = deliveries.saturating_sub(1) as usize;
         let wait = self.steps.get(step).or_else(|| self.steps.last());
         Some(wait.copied().unwrap_or(self.usual))
-    }
-
-    pub(super) fn longest(&self) -> Duration {
-        self.steps.iter().copied().fold(self.usual, Duration::max)
     }
 }
 
@@ -198,11 +205,40 @@ impl Pending {
         let entry = &mut self.entries[slot];
         self.redelivered += usize::from(entry.deliveries <= 1 && deliveries > 1);
         entry.deliveries = deliveries;
-        if std::mem::replace(&mut entry.is_noted, false) {
-            self.news.push(&mut self.entries, slot);
-            self.news_len += 1;
+        self.add_to_news(slot);
+        self.await_ack(slot, nanos(now), waits);
+    }
+
+    /// Adds a message that the log remembers, in stream order. [`Pending::sort`] follows the last
+    /// one.
+    pub(super) fn restore(
+        &mut self,
+        sequence: Sequence,
+        consumer_sequence: u64,
+        deliveries: u32,
+        wait: Wait,
+    ) {
+        let slot = self.insert(sequence, consumer_sequence);
+        self.redelivered += usize::from(deliveries > 1);
+        let entry = &mut self.entries[slot];
+        (entry.deliveries, entry.wait, entry.is_known) = (deliveries, wait, true);
+        if let Wait::Until(until) = wait {
+            self.wait_until(slot, until);
         }
-        self.await_ack(slot, now, waits);
+    }
+
+    /// Puts the messages that wait for their ack into the lists of these waits, oldest first.
+    pub(super) fn sort(&mut self, waits: &AckWaits) {
+        let awaited = |(slot, entry): (u32, &Unacked)| match entry.wait {
+            Wait::Since(since) if !entry.is_due() => Some((since, slot)),
+            _ => None,
+        };
+        let mut awaited: Vec<_> = self.entries.iter().filter_map(awaited).collect();
+        awaited.sort_unstable();
+        for (since, slot) in awaited {
+            self.leave(slot);
+            self.await_ack(slot, since, waits);
+        }
     }
 
     /// Takes a message out.
@@ -246,7 +282,8 @@ impl Pending {
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
         if let Some(slot) = self.slot(sequence) {
             self.leave(slot);
-            self.wait_until(slot, until);
+            self.add_to_news(slot);
+            self.wait_until(slot, nanos(until));
         }
     }
 
@@ -256,7 +293,8 @@ impl Pending {
         let slot = self.slot(sequence);
         if let Some(slot) = slot.filter(|slot| self.entries[*slot].place != Place::Delivery) {
             self.leave(slot);
-            self.await_ack(slot, now, waits);
+            self.add_to_news(slot);
+            self.await_ack(slot, nanos(now), waits);
         }
     }
 
@@ -300,7 +338,15 @@ impl Pending {
         deadlines.chain(delay).min().unwrap_or(Now::NEVER)
     }
 
-    /// How many messages have deliveries that the log does not know of.
+    /// When the last wait or delay is over that has an end.
+    pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
+        let lasts = self.acks.iter().filter_map(Chain::last);
+        let deadlines = lasts.map(|slot| deadline(&self.entries[slot], waits));
+        let delay = self.delays.last().map(|(until, _)| *until);
+        deadlines.chain(delay).filter(|end| *end < Now::NEVER).max()
+    }
+
+    /// How many messages have deliveries or waits that the log does not know of.
     pub(super) fn news_len(&self) -> usize {
         self.news_len
     }
@@ -311,6 +357,13 @@ impl Pending {
             note(&self.entries[slot]);
             self.entries[slot].is_known = true;
             self.set_noted(slot);
+        }
+    }
+
+    fn add_to_news(&mut self, slot: u32) {
+        if std::mem::replace(&mut self.entries[slot].is_noted, false) {
+            self.news.push(&mut self.entries, slot);
+            self.news_len += 1;
         }
     }
 
@@ -334,7 +387,7 @@ impl Pending {
             place: Place::Delay,
             is_known: false,
             is_noted: true,
-            since: Now::ZERO,
+            wait: Wait::Since(0),
             order: Links::UNLINKED,
             turn: Links::UNLINKED,
             news: Links::UNLINKED,
@@ -344,7 +397,7 @@ impl Pending {
         slot
     }
 
-    fn await_ack(&mut self, slot: u32, now: Now, waits: &AckWaits) {
+    fn await_ack(&mut self, slot: u32, since: i64, waits: &AckWaits) {
         let entry = &mut self.entries[slot];
         // A list is in the order of its deadlines because all its messages wait equally long.
         let steps = waits.steps.len().max(1);
@@ -352,7 +405,7 @@ impl Pending {
         let step = entry.deliveries.saturating_sub(1).min(last);
         match u8::try_from(step) {
             Ok(number) if step < STEPS_MAX => {
-                entry.since = now;
+                entry.wait = Wait::Since(since);
                 entry.place = Place::Ack(number);
                 let index = usize::from(number);
                 if self.acks.len() <= index {
@@ -361,18 +414,17 @@ impl Pending {
                 self.acks[index].push(&mut self.entries, slot);
             }
             _ => {
-                let wait = waits.after(entry.deliveries);
-                let until = wait.map_or(Now::NEVER, |wait| now.after(wait));
+                let until = end_of(since, waits.after(entry.deliveries));
                 self.wait_until(slot, until);
             }
         }
     }
 
-    fn wait_until(&mut self, slot: u32, until: Now) {
+    fn wait_until(&mut self, slot: u32, until: i64) {
         let entry = &mut self.entries[slot];
         entry.place = Place::Delay;
-        entry.since = until;
-        self.delays.insert((until, slot));
+        entry.wait = Wait::Until(until);
+        self.delays.insert((point(until), slot));
     }
 
     /// Takes a message out of the place where it waits.
@@ -381,7 +433,9 @@ impl Pending {
         match entry.place {
             Place::Ack(step) => self.acks[usize::from(step)].remove(&mut self.entries, slot),
             Place::Delay => {
-                self.delays.remove(&(entry.since, slot));
+                if let Wait::Until(until) = entry.wait {
+                    self.delays.remove(&(point(until), slot));
+                }
             }
             Place::Delivery => {
                 self.again.remove(&mut self.entries, slot);
@@ -399,9 +453,32 @@ impl Pending {
 
 /// When the wait for an ack is over.
 fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
-    let wait = match entry.place {
-        Place::Ack(step) => waits.after(u32::from(step) + 1),
-        _ => None,
-    };
-    wait.map_or(Now::NEVER, |wait| entry.since.after(wait))
+    match (entry.place, entry.wait) {
+        (Place::Ack(step), Wait::Since(since)) => {
+            point(end_of(since, waits.after(u32::from(step) + 1)))
+        }
+        _ => Now::NEVER,
+    }
+}
+
+fn end_of(since: i64, wait: Option<Duration>) -> i64 {
+    let wait = wait.and_then(|wait| i64::try_from(wait.as_nanos()).ok());
+    wait.map_or(i64::MAX, |wait| since.saturating_add(wait))
+}
+
+/// A point on the shard's clock as [`Wait`] has it.
+pub(super) fn nanos(now: Now) -> i64 {
+    i64::try_from(now.nanos()).unwrap_or(i64::MAX)
+}
+
+/// The reverse. What lies before the start is over.
+fn point(nanos: i64) -> Now {
+    match nanos {
+        i64::MAX => Now::NEVER,
+        _ => Now::from_duration(duration(nanos)),
+    }
+}
+
+fn duration(nanos: i64) -> Duration {
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }

@@ -43,6 +43,15 @@ impl Pins {
         }
     }
 
+    /// Takes the group and the timeout of a new configuration. The client keeps its pin.
+    pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
+        let Pins { group, timeout, .. } = Pins::new(config);
+        if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
+            pin.ends = now.after(timeout);
+        }
+        (self.group, self.timeout) = (group, timeout);
+    }
+
     pub(super) fn is_set(&self) -> bool {
         self.current.is_some()
     }

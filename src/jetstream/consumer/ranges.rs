@@ -4,7 +4,7 @@ use crate::jetstream::store::Sequence;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct SequenceSet {
+pub struct SequenceSet {
     /// First and last sequence of each range. Ranges neither overlap nor touch.
     ranges: BTreeMap<Sequence, Sequence>,
     len: u64,
@@ -24,11 +24,11 @@ impl SequenceSet {
         self.ranges.first_key_value().map(|(first, _)| *first)
     }
 
-    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+    pub fn contains(&self, sequence: Sequence) -> bool {
         self.range_at(sequence).is_some()
     }
 
-    pub(super) fn insert(&mut self, sequence: Sequence) {
+    pub fn insert(&mut self, sequence: Sequence) {
         self.insert_range(sequence, sequence);
     }
 
@@ -71,7 +71,7 @@ impl SequenceSet {
     }
 
     /// First and last sequence of each range, ascending.
-    pub(super) fn ranges(&self) -> impl ExactSizeIterator<Item = (Sequence, Sequence)> + '_ {
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = (Sequence, Sequence)> + '_ {
         self.ranges.iter().map(|(first, last)| (*first, *last))
     }
 

@@ -48,6 +48,8 @@ pub(super) struct Request {
     /// Conditions on the messages that the consumer has; 0: none.
     min_pending: i64,
     min_ack_pending: i64,
+    /// Its line while there are no pins.
+    priority: u8,
     line: u8,
     /// Its entry in `wakes`: not after what has to be done next.
     wake: Now,
@@ -71,6 +73,8 @@ pub(super) struct Requests {
     len_max: usize,
     /// Requests that did not want the next message, one after the other.
     passed_over: usize,
+    /// When a request that finds no room may next cause a look at all others.
+    next_sweep: Now,
     pub(super) pins: Option<Box<Pins>>,
 }
 
@@ -83,9 +87,10 @@ const IMPATIENT: usize = 1;
 /// Priorities are 0 to 9. Requests without one come last.
 const LINES: usize = 11;
 
-/// The line of requests with a pin. Those without are in the next one.
+/// The lines of requests with a pin, and without one.
 const PINNED: usize = 0;
 
+const UNPINNED: u8 = 1;
 /// Requests that one consumer keeps at most: a look at all of them takes a fraction of a
 /// millisecond.
 const REQUESTS_MAX: usize = 16_384;
@@ -99,6 +104,8 @@ const REQUEST_BYTES: usize = size_of::<Request>() + 48;
 /// Heartbeats do not come more often, or one request would keep its shard busy.
 const HEARTBEAT_MIN: Nanos = Nanos::from_millis(1);
 
+/// How often many requests are all looked at, for the sake of one that finds no room.
+const SWEEP_EVERY: Duration = Duration::from_millis(100);
 /// How often a request is asked for whether its client still listens.
 const INTEREST_EVERY: Duration = Duration::from_secs(5);
 
@@ -166,8 +173,27 @@ impl Requests {
             reply_bytes: 0,
             wanted: 0,
             passed_over: 0,
+            next_sweep: Now::ZERO,
             len_max: max_waiting.min(REQUESTS_MAX),
             pins: has_pins.then(|| Box::new(Pins::new(config))),
+        }
+    }
+
+    /// Follows a new configuration. Requests that wait keep their order.
+    pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
+        let has_pins = config.priority_policy == PriorityPolicy::PinnedClient;
+        match (&mut self.pins, has_pins) {
+            (Some(pins), true) => return pins.update(config, now),
+            (None, false) => return,
+            (pins, _) => *pins = has_pins.then(|| Box::new(Pins::new(config))),
+        }
+        let lines = std::mem::take(&mut self.lines);
+        let keys = lines.iter().flat_map(|line| line.iter(&self.entries));
+        for key in keys.collect::<Vec<u32>>() {
+            let request = &mut self.entries[key];
+            request.line = if has_pins { UNPINNED } else { request.priority };
+            let line = usize::from(request.line);
+            self.lines[line].push(&mut self.entries, key);
         }
     }
 
@@ -194,7 +220,16 @@ impl Requests {
         self.len() < FEW && self.reply_bytes < FEW_REPLY_BYTES
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    /// Whether another request may wait. Those of clients that have gone make room for it.
+    pub(super) fn make_room(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
+        if self.is_full() && (self.len() <= FEW || self.next_sweep <= now) {
+            self.next_sweep = now.after(SWEEP_EVERY);
+            self.drop_unheard(interest);
+        }
+        !self.is_full()
+    }
+
+    fn is_full(&self) -> bool {
         self.len() >= self.len_max || self.reply_bytes > REPLY_BYTES_MAX
     }
 
@@ -205,12 +240,15 @@ impl Requests {
             _ => now.after(Duration::from_nanos(nanos.unsigned_abs())),
         };
         self.reply_bytes += reply.len();
-        let line = match (&self.pins, request.is_object) {
-            (Some(_), _) => usize::from(request.id.is_empty()),
-            (None, true) => usize::try_from(request.priority).unwrap_or(0),
-            (None, false) => LINES - 1,
+        let priority = match request.is_object {
+            true => usize::try_from(request.priority).unwrap_or(0),
+            false => LINES - 1,
         };
-        let line = line.min(LINES - 1);
+        let priority = priority.min(LINES - 1);
+        let line = match self.pins {
+            Some(_) => usize::from(request.id.is_empty()),
+            None => priority,
+        };
         let heartbeat = match request.idle_heartbeat {
             Nanos(..=0) => Nanos::ZERO,
             wanted => wanted.max(HEARTBEAT_MIN),
@@ -226,6 +264,7 @@ impl Requests {
             next_heartbeat: after(heartbeat.0),
             min_pending: request.min_pending,
             min_ack_pending: request.min_ack_pending,
+            priority: u8::try_from(priority).unwrap_or(0),
             line: u8::try_from(line).unwrap_or(0),
             wake: Now::ZERO,
             turn: Links::UNLINKED,
@@ -409,6 +448,15 @@ impl Requests {
         }
     }
 
+    /// The same up to the first request whose client listens.
+    pub(super) fn drop_until_heard(&mut self, interest: &mut dyn Interest) {
+        while let Some(key) = self.lines.iter().find_map(Chain::first)
+            && !interest.exists(&self.entries[key].reply)
+        {
+            self.remove(key);
+        }
+    }
+
     /// When [`Requests::wake`] has something to do.
     pub(super) fn next_wake(&self) -> Now {
         let pin_ends = self.pins.as_ref().map_or(Now::NEVER, |pins| pins.ends_at());
@@ -418,9 +466,9 @@ impl Requests {
     }
 
     /// Ends all requests.
-    pub(super) fn end_all(&mut self, status: &Status, ended: &mut Vec<Ended>) {
+    pub(super) fn end_all(&mut self, status: impl Fn(Unfilled) -> Status, ended: &mut Vec<Ended>) {
         while let Some(key) = self.lines.iter().find_map(Chain::first) {
-            self.end(key, status.clone(), ended);
+            self.end(key, status(self.entries[key].unfilled()), ended);
         }
     }
 

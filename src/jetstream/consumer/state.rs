@@ -46,6 +46,35 @@ pub(super) struct Delivered {
     /// Of the first delivery.
     pub(super) consumer_sequence: u64,
     pub(super) deliveries: u32,
+    pub(super) wait: NotedWait,
+}
+
+/// When a pending message is delivered again, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NotedWait {
+    /// Records of version 1 do not say.
+    Unknown,
+    /// The wait for its ack has begun then.
+    Since(u64),
+    /// Its delay ends then.
+    Until(u64),
+}
+
+impl NotedWait {
+    fn of(number: u64) -> NotedWait {
+        match number & 1 {
+            0 => NotedWait::Since(number >> 1),
+            _ => NotedWait::Until(number >> 1),
+        }
+    }
+
+    fn number(self) -> u64 {
+        match self {
+            NotedWait::Unknown => 0,
+            NotedWait::Since(millis) => millis << 1,
+            NotedWait::Until(millis) => millis << 1 | 1,
+        }
+    }
 }
 
 /// What has changed since the last record, beside [`Marks`] and new deliveries.
@@ -68,7 +97,8 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-const VERSION: u64 = 1;
+/// Version 1 has no waits.
+const VERSION: u64 = 2;
 
 impl ConsumerState {
     /// Reads a whole state.
@@ -96,7 +126,8 @@ impl ConsumerState {
     /// If the record is malformed. The state is then not to be used.
     pub fn change(&mut self, record: &[u8]) -> Result<(), Malformed> {
         let mut record = Reader(record);
-        if record.number()? != VERSION {
+        let version = record.number()?;
+        if !(1..=VERSION).contains(&version) {
             return Err(Malformed);
         }
         self.marks = Marks {
@@ -117,14 +148,20 @@ impl ConsumerState {
         for (first, last) in record.ranges()? {
             self.given_up.insert_range(first, last);
         }
-        let (mut sequence, mut consumer_sequence) = (0, 0);
+        let (mut sequence, mut consumer_sequence, mut time) = (0, 0, 0);
         for _ in 0..record.number()? {
             sequence = record.difference(sequence)?;
             consumer_sequence = record.difference(consumer_sequence)?;
             let deliveries = u32::try_from(record.number()?).map_err(|_| Malformed)?;
+            let mut wait = NotedWait::Unknown;
+            if version > 1 {
+                time = record.difference(time)?;
+                wait = NotedWait::of(time);
+            }
             let delivered = Delivered {
                 consumer_sequence,
                 deliveries,
+                wait,
             };
             self.pending.insert(sequence, delivered);
         }
@@ -143,7 +180,7 @@ pub(super) fn write(
     deliveries: usize,
     each: impl FnOnce(&mut dyn FnMut(Sequence, Delivered)),
 ) -> Vec<u8> {
-    let mut record = Writer(Vec::with_capacity(16 + 4 * deliveries));
+    let mut record = Writer(Vec::with_capacity(24 + 5 * deliveries));
     record.number(VERSION);
     record.number(marks.next);
     record.progress(marks.delivered);
@@ -152,12 +189,14 @@ pub(super) fn write(
     record.ranges(&changes.settled);
     record.ranges(&changes.given_up);
     record.number(deliveries as u64);
-    let mut before = (0, 0);
+    let mut before = (0, 0, 0);
     each(&mut |sequence, delivered| {
         record.difference(before.0, sequence);
         record.difference(before.1, delivered.consumer_sequence);
         record.number(delivered.deliveries.into());
-        before = (sequence, delivered.consumer_sequence);
+        let time = delivered.wait.number();
+        record.difference(before.2, time);
+        before = (sequence, delivered.consumer_sequence, time);
     });
     record.0
 }
@@ -265,6 +304,7 @@ mod tests {
                     Delivered {
                         consumer_sequence,
                         deliveries,
+                        wait: NotedWait::Until(1_800_000_000_000 - sequence),
                     },
                 );
             }
@@ -305,6 +345,19 @@ mod tests {
             .iter()
             .map(|(sequence, delivered)| (*sequence, delivered.deliveries));
         assert_eq!(left.collect::<Vec<_>>(), [(5, 2), (9, 2)]);
+        assert_eq!(state.pending[&9].wait, NotedWait::Until(1_799_999_999_991));
+    }
+
+    #[test]
+    fn a_record_of_version_1_has_no_waits() {
+        let record = [1, 4, 3, 3, 2, 2, 0, 0, 0, 1, 6, 6, 1];
+        let state = ConsumerState::read(&record).expect("a record");
+        let delivered = Delivered {
+            consumer_sequence: 3,
+            deliveries: 1,
+            wait: NotedWait::Unknown,
+        };
+        assert_eq!(state.pending, BTreeMap::from([(3, delivered)]));
     }
 
     proptest! {

@@ -34,7 +34,8 @@ pub enum Status {
     MessageTooLarge(Unfilled),
     BatchCompleted(Unfilled),
     ConsumerDeleted,
-    ServerShutdown,
+    ServerShutdown(Unfilled),
+    RequiredApiLevel,
     /// The request has a pin that is no longer valid.
     WrongPin(Unfilled),
     /// The request has a pin, but another client has the valid one.
@@ -78,7 +79,8 @@ impl fmt::Display for Status {
             }
             Status::BatchCompleted(unfilled) => write!(f, "409 Batch Completed{unfilled}")?,
             Status::ConsumerDeleted => f.write_str("409 Consumer Deleted")?,
-            Status::ServerShutdown => f.write_str("409 Server Shutdown")?,
+            Status::ServerShutdown(unfilled) => write!(f, "409 Server Shutdown{unfilled}")?,
+            Status::RequiredApiLevel => f.write_str("412 Required Api Level")?,
             Status::WrongPin(unfilled) => write!(f, "423 Nats-Wrong-Pin-Id{unfilled}")?,
             Status::PinMismatch => f.write_str("423 Nats-Pin-Id mismatch")?,
         }

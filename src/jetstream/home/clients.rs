@@ -26,10 +26,11 @@ impl Home {
         let mut is_taken = false;
         if let Some((address, numbers)) = read_ack(message.subject.as_bytes()) {
             self.tell_consumer([address.stream, address.consumer], |stream, name| {
-                stream.tell_consumer(name, time, |consumer, _, outputs| {
+                stream.tell_consumer(name, time, |consumer, log, outputs| {
                     is_taken = consumer.takes_acks();
                     if is_taken {
                         let (body, reply) = (message.payload, message.reply);
+                        consumer.recall_delivery(&numbers, log, time);
                         consumer.ack(&numbers, body, reply, time, clients, outputs);
                     }
                 });

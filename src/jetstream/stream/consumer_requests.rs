@@ -13,7 +13,7 @@ use crate::jetstream::config::{
 use crate::jetstream::consumer::config::{
     self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings,
 };
-use crate::jetstream::consumer::{Consumer, Interest, Moment, OWN_BYTES, Status};
+use crate::jetstream::consumer::{Consumer, Interest, Moment, OWN_BYTES};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{self, Nanos, Time};
 use crate::jetstream::store::Sequence;
@@ -22,6 +22,8 @@ use crate::jetstream::store::Sequence;
 const NAMES_SHOWN: usize = 1024;
 /// Consumers in one answer.
 const CONSUMERS_SHOWN: usize = 256;
+/// Waiting pull requests whose clients one list looks for. It shows the others as they were.
+const REQUESTS_LOOKED_AT: usize = 4096;
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
 /// Letters of a name that the server makes.
@@ -75,7 +77,10 @@ impl Stream {
         interest: &mut dyn Interest,
     ) -> bool {
         self.tell_consumer(request.call.consumer, time, |consumer, _, outputs| {
-            consumer.request(request.body, request.reply, time, interest, outputs);
+            match needs_higher_level(request.headers) {
+                true => consumer.refuse_level(request.reply, outputs),
+                false => consumer.request(request.body, request.reply, time, interest, outputs),
+            }
         })
     }
 
@@ -89,15 +94,19 @@ impl Stream {
         if matches!(kind, Kind::ConsumerCreate | Kind::DurableCreate) {
             return self.create_consumer(request, interest);
         }
+        let names = |stream: &Stream, page: &Page| -> Vec<String> {
+            let all = stream.consumers.iter().skip(page.offset).take(page.limit);
+            all.map(|consumer| consumer.name().to_owned()).collect()
+        };
         let payload = match kind {
-            Kind::ConsumerNames => {
-                let names = |stream: &Stream, page: &Page| {
-                    let all = stream.consumers.iter().skip(page.offset).take(page.limit);
-                    all.map(|consumer| consumer.name().to_owned()).collect()
-                };
-                api::answer(answer, Ok(self.list(request, NAMES_SHOWN, names)?))
-            }
+            Kind::ConsumerNames => api::answer(answer, Ok(self.list(request, NAMES_SHOWN, names)?)),
             Kind::ConsumerList => {
+                let mut requests = 0;
+                for name in self.list(request, CONSUMERS_SHOWN, names)?.consumers {
+                    if requests < REQUESTS_LOOKED_AT {
+                        requests += self.look_for_clients(&name, interest);
+                    }
+                }
                 let infos = |stream: &Stream, page: &Page| {
                     let all = stream.consumers.iter().skip(page.offset).take(page.limit);
                     let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
@@ -109,11 +118,8 @@ impl Stream {
             }
             Kind::ConsumerInfo => {
                 check_level(request)?;
-                let (name, time) = (request.call.consumer, self.time);
-                // The client may have subscribed just now.
-                self.tell_consumer(name, time, |consumer, _, _| {
-                    consumer.look_for_receiver(time, interest);
-                });
+                let name = request.call.consumer;
+                self.look_for_clients(name, interest);
                 let info = self.shown_consumer(name)?;
                 api::answer(answer, Ok(Some(info)))
             }
@@ -122,7 +128,7 @@ impl Stream {
                 if !json::is_empty(request.body) {
                     return Err(errors::NOT_EMPTY_REQUEST);
                 }
-                if !self.remove_consumer(request.call.consumer, &Status::ConsumerDeleted) {
+                if !self.remove_consumer(request.call.consumer) {
                     return Err(errors::CONSUMER_NOT_FOUND);
                 }
                 api::answer(answer, Ok(Success::DONE))
@@ -152,6 +158,16 @@ impl Stream {
             _ => self.answer(request.reply, b"", &payload),
         }
         Ok(())
+    }
+
+    /// Clients may have come or gone just now. Returns how many pull requests were looked at.
+    fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
+        let (time, mut requests) = (self.time, 0);
+        self.tell_consumer(name, time, |consumer, _, _| {
+            requests = consumer.counts(time).waiting;
+            consumer.look_for_clients(time, interest);
+        });
+        requests
     }
 
     fn list<T>(
@@ -191,6 +207,7 @@ impl Stream {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         let mut config = wanted.config;
+        self.look_for_clients(&config.name, interest);
         let existing = self
             .consumers
             .get(&config.name)
@@ -259,17 +276,17 @@ impl Stream {
         if action == Action::Create && !config::is_same(old, &new) {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
-        if self.config.retention == Retention::WorkQueue {
-            let all = self.consumers.iter().map(|consumer| consumer.config());
-            let others = all.filter(|other| other.name != new.name);
-            config::check_work_queue(&new, others, &self.log.meter)?;
-        }
         let counts = self
             .consumers
             .get(&old.name)
             .map(|own| own.counts(self.time));
         let is_heard = counts.is_some_and(|counts| counts.is_bound);
         config::update(old, &new, is_heard)?;
+        if self.config.retention == Retention::WorkQueue {
+            let all = self.consumers.iter().map(|consumer| consumer.config());
+            let others = all.filter(|other| other.name != new.name);
+            config::check_work_queue(&new, others, &self.log.meter)?;
+        }
         // With other filters, it may list the last messages of subjects anew, like a new consumer.
         let before = match old.filters().eq(new.filters()) {
             true => memory_of(old),
@@ -329,7 +346,11 @@ impl Stream {
             // The answer rests on it.
             consumer.note(log, outputs);
         });
-        self.introduce(name.to_owned(), Change::Reset(next?), request);
+        let next = next?;
+        if let Some(consumer) = self.consumers.get(name) {
+            self.interest_ended(consumer.filter().clone());
+        }
+        self.introduce(name.to_owned(), Change::Reset(next), request);
         Ok(())
     }
 

@@ -4,8 +4,9 @@
 //! - Only consumers with something to do are run.
 //! - A message that only consumers keep is removed when the last of them has released it.
 
-use super::job::{Job, Rest, Slice};
-use super::purge::Release;
+mod removals;
+
+use super::job::{Rest, Slice};
 use super::readers::Readers;
 use super::saved::config_of;
 use super::{Moment, Stream};
@@ -17,7 +18,7 @@ use crate::jetstream::buffers::shrink;
 use crate::jetstream::config::Retention;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::consumer::{
-    self, Action, Consumer, Event, Interest, Output, ParentStream, Removal as Why, Terms,
+    self, Action, Consumer, Event, Interest, Output, ParentStream, SequenceSet, Status, Terms,
 };
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{Filter, Log, Position, Sequence};
@@ -39,6 +40,12 @@ pub struct Consumers {
     wakes: BTreeSet<(Now, u32)>,
     /// Push consumers without a subscriber.
     unheard: BTreeSet<u32>,
+    /// Those that may have delivered messages which their filters no longer let through.
+    refiltered: BTreeSet<u32>,
+    /// Whether `outputs` has deliveries.
+    has_deliveries: bool,
+    /// Messages that are released when their deliveries have left.
+    leaving: SequenceSet,
     /// What they have said, as far as it may leave.
     outputs: VecDeque<FromConsumer>,
     /// What waits until the log is durable; positions ascend.
@@ -120,9 +127,7 @@ impl Consumers {
     pub(super) fn end(&mut self, outputs: &mut Vec<Output>) {
         for key in self.names.values() {
             if let Some(entry) = self.entries.get_mut(*key) {
-                entry
-                    .consumer
-                    .end(&consumer::Status::ConsumerDeleted, outputs);
+                entry.consumer.end(|_| Status::ConsumerDeleted, outputs);
             }
         }
     }
@@ -148,6 +153,7 @@ impl Consumers {
     pub(super) fn insert(&mut self, consumer: Consumer, created: Time) {
         let filter = consumer.filter().clone();
         let name: Rc<str> = consumer.name().into();
+        let is_refiltered = consumer.has_earlier_filter();
         let key = self.entries.insert(Box::new(Entry {
             name: Rc::clone(&name),
             consumer,
@@ -158,6 +164,7 @@ impl Consumers {
         }));
         self.names.insert(name, key);
         self.readers.insert(key, &filter);
+        self.refiltered.extend(is_refiltered.then_some(key));
         self.recount(key);
     }
 
@@ -216,52 +223,11 @@ impl Consumers {
         });
     }
 
-    /// A message was removed.
-    pub(super) fn removed(
-        &mut self,
-        subject: &[u8],
-        sequence: Sequence,
-        why: Why,
-        time: Moment,
-        meter: &Meter,
-    ) {
-        let mut said = Vec::new();
-        let Consumers {
-            entries,
-            readers,
-            ready,
-            events,
-            ..
-        } = self;
-        readers.visit(subject, meter, |key| {
-            if let Some(entry) = entries.get_mut(key) {
-                entry.consumer.removed(sequence, why, time, &mut said);
-                entry.make_ready(key, ready);
-                for output in said.drain(..) {
-                    // A removed message needs no release.
-                    if let Action::Event(event) = output.action {
-                        events.push_back((Rc::clone(&entry.name), event));
-                    }
-                }
-            }
-        });
-    }
-
     /// Whether a consumer wants messages of this subject.
     pub(super) fn want(&self, subject: &[u8], meter: &Meter) -> bool {
         let mut is_wanted = false;
         self.readers.visit(subject, meter, |_| is_wanted = true);
         is_wanted
-    }
-
-    /// Whether a consumer must still deliver a message, or wait for its ack.
-    pub(super) fn need(&self, subject: &[u8], sequence: Sequence, meter: &Meter) -> bool {
-        let mut is_needed = false;
-        self.readers.visit(subject, meter, |key| {
-            let entry = self.entries.get(key);
-            is_needed |= entry.is_some_and(|entry| entry.consumer.needs(sequence));
-        });
-        is_needed
     }
 
     /// Frees some consumers of a stream that has ended. Returns whether these were the last ones.
@@ -297,6 +263,7 @@ impl Consumers {
         if self.held.front().is_some_and(is_durable) {
             return self.held.pop_front();
         }
+        self.has_deliveries &= !self.outputs.is_empty();
         self.outputs.pop_front()
     }
 }
@@ -324,7 +291,7 @@ impl Stream {
 
     /// Removes a consumer. Returns whether it was there. If messages were kept only for it, they
     /// go, but for those of a work queue.
-    pub fn remove_consumer(&mut self, name: &str, status: &consumer::Status) -> bool {
+    pub fn remove_consumer(&mut self, name: &str) -> bool {
         let Some(key) = self.consumers.names.remove(name) else {
             return false;
         };
@@ -335,20 +302,20 @@ impl Stream {
         self.consumers.wakes.remove(&(entry.wake, key));
         self.consumers.ready.retain(|ready| *ready != key);
         self.consumers.unheard.remove(&key);
+        self.consumers.refiltered.remove(&key);
         let filter = entry.consumer.filter();
         self.consumers.readers.remove(key, filter);
         self.log.remove_state(&config_of(name));
         self.log.remove_state(name.as_bytes());
         let mut outputs = Vec::new();
         entry.consumer.answer_acks(self.log.end(), &mut outputs);
-        entry.consumer.end(status, &mut outputs);
-        self.take_outputs(&entry.name, None, outputs);
+        entry
+            .consumer
+            .end(|_| Status::ConsumerDeleted, &mut outputs);
+        self.take_outputs(&entry.name, outputs);
         let deleted = (entry.name, Event::Deleted);
         self.consumers.events.push_back(deleted);
-        if self.config.retention == Retention::Interest {
-            let state = self.state();
-            self.release(entry.consumer.filter().clone(), state.first, state.last);
-        }
+        self.interest_ended(entry.consumer.filter().clone());
         true
     }
 
@@ -367,6 +334,18 @@ impl Stream {
         let consumer = self.consumers.get(name)?;
         let stream = &self.config.name;
         Some(ConsumerInfo::new(stream, consumer, created, time))
+    }
+
+    /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
+    pub fn shut_down(&mut self) {
+        let keys: Vec<u32> = self.consumers.names.values().copied().collect();
+        for key in keys {
+            let entry = &mut self.consumers.entries[key];
+            let mut outputs = Vec::new();
+            entry.consumer.end(Status::ServerShutdown, &mut outputs);
+            let name = Rc::clone(&entry.name);
+            self.take_outputs(&name, outputs);
+        }
     }
 
     /// Writes the progress of all consumers to the log.
@@ -395,11 +374,8 @@ impl Stream {
         if let Some(((before, after), key)) = filters.zip(key) {
             self.consumers.readers.remove(key, &before);
             self.consumers.readers.insert(key, &after);
-            if self.config.retention == Retention::Interest {
-                // Some messages may have been kept only for the old filter.
-                let state = self.state();
-                self.release(before, state.first, state.last);
-            }
+            self.consumers.refiltered.insert(key);
+            self.interest_ended(before);
         }
         self.save(&config_of(name));
     }
@@ -424,7 +400,7 @@ impl Stream {
         entry.consumer.terms = terms;
         tell(&mut entry.consumer, &mut self.log, &mut outputs);
         let name = Rc::clone(&entry.name);
-        self.take_outputs(&name, Some(key), outputs);
+        self.take_outputs(&name, outputs);
         self.consumers.recount(key);
         self.consumers.wake(key);
         true
@@ -489,7 +465,7 @@ impl Stream {
             if entry.wake < Now::NEVER {
                 self.consumers.wakes.insert((entry.wake, key));
             }
-            self.take_outputs(&name, Some(key), outputs);
+            self.take_outputs(&name, outputs);
             self.consumers.recount(key);
             match own {
                 consumer::Rest::Idle => continue,
@@ -505,7 +481,7 @@ impl Stream {
             self.consumers.wake(key);
         }
         for name in std::mem::take(&mut self.consumers.inactive) {
-            self.remove_consumer(&name, &consumer::Status::ConsumerDeleted);
+            self.remove_consumer(&name);
         }
         match rest {
             Rest::Idle if !self.consumers.ready.is_empty() => Rest::More,
@@ -519,11 +495,13 @@ impl Stream {
     }
 
     pub(super) fn parent(&self) -> ParentStream<'_> {
-        let size = u64::try_from(self.config.max_msg_size);
+        let size = u64::try_from(self.config.max_msg_size).ok();
         ParentStream {
             name: &self.config.name,
             keeps_one_per_subject: self.config.max_msgs_per_subject == 1,
-            message_bytes_max: size.unwrap_or(0),
+            message_bytes_max: size
+                .filter(|size| *size > 0)
+                .unwrap_or(self.server.max_payload as u64),
         }
     }
 
@@ -534,18 +512,22 @@ impl Stream {
         }
     }
 
-    /// Does what concerns the stream, and keeps the rest until it may leave. A consumer that has
-    /// ended has no key any more.
-    fn take_outputs(&mut self, name: &Rc<str>, key: Option<u32>, outputs: Vec<Output>) {
+    /// Does what concerns the stream, and keeps the rest until it may leave.
+    fn take_outputs(&mut self, name: &Rc<str>, outputs: Vec<Output>) {
         let durable = self.log.durable();
         for output in outputs {
             let output = match output.action {
                 Action::Release(first, last) => {
-                    let entry = key.and_then(|key| self.consumers.entries.get(key));
-                    if let Some(filter) = entry.map(|entry| entry.consumer.filter().clone()) {
-                        self.release(filter, first, last);
-                    }
+                    self.release(Filter::all(), first, last);
                     continue;
+                }
+                Action::Deliver(ref delivery) => {
+                    self.consumers.has_deliveries = true;
+                    if delivery.releases {
+                        let sequence = delivery.numbers.stream_sequence;
+                        self.consumers.leaving.insert(sequence);
+                    }
+                    output
                 }
                 Action::Event(event) => {
                     // It may become an advisory, in the same slice.
@@ -567,13 +549,6 @@ impl Stream {
                 consumer: Rc::clone(name),
                 output,
             });
-        }
-    }
-
-    /// Removes the matching messages of a range that no consumer needs.
-    fn release(&mut self, filter: Filter, first: Sequence, last: Sequence) {
-        if self.config.retention != Retention::Limits {
-            self.begin(Job::Release(Release::new(filter, first, last)));
         }
     }
 }

@@ -47,6 +47,7 @@ mod view;
 
 use super::answers::{Answer, Answers};
 use super::api::Server;
+use super::capacity::{Shortage, Shortages};
 use super::config::{AccountLimits, Discard, Retention, StreamConfig, memory_of};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
@@ -132,6 +133,8 @@ pub struct Stream {
     name: Vec<u8>,
     draft: Draft,
     refusals: u64,
+    /// The limits that have made it refuse something. The home reports them.
+    pub shortages: Shortages,
 }
 
 impl Stream {
@@ -194,6 +197,7 @@ impl Stream {
             name: Vec::new(),
             draft: Draft::default(),
             refusals: 0,
+            shortages: Shortages::default(),
         }
     }
 
@@ -267,7 +271,10 @@ impl Stream {
     /// Refuses to go from `before` to `after` bytes, if there is no memory for it.
     fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
         match after.saturating_sub(before) as u64 > self.allowance {
-            true => Err(INSUFFICIENT_RESOURCES),
+            true => {
+                self.shortages.note(Shortage::Assets);
+                Err(INSUFFICIENT_RESOURCES)
+            }
             false => Ok(()),
         }
     }
@@ -308,6 +315,10 @@ impl Stream {
     /// Does one slice of the work that is left. `room` is for the messages that it stores.
     pub fn run(&mut self, room: &Room, time: Moment) -> Rest {
         self.time = time;
+        if self.consumers.has_deliveries() && !self.draft.is_behind {
+            // They leave first: this work may remove their messages.
+            return Rest::More;
+        }
         let rest = self.run_slice(room);
         if rest == Rest::More {
             self.log.meter.count(price::SLICE);
@@ -371,6 +382,9 @@ impl Stream {
 
     /// Removes a message, and tells the consumers. Returns whether it was there.
     fn remove(&mut self, sequence: Sequence, how: Removal, why: Why) -> bool {
+        if why.is_displacement() && !self.consumers.is_empty() {
+            self.copy_for_consumers(sequence);
+        }
         let Some(removed) = self.log.remove(sequence, how) else {
             return false;
         };

@@ -55,7 +55,9 @@ impl Stream {
             return true;
         }
         while let Some(next) = self.draft.next.take().or_else(|| self.next_output()) {
-            if let Action::Deliver(delivery) = &next.output.action {
+            if let Action::Deliver(delivery) = &next.output.action
+                && delivery.copy.is_none()
+            {
                 let is_there = match self.log.get_again(delivery.numbers.stream_sequence) {
                     Lookup::Ready(_) => true,
                     Lookup::Reading => {
@@ -75,10 +77,14 @@ impl Stream {
         false
     }
 
-    /// Whether the consumers have waited for deliveries that have left now. To be asked when
-    /// [`Stream::has_message`] says no. Then [`Stream::run_consumers`] has work.
+    /// Does what has waited for deliveries that have left now, and returns whether there was any
+    /// such work. To be called when [`Stream::has_message`] says no. Then the stream must run.
     pub fn has_caught_up(&mut self) -> bool {
-        self.draft.next.is_none() && std::mem::take(&mut self.draft.is_behind)
+        if self.draft.next.is_some() {
+            return false;
+        }
+        let has_released = self.release_delivered();
+        std::mem::take(&mut self.draft.is_behind) || has_released
     }
 
     /// Gives back the memory of buffers that are empty. To be called when [`Stream::has_message`]
@@ -134,19 +140,24 @@ impl Stream {
         let next = last.insert(next);
         match &next.output.action {
             Action::Deliver(delivery) => {
-                let Lookup::Ready(stored) = self.log.get_again(delivery.numbers.stream_sequence)
-                else {
-                    return None;
+                let [subject, stored_headers, payload] = match &delivery.copy {
+                    Some(copy) => copy.parts(),
+                    None => match self.log.get_again(delivery.numbers.stream_sequence) {
+                        Lookup::Ready(stored) => {
+                            [stored.subject, stored.headers(), stored.payload()]
+                        }
+                        _ => return None,
+                    },
                 };
                 delivery
                     .numbers
                     .write(&self.config.name, &next.consumer, reply);
                 let mut message = Outgoing {
                     to: &delivery.to,
-                    shown: Some(stored.subject),
+                    shown: Some(subject),
                     reply,
-                    headers: stored.headers(),
-                    payload: stored.payload(),
+                    headers: stored_headers,
+                    payload,
                 };
                 if delivery.headers_only || delivery.pin.is_some() {
                     *headers = changed_headers(delivery, &message);

@@ -376,7 +376,7 @@ fn ack(world: &mut World, model: &mut Model, numbers: &DeliveryNumbers, body: &s
         .consumer
         .ack(numbers, body.as_bytes(), &reply, time, gone, outputs);
     let is_answered = match body {
-        "" | "+TERM" => model.settle(sequence),
+        "" | "+TERM" => model.settle(sequence, numbers.consumer_sequence),
         "-NAK" => {
             model.nak(sequence, 0);
             false

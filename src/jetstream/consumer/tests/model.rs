@@ -20,8 +20,9 @@ pub(super) struct Settings {
 pub(super) struct Unacked {
     consumer_sequence: u64,
     deliveries: u32,
-    /// When it is delivered again; `None` if it is in the queue.
-    due: Option<u64>,
+    /// When its wait or delay ends.
+    due: u64,
+    is_queued: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -187,7 +188,7 @@ impl Model {
     }
 
     /// An ack or a termination. Returns whether it gets an answer.
-    pub(super) fn settle(&mut self, sequence: u64) -> bool {
+    pub(super) fn settle(&mut self, sequence: u64, delivery: u64) -> bool {
         if sequence >= self.memory.next {
             return false;
         }
@@ -196,7 +197,8 @@ impl Model {
             if sequence > self.memory.floor.1 {
                 let settled = self.memory.pending.range(..=sequence).next_back();
                 let consumer_sequence = settled.map_or(0, |(_, last)| last.consumer_sequence);
-                let floor = self.memory.floor.0.max(consumer_sequence);
+                let delivery = delivery.min(self.memory.delivered.0);
+                let floor = self.memory.floor.0.max(consumer_sequence).max(delivery);
                 self.memory.floor = (floor, sequence);
                 self.memory.pending = self.memory.pending.split_off(&(sequence + 1));
                 self.queue.retain(|queued| *queued > sequence);
@@ -217,11 +219,11 @@ impl Model {
         if self.memory.pending.contains_key(&sequence) {
             if delay > 0 {
                 self.queue.retain(|queued| *queued != sequence);
-                let due = Some(self.now + delay);
+                let due = self.now + delay;
                 self.memory
                     .pending
                     .entry(sequence)
-                    .and_modify(|unacked| unacked.due = due);
+                    .and_modify(|unacked| (unacked.due, unacked.is_queued) = (due, false));
             } else {
                 self.again(sequence);
             }
@@ -229,9 +231,9 @@ impl Model {
     }
 
     pub(super) fn progress(&mut self, sequence: u64) {
-        let is_waiting = |unacked: &&Unacked| unacked.due.is_some();
+        let is_waiting = |unacked: &&Unacked| !unacked.is_queued;
         if let Some(unacked) = self.memory.pending.get(&sequence).filter(is_waiting) {
-            let due = Some(self.now + self.wait(unacked.deliveries));
+            let due = self.now + self.wait(unacked.deliveries);
             self.memory
                 .pending
                 .entry(sequence)
@@ -248,7 +250,7 @@ impl Model {
         if unacked.deliveries >= self.settings.max_deliver {
             self.take_out(sequence);
             self.memory.given_up.insert(sequence);
-        } else if unacked.due.take().is_some() {
+        } else if !std::mem::replace(&mut unacked.is_queued, true) {
             self.queue.push_back(sequence);
         }
     }
@@ -269,7 +271,7 @@ impl Model {
     /// Does everything that can be done now.
     pub(super) fn run(&mut self) {
         let now = self.now;
-        let is_due = |unacked: &Unacked| unacked.due.is_some_and(|due| due <= now);
+        let is_due = |unacked: &Unacked| !unacked.is_queued && unacked.due <= now;
         let pending = self
             .memory
             .pending
@@ -355,14 +357,15 @@ impl Model {
                 self.end_lasts();
             }
             if expects_acks {
-                let due = Some(self.now + self.wait(deliveries));
+                let due = self.now + self.wait(deliveries);
                 let new = Unacked {
                     consumer_sequence: self.memory.delivered.0,
                     deliveries,
                     due,
+                    is_queued: false,
                 };
                 let unacked = self.memory.pending.entry(sequence).or_insert(new);
-                (unacked.deliveries, unacked.due) = (deliveries, due);
+                (unacked.deliveries, unacked.due, unacked.is_queued) = (deliveries, due, false);
             } else {
                 self.memory.floor = self.memory.delivered;
             }
@@ -406,10 +409,8 @@ impl Model {
         if let Some(first) = memory.lasts.first() {
             memory.next = *first;
         }
-        let waits = self.settings.waits.clone();
         for unacked in memory.pending.values_mut() {
-            let step = (unacked.deliveries as usize).min(waits.len()) - 1;
-            unacked.due = Some(self.now + waits[step]);
+            unacked.is_queued = false;
         }
         self.end_lasts();
         if are_gone {

@@ -1,0 +1,119 @@
+//! Messages that newer ones have displaced before the consumer could deliver them. *Hot path* for
+//! watchers of keys that change often.
+//!
+//! No message is delivered before it is durable. In that time, a stream that keeps one message of
+//! each subject may replace it many times. A consumer whose clients wait for messages gets copies,
+//! so that they see each value.
+//!
+//! Invariants
+//! - The copies are of messages that the consumer has not delivered, and leave in stream order
+//!   among the stored ones.
+//! - They are dropped as soon as the clients fall behind.
+//! - A copy is never pending: it cannot be delivered again.
+
+use super::{Consumer, Side};
+use crate::jetstream::store::{Position, Sequence, Stored};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// A message that is no longer in the log.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MessageCopy {
+    /// Subject, headers and payload.
+    bytes: Box<[u8]>,
+    headers_at: usize,
+    payload_at: usize,
+    pub(super) time: u64,
+    /// It may be delivered when the log is durable up to here.
+    pub(super) position: Position,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Displaced {
+    copies: BTreeMap<Sequence, Rc<MessageCopy>>,
+    bytes: usize,
+}
+
+/// A consumer with more messages left than this does not keep up.
+const LEFT_MAX: u64 = 16_384;
+/// The same for the bytes of its copies.
+const BYTES_MAX: usize = 4 << 20;
+/// What a copy takes beside its content, with its place in the tree.
+const COPY_BYTES: usize = size_of::<MessageCopy>() + 64;
+
+impl MessageCopy {
+    pub fn of(message: &Stored<'_>, position: Position) -> MessageCopy {
+        let (subject, headers) = (message.subject, message.headers());
+        MessageCopy {
+            bytes: [subject, headers, message.payload()].concat().into(),
+            headers_at: subject.len(),
+            payload_at: subject.len() + headers.len(),
+            time: message.time,
+            position,
+        }
+    }
+
+    /// Subject, headers and payload.
+    pub fn parts(&self) -> [&[u8]; 3] {
+        let (head, payload) = self.bytes.split_at(self.payload_at);
+        let (subject, headers) = head.split_at(self.headers_at);
+        [subject, headers, payload]
+    }
+
+    fn memory(&self) -> usize {
+        COPY_BYTES + self.bytes.len()
+    }
+}
+
+impl Displaced {
+    pub(super) fn len(&self) -> u64 {
+        self.copies.len() as u64
+    }
+
+    /// About the memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn first(&self) -> Option<(Sequence, &Rc<MessageCopy>)> {
+        let (sequence, copy) = self.copies.first_key_value()?;
+        Some((*sequence, copy))
+    }
+
+    pub(super) fn remove_first(&mut self) {
+        let (_, copy) = self.copies.pop_first().expect("a copy was delivered");
+        self.bytes -= copy.memory();
+    }
+
+    pub(super) fn clear(&mut self) {
+        if self.bytes > 0 {
+            *self = Displaced::default();
+        }
+    }
+}
+
+impl Consumer {
+    /// Whether this message, which matches the filter, would be delivered soon if it stayed.
+    pub fn keeps_up_with(&self, sequence: Sequence) -> bool {
+        let is_awaited = match &self.side {
+            Side::Pull(requests) => requests.wanted() > self.displaced.len(),
+            Side::Push(receiver) => receiver.has_room(),
+        };
+        let is_held_up = self.paused_until.is_some() || self.not_before.is_some() || self.is_full();
+        let has_memory = self.displaced.bytes < BYTES_MAX && !self.terms.is_short_of_memory;
+        is_awaited
+            && !is_held_up
+            && has_memory
+            && self.cursor.left() <= LEFT_MAX
+            && sequence >= self.cursor.next()
+            && self.cursor.lasts_end() == 0
+            && self.cursor.is_prepared()
+    }
+
+    /// A message that it [keeps up with](Consumer::keeps_up_with) is about to be displaced.
+    pub fn keep_copy(&mut self, sequence: Sequence, copy: &Rc<MessageCopy>) {
+        self.displaced.bytes += copy.memory();
+        let before = self.displaced.copies.insert(sequence, Rc::clone(copy));
+        assert!(before.is_none(), "a message is removed once");
+    }
+}

@@ -1,0 +1,81 @@
+//! What a consumer remembers over a restart.
+
+use super::{EXPLICIT, LONG, SHORT, expect_messages, expect_soon, fetch_one, fill, payloads};
+use crate::support::Launch;
+use crate::support::jetstream::StoringServer;
+use std::thread;
+use std::time::Duration;
+
+on_both_servers!(
+    the_delay_of_a_nak_outlasts_a_restart,
+    a_pause_may_last_until_the_year_10000
+);
+
+fn the_delay_of_a_nak_outlasts_a_restart(launch: Launch) {
+    let mut server = StoringServer::start(launch);
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "C", &format!(r#"{EXPLICIT},"ack_wait":1000000000"#));
+    fill(&mut client, "s", 2);
+    let messages = client.fetch("S", "C", 2, LONG);
+    client.ack(&messages[0], "-NAK 1h");
+    server.restart("INT");
+    let mut client = server.client();
+    let again = fetch_one(&mut client);
+    assert_eq!(again.payload(), b"2");
+    client.ack(&again, "+ACK");
+    assert!(client.fetch("S", "C", 1, SHORT).is_empty());
+    assert_eq!(client.consumer("S", "C")["num_ack_pending"], 1);
+}
+
+#[test]
+fn the_wait_for_an_ack_does_not_begin_anew() {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "C", &format!(r#"{EXPLICIT},"ack_wait":3000000000"#));
+    fill(&mut client, "s", 1);
+    fetch_one(&mut client);
+    server.stop("INT");
+    thread::sleep(Duration::from_secs(3));
+    server.start_again();
+    let again = server.client().fetch("S", "C", 1, Duration::from_secs(2));
+    assert_eq!(payloads(&again), ["1"]);
+}
+
+#[test]
+fn an_ack_counts_for_a_delivery_just_before_a_crash() {
+    for policy in ["explicit", "all"] {
+        let mut server = StoringServer::start(Launch::trunkline(2));
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"],"retention":"interest""#);
+        client.add_consumer("S", "C", &format!(r#""ack_policy":"{policy}""#));
+        fill(&mut client, "s", 4);
+        let messages = client.fetch("S", "C", 3, LONG);
+        server.restart("KILL");
+        let mut client = server.client();
+        for message in messages.iter().rev() {
+            client.ack(message, "+ACK");
+        }
+        expect_messages(&mut client, 1);
+        assert_eq!(fetch_one(&mut client).payload(), b"4");
+    }
+}
+
+fn a_pause_may_last_until_the_year_10000(launch: Launch) {
+    const END: &str = "9999-12-31T23:59:59Z";
+    let mut server = StoringServer::start(launch);
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "C", EXPLICIT);
+    let paused = client.must(
+        "CONSUMER.PAUSE.S.C",
+        &format!(r#"{{"pause_until":"{END}"}}"#),
+    );
+    assert_eq!(paused["paused"], true, "{paused}");
+    fill(&mut client, "s", 1);
+    server.restart("INT");
+    let mut client = server.client();
+    expect_soon(&mut client, "CONSUMER.INFO.S.C", "/config/pause_until", END);
+    assert!(client.fetch("S", "C", 1, SHORT).is_empty());
+}
