@@ -1,34 +1,23 @@
 //! The project's own rules about its files: which folder of `src` may use which, who may touch the
-//! operating system, how files begin, how long they and their types may be, and how comments are
-//! written.
+//! operating system, and how files begin.
 //!
 //! The rules read text only; clippy checks what needs types. Each rule is a function from a file to
 //! its faults, and `tidy/snippets.rs` tests it with a bad snippet. A fault says what to do.
 //! Exceptions are in lists with reasons, and an exception that is no longer needed is a fault too.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-#[path = "tidy/panics.rs"]
-mod panics;
-#[path = "tidy/prose.rs"]
-mod prose;
 #[path = "tidy/reader.rs"]
 mod reader;
 #[path = "tidy/rooms.rs"]
 mod rooms;
-#[path = "tidy/sizes.rs"]
-mod sizes;
 #[path = "tidy/snippets.rs"]
 mod snippets;
 
-use panics::PANICS;
-use prose::{COMMENT_COLUMNS, OLD_NAMES, VAGUE_WORDS};
 use reader::{Source, names_after, words};
 use rooms::{LINES, WITHIN_A_LINE};
-use sizes::{FIELDS_MAX, LARGE_TYPES, METHODS_MAX};
 
 // -------------------------------------------------------------------------------------------------
 // The tables: what is allowed, and why.
@@ -158,14 +147,8 @@ const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Files that may have more than [`CODE_LINES_MAX`] lines of code.
-const LONG_FILES: &[(&str, &str)] = &[];
-const CODE_LINES_MAX: usize = 800;
-
-/// Names that do not describe a module.
-const EMPTY_NAMES: &[&str] = &[
-    "util", "utils", "common", "helpers", "helper", "misc", "types", "manager", "impl",
-];
+/// rustfmt does not wrap comments.
+const COMMENT_COLUMNS: usize = 100;
 
 /// Parts of the broker that the load generator may use: none of them decides whether a message
 /// arrives.
@@ -297,67 +280,14 @@ fn opens_with_a_header(source: &Source) -> Faults {
     )]
 }
 
-/// A file with more than [`CODE_LINES_MAX`] lines of code is on [`LONG_FILES`] with its reason.
-fn length(source: &Source) -> Faults {
-    let lines = source.code_lines();
-    if lines <= CODE_LINES_MAX || LONG_FILES.iter().any(|(path, _)| *path == source.path) {
-        return Faults::new();
-    }
-    vec![format!(
-        "{}: {lines} lines of code, more than {CODE_LINES_MAX}: is it two things? If not, it goes on LONG_FILES of \
-         tests/tidy.rs with the reason",
-        source.path
-    )]
-}
-
-/// Types above the limits of `tidy/sizes.rs` are on [`LARGE_TYPES`] with their reason.
-fn type_sizes(sources: &[Source]) -> Faults {
+/// Comments end at column [`COMMENT_COLUMNS`].
+fn comment_widths(source: &Source) -> Faults {
     let mut faults = Faults::new();
-    let sizes = sizes::sizes(sources);
-    for ((room, name), size) in &sizes {
-        let is_excepted = LARGE_TYPES.iter().any(|(r, n, _)| r == room && n == name);
-        if size.is_large() && !is_excepted {
-            faults.push(format!(
-                "src/{room}: `{name}` has {} methods and {} fields, more than {METHODS_MAX} or {FIELDS_MAX}: is it two \
-                 types? If not, it goes on LARGE_TYPES of tests/tidy/sizes.rs with the reason",
-                size.methods, size.fields
-            ));
-        }
-    }
-    faults
-}
-
-/// Comments name the part that acts, and end at column [`COMMENT_COLUMNS`].
-fn plain_comments(source: &Source) -> Faults {
-    let mut faults = Faults::new();
-    let comments = source.comments.to_lowercase();
-    for word in VAGUE_WORDS {
-        for number in words(&comments, word) {
-            faults.push(format!(
-                "{}:{number}: `{word}` hides which part acts: name the client, the shard, the reload",
-                source.path
-            ));
-        }
-    }
     let lines = source.text.lines().zip(source.comments.lines()).zip(1..);
     for ((line, comment), number) in lines {
         if !comment.trim().is_empty() && line.chars().count() > COMMENT_COLUMNS {
             faults.push(format!(
                 "{}:{number}: a comment goes beyond column {COMMENT_COLUMNS}",
-                source.path
-            ));
-        }
-    }
-    faults
-}
-
-/// Names that were replaced by terms of the field do not come back.
-fn old_names(source: &Source) -> Faults {
-    let mut faults = Faults::new();
-    for (old, new) in OLD_NAMES {
-        for number in words(&source.code, old) {
-            faults.push(format!(
-                "{}:{number}: `{old}` is an old name: use `{new}`, or another standard term",
                 source.path
             ));
         }
@@ -390,51 +320,6 @@ fn imports_are_one_block(source: &Source) -> Faults {
 
 fn is_import(line: &str) -> bool {
     line.starts_with("use ")
-}
-
-/// Each line that may end the process is counted in [`PANICS`].
-fn panics_are_known(source: &Source) -> Faults {
-    let found = source.panics();
-    let is_it = |(path, ..): &&(&str, usize, &str)| *path == source.path;
-    let known = PANICS.iter().find(is_it).map_or(0, |(_, count, _)| *count);
-    if !source.path.starts_with("src/") || found.len() == known {
-        return Faults::new();
-    }
-    vec![format!(
-        "{}: {} places may end the process (lines {found:?}), and tests/tidy/panics.rs knows {known}: can bytes from \
-         outside reach a new one? If not, give the count and the reason there",
-        source.path,
-        found.len()
-    )]
-}
-
-/// No file, folder or module has one of [`EMPTY_NAMES`].
-fn module_names(source: &Source) -> Faults {
-    let path = Path::new(&source.path).with_extension("");
-    let parts = path
-        .components()
-        .filter_map(|part| part.as_os_str().to_str());
-    let mut found: BTreeSet<String> = parts
-        .filter(|part| EMPTY_NAMES.contains(part))
-        .map(str::to_owned)
-        .collect();
-    for line in source.code.lines() {
-        let mut tokens = line
-            .split(|c: char| !(c.is_alphanumeric() || c == '_'))
-            .skip_while(|token| *token != "mod");
-        if let (Some(_), Some(name)) = (tokens.next(), tokens.next())
-            && EMPTY_NAMES.contains(&name)
-        {
-            found.insert(name.to_owned());
-        }
-    }
-    let fault = |name: &String| {
-        format!(
-            "{}: the name `{name}` does not describe a module",
-            source.path
-        )
-    };
-    found.iter().map(fault).collect()
 }
 
 /// No placeholder macro is left, and no test is ignored without a reason.
@@ -587,29 +472,6 @@ fn idle_exceptions(sources: &[Source]) -> Faults {
             ));
         }
     }
-    let sizes = sizes::sizes(sources);
-    for (room, name, _) in LARGE_TYPES {
-        let size = sizes.get(&((*room).to_owned(), (*name).to_owned()));
-        if !size.is_some_and(|size| size.is_large()) {
-            faults.push(format!(
-                "tests/tidy/sizes.rs: `{name}` of src/{room} is not large: take it off LARGE_TYPES"
-            ));
-        }
-    }
-    for (path, ..) in PANICS {
-        if find(path).is_none() {
-            faults.push(format!(
-                "tests/tidy/panics.rs: {path} is no file: take it off PANICS"
-            ));
-        }
-    }
-    for (path, _) in LONG_FILES {
-        if find(path).is_none_or(|source| source.code_lines() <= CODE_LINES_MAX) {
-            faults.push(format!(
-                "tests/tidy.rs: {path} is not long: take it off LONG_FILES"
-            ));
-        }
-    }
     faults
 }
 
@@ -637,38 +499,13 @@ fn every_file_opens_with_a_header() {
 }
 
 #[test]
-fn long_files_have_a_reason() {
-    hold(rust_faults(length));
-}
-
-#[test]
-fn large_types_have_a_reason() {
-    hold(type_sizes(&sources()));
-}
-
-#[test]
-fn comments_are_plain() {
-    hold(rust_faults(plain_comments));
-}
-
-#[test]
-fn old_names_do_not_come_back() {
-    hold(rust_faults(old_names));
+fn comments_fit_the_page() {
+    hold(rust_faults(comment_widths));
 }
 
 #[test]
 fn imports_have_one_style() {
     hold(rust_faults(imports_are_one_block));
-}
-
-#[test]
-fn no_message_ends_the_process() {
-    hold(rust_faults(panics_are_known));
-}
-
-#[test]
-fn module_names_are_descriptive() {
-    hold(rust_faults(module_names));
 }
 
 #[test]

@@ -65,36 +65,6 @@ impl Source {
         }
         None
     }
-
-    /// The lines before the `tests` module.
-    pub(crate) fn lines_before_tests(&self) -> impl Iterator<Item = &str> {
-        let end = self.tests_begin().map_or(usize::MAX, |begin| begin - 1);
-        self.code.lines().take(end)
-    }
-
-    pub(crate) fn code_lines(&self) -> usize {
-        let is_code = |line: &&str| !line.trim().is_empty();
-        self.lines_before_tests().filter(is_code).count()
-    }
-
-    /// Lines outside of tests that can end the process.
-    pub(crate) fn panics(&self) -> Vec<usize> {
-        let is_test = self.path.contains("/tests/")
-            || self.path.ends_with("/tests.rs")
-            || self.text.starts_with("//! For tests");
-        let ends = [".expect(", ".unwrap()", "panic!(", "unreachable!("];
-        // Not `debug_assert!`, and not those that the compiler checks.
-        let asserts = ["assert!(", "assert_eq!(", "assert_ne!("];
-        let may_end = |line: &str| {
-            ends.iter().any(|end| line.contains(end))
-                || asserts.iter().any(|one| line.trim_start().starts_with(one))
-        };
-        let lines = self.lines_before_tests().zip(1..);
-        lines
-            .filter(|(line, _)| !is_test && may_end(line))
-            .map(|(_, number)| number)
-            .collect()
-    }
 }
 
 /// Lines that contain `word` as a whole word.

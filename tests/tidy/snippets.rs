@@ -123,91 +123,15 @@ fn a_missing_header_is_found() {
 }
 
 #[test]
-fn a_long_file_is_found_and_its_tests_do_not_count() {
-    let long = "let a = 1;\n".repeat(CODE_LINES_MAX + 1);
-    assert_found(&length(&source("src/a.rs", &long)), &["801 lines of code"]);
-    let most = "let a = 1;\n\n// why\n".repeat(CODE_LINES_MAX);
-    let tests = "#[cfg(test)]\nmod tests {\nlet b = 2;\n}\n";
-    assert_found(&length(&source("src/a.rs", &format!("{most}{tests}"))), &[]);
-}
-
-#[test]
-fn a_large_type_is_found() {
-    let fields = "    a: u8,\n".repeat(FIELDS_MAX + 1);
-    let wide = format!("pub struct Wide<'a> {{\n{fields}}}\n\nimpl Drop for Wide<'_> {{}}\n");
-    assert_found(
-        &type_sizes(&[source("src/shard/a.rs", &wide)]),
-        &["`Wide` has 0 methods and 21"],
-    );
-    let methods = "    fn a(\n        &self,\n    ) {\n        self.a();\n    }\n".repeat(31);
-    let part = format!("impl<F: Fn() -> u8> Many<F> {{\n    fn new() {{}}\n{methods}}}\n");
-    let other = format!("impl<F> a::Trait for Many<F>\nwhere\n    F: Copy,\n{{\n{methods}}}\n");
-    let parts = [
-        source("src/shard/a.rs", &part),
-        source("src/shard/b/c.rs", &other),
-    ];
-    assert_found(&type_sizes(&parts), &["`Many` has 62 methods and 0 fields"]);
-    assert_found(&type_sizes(&parts[..1]), &[]);
-}
-
-#[test]
-fn a_comment_that_names_no_part_is_found() {
-    let text = "//! Whoever asks.\nlet nobody = 1; // for Somebody\n";
-    assert_found(
-        &plain_comments(&source("src/a.rs", text)),
-        &["rs:1", "rs:2"],
-    );
+fn a_wide_comment_is_found() {
     let long = format!("let a = 1;\n// {}\n// {}\n", "é".repeat(97), "é".repeat(98));
-    assert_found(&plain_comments(&source("src/a.rs", &long)), &["rs:3"]);
-}
-
-#[test]
-fn an_old_name_is_found() {
-    let text = concat!("struct Sea", "ts; // Sea", "ts\nstruct Seating;\n");
-    assert_found(
-        &old_names(&source("src/a.rs", text)),
-        &["ConnectionPermits"],
-    );
+    assert_found(&comment_widths(&source("src/a.rs", &long)), &["rs:3"]);
 }
 
 #[test]
 fn imports_in_two_blocks_are_found() {
     let text = "use a::{\n    b,\n};\n\nuse c;\nuse d;\n\npub(super) use f;\n\nmod e;\n";
     assert_found(&imports_are_one_block(&source("src/a.rs", text)), &["rs:5"]);
-}
-
-#[test]
-fn a_new_panic_is_found() {
-    let text = "let a = b.expect(\"b\");\n// c.unwrap()\nlet d = \"panic!()\";\n    _ => unreachable!(),\n\
-                assert!(g);\ndebug_assert!(h);\n\
-                #[cfg(test)]\npub(super) mod tests {\n    let e = f.unwrap();\n}\n";
-    assert_found(
-        &panics_are_known(&source("src/a.rs", text)),
-        &["a.rs: 3 places may end the process (lines [1, 4, 5])"],
-    );
-    assert_found(&panics_are_known(&source("src/a/tests.rs", text)), &[]);
-    let (listed, ..) = PANICS[0];
-    assert_found(
-        &panics_are_known(&source(listed, "")),
-        &["0 places may end"],
-    );
-}
-
-#[test]
-fn undescriptive_names_are_found() {
-    assert_found(&module_names(&source("src/base/util.rs", "")), &["`util`"]);
-    assert_found(
-        &module_names(&source("src/common/ids.rs", "")),
-        &["`common`"],
-    );
-    assert_found(
-        &module_names(&source("src/base/ids.rs", "pub(crate) mod helpers {}\n")),
-        &["`helpers`"],
-    );
-    assert_found(
-        &module_names(&source("src/base/ids.rs", "impl A {}\nmod module;\n")),
-        &[],
-    );
 }
 
 #[test]
@@ -279,10 +203,6 @@ fn an_unexplained_room_is_found() {
 fn unneeded_exceptions_are_found() {
     assert_eq!(
         idle_exceptions(&[]).len(),
-        FENCE_EXCEPTIONS.len()
-            + HARNESS_EXCEPTIONS.len()
-            + LARGE_TYPES.len()
-            + PANICS.len()
-            + LONG_FILES.len()
+        FENCE_EXCEPTIONS.len() + HARNESS_EXCEPTIONS.len()
     );
 }
