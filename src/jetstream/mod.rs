@@ -7,6 +7,7 @@
 //! | `stream` | one stream: publishes, and requests about its messages |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `store` | the log of a stream |
+//! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
 //! | `answers` | what waits until the log is durable |
@@ -18,6 +19,7 @@
 //! | `json` | JSON by Go's rules |
 //! | `errors` | codes and texts |
 
+pub mod account_directory;
 pub mod advisory;
 pub mod answers;
 pub mod api;

@@ -12,6 +12,7 @@ use super::reply::{Refusal, Reply};
 use super::server_state::ServerState;
 use crate::base::clock::Now;
 use crate::base::ids::{AccountId, ClientNumber, ShardId};
+use crate::jetstream::home::Purging;
 use crate::session::moving::Immovable;
 use crate::shard::command::{Command, Outcome};
 use crate::shard::survey::WantedSubscriptions;
@@ -185,6 +186,14 @@ impl MonitorContext {
             }
         }
         Ok(Outcome::NoSuchClient)
+    }
+
+    /// Does the next step of deleting all streams of an account.
+    ///
+    /// # Errors
+    /// When its shard does not answer.
+    pub async fn purge_some(&self, account: Arc<str>) -> Result<Purging, String> {
+        self.surveyor.purge_some(account).await.map_err(text_of)
     }
 
     /// Closes the newest clients of an account that is above its limit, `max` at most. Returns how

@@ -10,6 +10,7 @@ use crate::auth::{CalloutRequest, CheckResult};
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use crate::base::peer_address::PeerAddress;
 use crate::cluster::{LinkFacts, LinkOrder};
+use crate::jetstream::home::Purging;
 use crate::session::moving::Immovable;
 use crate::session::role::FileDone;
 use crate::session::settings::Settings;
@@ -19,9 +20,11 @@ use crate::shard::survey::{SurveyPage, SurveyQuery};
 use crate::wire::handshake::Relayed;
 use crate::wire::listener::{ListenerId, ListenerPolicies};
 use crate::wire::stages::Stages;
+use std::convert::Infallible;
 use std::fmt;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use tokio::sync::oneshot;
 
 /// An order to a shard.
 #[derive(Debug)]
@@ -63,6 +66,12 @@ pub enum Directive {
     Answer(SurveyRequest),
     /// Send [`Report::Alive`].
     SignOfLife,
+    /// Do the next step of deleting all streams of the account with this name, and say how far that
+    /// is.
+    PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
+    /// The server is about to stop: answer the pull requests that wait. Drop the sender when the
+    /// other shards have the answers for their clients.
+    StopStreams(mpsc::Sender<Infallible>),
     /// End all sessions and stop.
     ShutDown,
 }

@@ -28,7 +28,7 @@ use crate::base::peer_address::PeerAddress;
 use crate::interest::{Memo, Scope, SubscriptionId};
 use crate::jetstream::api::Server;
 use crate::jetstream::consumer::{Interest, Moment};
-use crate::jetstream::home::{Home, InterestChange, InterestId, Restored};
+use crate::jetstream::home::{Home, InterestChange, InterestId, Purging, Restored};
 use crate::jetstream::registrar::Claimed;
 use crate::jetstream::store::StreamDirectory;
 use crate::jetstream::stream::Publication;
@@ -144,11 +144,45 @@ impl AccountHome {
             Restored::Unread(checkpoint, resting) => {
                 self.home.restore_resting(directory, checkpoint, *resting)
             }
+            Restored::Offline(unopened) => {
+                self.home
+                    .restore_offline(directory, *unopened, moment(context))
+            }
+            Restored::Unlisted => {
+                self.home.restore_unlisted();
+                Ok(Claimed::Alone)
+            }
         }
     }
 
     pub(super) fn streams(&self) -> &Home {
         &self.home
+    }
+
+    /// The server is about to stop: clients whose pull requests wait are told.
+    pub fn shut_down(&mut self, context: &mut Context<'_>) {
+        if self.resting.is_none() {
+            let time = moment(context);
+            let mut clients = Clients {
+                router: context.router,
+                account: self.account,
+            };
+            self.home.shut_down(time, &mut clients);
+            self.speak(context);
+            self.intake.fall_behind();
+        }
+    }
+
+    /// Does the next step of deleting all streams, also while the home rests.
+    pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
+        let time = moment(context);
+        let mut clients = Clients {
+            router: context.router,
+            account: self.account,
+        };
+        let purging = self.home.purge_some(time, &mut clients);
+        self.intake.fall_behind();
+        purging
     }
 
     /// Reads messages that have arrived, as far as the budget allows.
@@ -251,6 +285,12 @@ impl AccountHome {
     fn speak(&mut self, context: &mut Context<'_>) {
         while let Some(trouble) = self.home.next_trouble() {
             context.log.add(Level::Error, trouble);
+        }
+        while let Some(limit) = self.home.next_reached_limit() {
+            let line = limit.line(context.settings.accounts.name(self.account));
+            context
+                .log
+                .add_seldom(context.now, Level::Warn, &line, line.clone());
         }
         while let Some(change) = self.home.next_interest() {
             self.change_interest(&change, context);

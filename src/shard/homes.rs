@@ -16,12 +16,12 @@ use crate::base::log::Level;
 use crate::base::secrets::Secrets;
 use crate::jetstream::api::Server;
 use crate::jetstream::config::ServerLimits;
-use crate::jetstream::home::{Home, Restored};
+use crate::jetstream::home::{Home, Outage, Purging, Restored, StreamId, Unopened};
 use crate::jetstream::json::{Nanos, UnknownFields};
 use crate::jetstream::registrar::Claimed;
-use crate::jetstream::store::StreamDirectory;
+use crate::jetstream::store::{Log, StreamDirectory};
 use crate::session::Session;
-use crate::session::role::FileDone;
+use crate::session::role::{FileDone, FileWork};
 use crate::session::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -33,16 +33,31 @@ pub(super) struct Homes {
     by_account: BTreeMap<AccountId, ConnectionId>,
     /// Streams in the store whose accounts have no home yet, by the name of the account.
     waiting: BTreeMap<String, Vec<(Arc<StreamDirectory>, Restored)>>,
+    /// Such streams whose files are being removed, by their numbers.
+    purged: BTreeMap<StreamId, Arc<StreamDirectory>>,
+    /// The accounts for which that has failed, until their purge hears of it.
+    failed_purges: BTreeSet<String>,
     /// Work on files that the driver has got and not reported.
     pub(super) files_out: usize,
     secrets: Secrets,
 }
+
+/// Work on the files of a stream without a home is done for this connection, which does not exist.
+const NO_HOME: ConnectionId = ConnectionId {
+    slot: Slot(u32::MAX),
+    reuse: 0,
+};
+
+/// Streams without a home whose files are removed at once.
+const PURGED_MAX: usize = 8;
 
 impl Homes {
     pub(super) fn new(secrets: Secrets) -> Homes {
         Homes {
             by_account: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            purged: BTreeMap::new(),
+            failed_purges: BTreeSet::new(),
             files_out: 0,
             secrets,
         }
@@ -127,10 +142,97 @@ impl Streams<'_> {
     /// [`Effect::File`]: super::Effect::File
     pub fn file_done(&mut self, done: FileDone) {
         let id = done.home;
-        self.0.members.homes.files_out -= 1;
+        let homes = &mut self.0.members.homes;
+        homes.files_out -= 1;
+        if id == NO_HOME {
+            let directory = homes.purged.remove(&done.stream);
+            if let Some(directory) = directory.filter(|_| done.result.is_err()) {
+                let unopened = Unopened {
+                    entry: None,
+                    bytes: 0,
+                    outage: Outage::Unreadable,
+                };
+                homes.failed_purges.insert(directory.account.clone());
+                // It waits for its account again, or goes to the home that has begun meanwhile.
+                self.restore_or_warn(&directory, Restored::Offline(Box::new(unopened)));
+            }
+            return;
+        }
         self.0
             .step(id, |session, context| session.file_done(done, context));
         self.0.enqueue(id);
+        self.0.settle();
+    }
+
+    /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
+    /// exist.
+    pub fn purge_some(&mut self, account: &str) -> Purging {
+        let id = self.0.settings.accounts.named(account.as_bytes());
+        let homes = &self.0.members.homes;
+        let home = id.and_then(|id| homes.by_account.get(&id).copied());
+        let mut purging = self.purge_waiting(account);
+        if let (Purging::Done, Some(home)) = (purging, home) {
+            self.0.step(home, |session, context| {
+                if let Session::Home(home) = session {
+                    purging = home.purge_some(context);
+                }
+                Ok(())
+            });
+            self.0.enqueue(home);
+        }
+        self.0.settle();
+        purging
+    }
+
+    /// The same for the streams that wait for a home.
+    fn purge_waiting(&mut self, account: &str) -> Purging {
+        let homes = &mut self.0.members.homes;
+        if homes.failed_purges.remove(account) {
+            return Purging::Failed;
+        }
+        if homes.purged.len() >= PURGED_MAX {
+            return Purging::Waiting;
+        }
+        let is_listed = |(_, restored): &mut (_, Restored)| !matches!(restored, Restored::Unlisted);
+        let waiting = homes.waiting.get_mut(account);
+        let Some((directory, _)) = waiting.and_then(|waiting| waiting.pop_if(is_listed)) else {
+            if homes.purged.values().any(|one| one.account == account) {
+                return Purging::Waiting;
+            }
+            return match homes.waiting.get(account).is_none_or(Vec::is_empty) {
+                true => Purging::Done,
+                false => Purging::Failed,
+            };
+        };
+        let stream = StreamId(directory.number);
+        let mut log = Log::in_files(Arc::clone(&directory), 1, 0);
+        let mut orders = Vec::new();
+        log.delete();
+        log.take_orders(&mut orders);
+        debug_assert_eq!(orders.len(), 1, "one order removes a stream");
+        homes.purged.insert(stream, directory);
+        let home = NO_HOME;
+        let works = orders.into_iter().map(|order| FileWork {
+            home,
+            stream,
+            order,
+        });
+        self.0.context().requests.files.extend(works);
+        Purging::More
+    }
+
+    /// The server is about to stop: homes answer the pull requests that wait.
+    pub fn shut_down(&mut self) {
+        let homes = self.0.members.homes.by_account.values();
+        for home in homes.copied().collect::<Vec<_>>() {
+            self.0.step(home, |session, context| {
+                if let Session::Home(home) = session {
+                    home.shut_down(context);
+                }
+                Ok(())
+            });
+            self.0.enqueue(home);
+        }
         self.0.settle();
     }
 

@@ -79,6 +79,18 @@ pub struct List<T> {
     pub streams: Option<Vec<T>>,
 }
 
+/// The answer to `STREAM.LIST`, with the streams that cannot be shown.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct StreamList {
+    #[serde(flatten)]
+    pub list: List<StreamInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<String>,
+    /// The same names, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub offline: BTreeMap<String, &'static str>,
+}
+
 /// The answer to `STREAM.INFO`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Info {

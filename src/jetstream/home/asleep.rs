@@ -2,10 +2,14 @@
 //! for it comes. *Control path.*
 //!
 //! Lists and the monitor show such a stream from its checkpoint. The messages that wake it wait
-//! with all others of the account until it is ready: [`super::early`].
+//! with all others of the account until it is ready: [`super::early`]. If its files cannot be
+//! opened, it stays here: [`super::offline`].
 
+use super::endings::Last;
 use super::interests::{InterestId, Wanted};
+use super::offline::{Outage, Retry};
 use super::{Home, StreamId};
+use crate::base::clock::Now;
 use crate::jetstream::api::{Call, ConsumerInfo, Server, StreamInfo, StreamState};
 use crate::jetstream::consumer::{Moment, read_ack, read_flow_control};
 use crate::jetstream::json::Time;
@@ -19,39 +23,54 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The streams of an account that are asleep or wake up.
+/// The streams of an account that are asleep, wake up, or are offline.
 #[derive(Debug, Default)]
 pub(super) struct Sleepers {
-    streams: BTreeMap<u32, Asleep>,
+    pub(super) streams: BTreeMap<u32, Asleep>,
     by_name: BTreeMap<String, u32>,
     next_key: u32,
     waking: BTreeMap<StreamId, Waking>,
     /// Those with something to do.
     busy: BTreeSet<StreamId>,
+    /// When those that are offline are tried again.
+    pub(super) retries: BTreeSet<(Now, u32)>,
+    /// The account may have any streams: its directory could not be listed.
+    pub(super) are_unlisted: bool,
     /// What an operator should know.
     pub(super) troubles: Vec<String>,
 }
 
 #[derive(Debug)]
-struct Asleep {
-    directory: Arc<StreamDirectory>,
-    checkpoint: Checkpoint,
-    consumers: usize,
+pub(super) struct Asleep {
+    pub(super) name: String,
+    pub(super) directory: Arc<StreamDirectory>,
+    /// What it counts for the limits of storage.
+    pub(super) bytes: u64,
+    pub(super) consumers: usize,
+    pub(super) sleep: Sleep,
+}
+
+/// Why the files of a stream are not open.
+#[derive(Debug)]
+pub(super) enum Sleep {
+    /// No client has asked for the stream.
+    Resting(Checkpoint),
+    Offline(Retry),
 }
 
 #[derive(Debug)]
 struct Waking {
     key: u32,
+    directory: Arc<StreamDirectory>,
     opening: Opening,
-    /// Attempts to read the files that have failed.
-    failures: u32,
+    /// The messages of the account wait for it.
+    is_awaited: bool,
+    /// The stream is deleted. Its files go when no work on them is out.
+    deleted: Option<Last>,
 }
 
 /// Keys of streams that are asleep have this bit. So they differ from those of other streams.
 const ASLEEP: u32 = 1 << 31;
-
-/// Attempts to read the files of a stream before it is left out until the next start.
-const ATTEMPTS: u32 = 10;
 
 /// The most that one slice of waking does.
 const STEPS: usize = 4;
@@ -60,6 +79,11 @@ impl Sleepers {
     /// The stream of this name, if it is asleep.
     pub(super) fn named(&self, name: &str) -> Option<u32> {
         self.by_name.get(name).copied()
+    }
+
+    pub(super) fn is_offline(&self, key: u32) -> bool {
+        let asleep = self.streams.get(&key);
+        asleep.is_some_and(|asleep| matches!(asleep.sleep, Sleep::Offline(_)))
     }
 
     /// Whether there is something to do at once.
@@ -72,28 +96,41 @@ impl Sleepers {
         self.streams.values().map(|stream| stream.consumers).sum()
     }
 
-    /// Their names after `after`, ascending.
+    /// The names after `after` of those that are not offline, ascending.
     pub(super) fn names_after(&self, after: &str) -> impl Iterator<Item = &str> {
         let next = (Bound::Excluded(after), Bound::Unbounded);
-        self.by_name.range::<str, _>(next).map(|(name, _)| &**name)
+        let names = self.by_name.range::<str, _>(next);
+        let resting = names.filter(|(_, key)| !self.is_offline(**key));
+        resting.map(|(name, _)| &**name)
     }
 }
 
 impl Asleep {
     /// Begins to read its files.
     fn opening(&self, seed: u64) -> Opening {
-        let (directory, files) = (&self.directory, self.checkpoint.files.clone());
-        Opening::new(Arc::clone(directory), files, 1, seed).of_durable_files()
+        let directory = Arc::clone(&self.directory);
+        match &self.sleep {
+            Sleep::Resting(checkpoint) => {
+                Opening::new(directory, checkpoint.files.clone(), 1, seed).of_durable_files()
+            }
+            Sleep::Offline(_) => Opening::listing(directory, seed),
+        }
     }
 
-    /// The stream, but for its messages. So its consumers have none left.
-    fn without_messages(&self, server: &Rc<Server>, time: Moment) -> Option<Stream> {
-        // No key of a client comes into these tables.
-        let seed = 0;
-        let log = Log::in_memory(self.checkpoint.state.last + 1, seed);
-        let states = self.checkpoint.states();
-        Stream::restored(Rc::clone(server), log, &states, seed, time)
+    fn checkpoint(&self) -> Option<&Checkpoint> {
+        match &self.sleep {
+            Sleep::Resting(checkpoint) => Some(checkpoint),
+            Sleep::Offline(_) => None,
+        }
     }
+}
+
+/// The stream of a checkpoint, but for its messages. So its consumers have none left.
+fn without_messages(checkpoint: &Checkpoint, server: &Rc<Server>, time: Moment) -> Option<Stream> {
+    // No key of a client comes into these tables.
+    let seed = 0;
+    let log = Log::in_memory(checkpoint.state.last + 1, seed);
+    Stream::restored(Rc::clone(server), log, &checkpoint.states(), seed, time)
 }
 
 impl Home {
@@ -112,57 +149,119 @@ impl Home {
             created,
             consumers,
         } = resting;
-        let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        let claimed = self.registrar.restore(Entry { config, created })?;
-        let key = ASLEEP | self.sleepers.next_key;
-        self.sleepers.next_key += 1;
-        self.usage.storage_changes(0, checkpoint.state.bytes);
-        self.interests.set_subjects(key, &subjects);
-        self.sleepers.by_name.insert(name, key);
         let asleep = Asleep {
+            name: config.name.clone(),
             directory: Arc::clone(directory),
-            checkpoint,
+            bytes: checkpoint.state.bytes,
             consumers,
+            sleep: Sleep::Resting(checkpoint),
         };
-        self.sleepers.streams.insert(key, asleep);
-        Ok(claimed)
+        let added = self.add_sleeper(Entry { config, created }, asleep);
+        added.map(|(_, claimed)| claimed)
     }
 
-    /// Wakes the stream that a message is for. Returns whether there is one that is asleep.
-    pub(super) fn wake(&mut self, id: InterestId, message: &Publication<'_>) -> bool {
+    /// Takes the name and the subjects for a stream whose files are not open. Returns its key.
+    pub(super) fn add_sleeper(
+        &mut self,
+        entry: Entry,
+        asleep: Asleep,
+    ) -> Result<(u32, Claimed), &'static str> {
+        let subjects = entry.config.subjects.clone();
+        let claimed = self.registrar.restore(entry)?;
+        let key = ASLEEP | self.sleepers.next_key;
+        self.sleepers.next_key += 1;
+        self.usage.storage_changes(0, asleep.bytes);
+        self.interests.set_subjects(key, &subjects);
+        self.sleepers.by_name.insert(asleep.name.clone(), key);
+        self.sleepers.streams.insert(key, asleep);
+        Ok((key, claimed))
+    }
+
+    /// A stream is awake or deleted. Its subscriptions stay.
+    fn take_sleeper(&mut self, key: u32) -> Option<Asleep> {
+        let asleep = self.sleepers.streams.remove(&key)?;
+        self.sleepers.by_name.remove(&asleep.name);
+        self.usage.storage_changes(asleep.bytes, 0);
+        if let Sleep::Offline(retry) = &asleep.sleep {
+            self.sleepers.retries.remove(&(retry.at, key));
+        }
+        Some(asleep)
+    }
+
+    /// Removes the files of a stream that are not open.
+    pub(super) fn delete_sleeper(&mut self, key: u32, last: Last) {
+        let Some(Asleep { directory, .. }) = self.take_sleeper(key) else {
+            return;
+        };
+        self.interests.set_subjects(key, &[]);
+        let id = StreamId(directory.number);
+        match self.sleepers.waking.get_mut(&id) {
+            Some(waking) => waking.deleted = Some(last),
+            None => self.endings.add_unopened(directory, last),
+        }
+    }
+
+    /// Whether a stream is deleted while work on its files is out.
+    pub(super) fn has_deleted_sleepers(&self) -> bool {
+        let mut waking = self.sleepers.waking.values();
+        waking.any(|waking| waking.deleted.is_some())
+    }
+
+    /// The stream that a message is for, if its files are not open.
+    pub(super) fn sleeper_for(&self, id: InterestId, message: &Publication<'_>) -> Option<u32> {
         let subject = message.subject.as_bytes();
         let name = |name: &[u8]| self.sleepers.named(std::str::from_utf8(name).ok()?);
-        let key = match self.interests.get(id) {
-            Some(Wanted::Messages(key)) => Some(key).filter(|key| key & ASLEEP != 0),
-            Some(Wanted::Requests) => {
+        match self.interests.get(id)? {
+            Wanted::Messages(key) => Some(key).filter(|key| key & ASLEEP != 0),
+            Wanted::Requests => {
                 let without_domain = self.without_domain(subject);
                 let call = Call::of(without_domain.as_deref().unwrap_or(subject));
                 call.and_then(|call| name(call.stream.as_bytes()))
             }
-            Some(Wanted::Acks) => read_ack(subject).and_then(|(address, _)| name(address.stream)),
-            Some(Wanted::FlowControl) => {
+            Wanted::Acks => read_ack(subject).and_then(|(address, _)| name(address.stream)),
+            Wanted::FlowControl => {
                 read_flow_control(subject).and_then(|(address, _)| name(address.stream))
             }
-            None => None,
-        };
-        let asleep = key.and_then(|key| Some((key, self.sleepers.streams.get(&key)?)));
-        let Some((key, asleep)) = asleep else {
+        }
+    }
+
+    /// Wakes a stream for a client. Returns whether the client's message must wait for that.
+    /// Otherwise the stream is offline.
+    pub(super) fn wake(&mut self, key: u32) -> bool {
+        let Some(asleep) = self.sleepers.streams.get(&key) else {
             return false;
         };
         let id = StreamId(asleep.directory.number);
-        if self.sleepers.waking.contains_key(&id) {
-            return true;
+        if asleep.is_worth_waiting_for(self.time.now) {
+            self.begin_waking(key);
+            if let Some(waking) = self.sleepers.waking.get_mut(&id)
+                && !std::mem::replace(&mut waking.is_awaited, true)
+            {
+                self.early.add_waking_stream();
+            }
         }
-        let opening = asleep.opening(self.rng.next_u64());
+        let waking = self.sleepers.waking.get(&id);
+        waking.is_some_and(|waking| waking.is_awaited)
+    }
+
+    /// Begins to open the files of a stream, unless that has begun.
+    pub(super) fn begin_waking(&mut self, key: u32) {
+        let Some(asleep) = self.sleepers.streams.get(&key) else {
+            return;
+        };
+        let id = StreamId(asleep.directory.number);
+        if self.sleepers.waking.contains_key(&id) {
+            return;
+        }
         let waking = Waking {
             key,
-            opening,
-            failures: 0,
+            directory: Arc::clone(&asleep.directory),
+            opening: asleep.opening(self.rng.next_u64()),
+            is_awaited: false,
+            deleted: None,
         };
         self.sleepers.waking.insert(id, waking);
         self.sleepers.busy.insert(id);
-        self.early.add_waking_stream();
-        true
     }
 
     /// Does some of the work of waking.
@@ -177,64 +276,89 @@ impl Home {
             let step = waking.opening.step();
             let mut orders = Vec::new();
             waking.opening.take_orders(&mut orders);
-            let orders = orders.into_iter().map(|order| (id, order));
-            self.agenda.orders.extend(orders);
             match step {
-                Step::More => {
-                    self.sleepers.busy.insert(id);
-                }
-                Step::Waiting => {}
-                Step::Done(opened) => self.is_awake(id, Some(*opened)),
-                Step::Failed(_) => {
-                    waking.failures += 1;
-                    match self.sleepers.streams.get(&waking.key) {
-                        Some(asleep) if waking.failures < ATTEMPTS => {
-                            waking.opening = asleep.opening(self.rng.next_u64());
-                            self.sleepers.busy.insert(id);
-                        }
-                        _ => self.is_awake(id, None),
+                Step::Done(opened) => self.end_waking(id, Some(*opened)),
+                Step::Failed(_) => self.end_waking(id, None),
+                Step::More if waking.deleted.is_some() => self.end_waking(id, None),
+                Step::More | Step::Waiting => {
+                    if matches!(step, Step::More) {
+                        self.sleepers.busy.insert(id);
                     }
+                    let orders = orders.into_iter().map(|order| (id, order));
+                    self.agenda.orders.extend(orders);
                 }
             }
         }
     }
 
-    /// The files of a stream are read. Without `opened`, they cannot be.
-    fn is_awake(&mut self, id: StreamId, opened: Option<Opened>) {
-        let key = self.sleepers.waking.remove(&id).map(|waking| waking.key);
-        let asleep = key.and_then(|key| Some((key, self.sleepers.streams.remove(&key)?)));
-        let Some((key, asleep)) = asleep else {
+    /// No work on the files of a stream is out any more. Without `opened`, they are not read.
+    fn end_waking(&mut self, id: StreamId, opened: Option<Opened>) {
+        let Some(waking) = self.sleepers.waking.remove(&id) else {
             return;
         };
-        let name = self
-            .sleepers
-            .by_name
-            .iter()
-            .find(|(_, other)| **other == key);
-        let name = name.map(|(name, _)| name.clone()).unwrap_or_default();
-        self.sleepers.by_name.remove(&name);
-        self.usage.storage_changes(asleep.checkpoint.state.bytes, 0);
-        let is_damaged = opened
-            .as_ref()
-            .is_some_and(|opened| opened.report != Report::default());
-        if is_damaged {
-            let text = format!("Stream {name:?} has damaged files: stop the server and check them");
-            self.sleepers.troubles.push(text);
+        if !waking.is_awaited {
+            // The stream may have more to read, and that is no part of the start.
+            self.early.add_waking_stream();
         }
-        let stream = opened.and_then(|Opened { log, states, .. }| self.restored(log, &states));
-        match stream {
-            Some(stream) => {
-                self.add(id, stream, Some(key));
-            }
-            None => {
-                let text =
-                    format!("Stream {name:?} cannot be read, and its files stay as they are");
-                self.sleepers.troubles.push(text);
-                self.registrar.remove(&name);
-                self.interests.set_subjects(key, &[]);
+        match (waking.deleted, opened) {
+            (Some(last), _) => self.endings.add_unopened(waking.directory, last),
+            (None, None) => self.go_offline(waking.key, Outage::Unreadable),
+            (None, Some(opened)) => {
+                if let Err(outage) = self.take_in_awake(id, waking.key, opened) {
+                    self.go_offline(waking.key, outage);
+                }
             }
         }
         self.early.stream_is_ready();
+    }
+
+    /// Puts the stream that the files have in the place of the one that was asleep.
+    fn take_in_awake(&mut self, id: StreamId, key: u32, opened: Opened) -> Result<(), Outage> {
+        let Opened {
+            log,
+            states,
+            report,
+            ..
+        } = opened;
+        let stream = self.restored(log, &states).ok_or(Outage::LostConfig)?;
+        let name = stream.config().name.clone();
+        if self.sleepers.named(&name) != Some(key) && self.registrar.entry(&name).is_some() {
+            return Err(Outage::NameTaken);
+        }
+        if let Some(Asleep {
+            name: known_as,
+            sleep: Sleep::Offline(_),
+            ..
+        }) = self.take_sleeper(key)
+        {
+            // The registrar has only what was known without the files.
+            self.registrar.remove(&known_as);
+            let claimed = self.registrar.restore(Entry {
+                config: stream.config().clone(),
+                created: stream.created(),
+            });
+            debug_assert!(claimed.is_ok(), "the name is free");
+            let rest = match claimed {
+                Ok(Claimed::Shared) => ", and shares subjects with another stream",
+                _ => "",
+            };
+            self.report(&name, &format!("is online again{rest}"));
+        }
+        for lost in &report.lost {
+            let (first, last) = (lost.start(), lost.end());
+            self.report(&name, &format!("has lost messages {first} to {last}"));
+        }
+        if report != Report::default() {
+            self.report(&name, "has damaged files: stop the server and check them");
+        }
+        self.add(id, stream, Some(key));
+        Ok(())
+    }
+
+    /// Tells the operator something about a stream.
+    pub(super) fn report(&mut self, stream: &str, what: &str) {
+        let text = format!("Stream {stream:?} of account {:?} {what}", self.account);
+        self.sleepers.troubles.push(text);
     }
 
     /// Work on the files of a stream that wakes up is done. If there is no such stream, the result
@@ -268,7 +392,7 @@ impl Home {
         Some(StreamInfo {
             config,
             created,
-            state: StreamState::new(&asleep.checkpoint.state, asleep.consumers),
+            state: StreamState::new(&asleep.checkpoint()?.state, asleep.consumers),
             domain: self.server.domain.clone(),
             cluster: None,
             time: Time::since_epoch(now),
@@ -286,8 +410,9 @@ impl Home {
     ) -> Vec<ConsumerInfo> {
         let key = self.sleepers.named(stream);
         let asleep = key.and_then(|key| self.sleepers.streams.get(&key));
-        let stream = asleep.and_then(|asleep| asleep.without_messages(&self.server, time));
-        let Some((stream, Asleep { checkpoint, .. })) = stream.zip(asleep) else {
+        let checkpoint = asleep.and_then(Asleep::checkpoint);
+        let stream = checkpoint.and_then(|known| without_messages(known, &self.server, time));
+        let Some((stream, checkpoint)) = stream.zip(checkpoint) else {
             return Vec::new();
         };
         let states = checkpoint.states();

@@ -1,13 +1,14 @@
 //! Deleted streams. The client is told when no restart can bring the stream back. The memory of a
 //! large one is freed in slices. *Control path.*
 
-use super::StreamId;
+use super::{Purging, StreamId};
 use crate::base::clock::Now;
 use crate::jetstream::answers::Answers;
 use crate::jetstream::consumer::Moment;
-use crate::jetstream::store::{FileOrder, FileResult, Log, Position, Ticket};
+use crate::jetstream::store::{FileOrder, FileResult, Log, Position, StreamDirectory, Ticket};
 use crate::jetstream::stream::Consumers;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Debug, Default)]
@@ -64,6 +65,13 @@ impl Endings {
         self.changed.insert(id);
     }
 
+    /// Removes the files of a stream that has not opened them.
+    pub(super) fn add_unopened(&mut self, directory: Arc<StreamDirectory>, last: Last) {
+        let id = StreamId(directory.number);
+        // This log writes nothing, so it needs no secret.
+        self.add(id, Log::in_files(directory, 1, 0), last);
+    }
+
     /// Takes out orders for one stream. `None`: there are no more.
     pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOrder>) -> Option<StreamId> {
         let id = self.changed.pop_first()?;
@@ -107,6 +115,18 @@ impl Endings {
                 ending.log.retry();
                 self.changed.insert(id);
             }
+        }
+    }
+
+    /// How far the deletions so far are.
+    pub(super) fn progress(&self) -> Purging {
+        if !self.logs_to_free.is_empty() || !self.consumers_to_free.is_empty() {
+            return Purging::More;
+        }
+        match (self.logs.len(), self.failed.len()) {
+            (0, _) => Purging::Done,
+            (left, failed) if left > failed => Purging::Waiting,
+            _ => Purging::Failed,
         }
     }
 

@@ -6,6 +6,7 @@
 //! How to use a [`Home`]
 //! - [`Home::restore`] takes in the streams that were there before a restart, and
 //!   [`Home::restore_resting`] those whose files need not be read before a client asks for them.
+//!   [`Home::restore_offline`] takes those whose files could not be opened.
 //! - [`Home::next_interest`] names the subscriptions that it wants in its account. What they get
 //!   goes to [`Home::take`], in the order in which it comes.
 //! - [`Home::run`] does one slice of all work that is left. It is called while
@@ -30,10 +31,13 @@ mod cache;
 mod clients;
 mod early;
 mod endings;
+mod full;
 mod held;
 mod interests;
 mod limits;
 mod line;
+mod offline;
+mod purge;
 mod requests;
 mod restore;
 mod survey;
@@ -55,13 +59,18 @@ use asleep::Sleepers;
 use audit::Audits;
 use early::Early;
 use endings::{Endings, Last};
+use full::Refusals;
 use held::{Held, Usage};
 use interests::{Interests, Wanted};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub use full::Limit;
 pub use interests::{InterestChange, InterestId};
+pub use offline::{Outage, Unopened};
+pub use purge::Purging;
+pub use restore::superseded;
 pub use survey::StreamTotals;
 
 /// The number of a stream. It names the stream's directory, and no other stream ever has it.
@@ -74,6 +83,10 @@ pub enum Restored {
     Read(Box<Opened>),
     /// Its files can wait until a client asks for the stream.
     Unread(Checkpoint, Box<Resting>),
+    /// Its files could not be opened.
+    Offline(Box<Unopened>),
+    /// It stands for all streams of its account, whose directory could not be listed.
+    Unlisted,
 }
 
 /// The JetStream of one account.
@@ -100,6 +113,7 @@ pub struct Home {
     /// Answers that no stream gives.
     answers: Answers,
     api: ApiCounts,
+    refusals: Refusals,
     audits: Audits,
     agenda: Agenda,
     /// Its own work, and what it has taken out of the meters of streams.
@@ -137,6 +151,7 @@ impl Home {
                 level: API_LEVEL,
                 ..ApiCounts::default()
             },
+            refusals: Refusals::default(),
             audits: Audits::default(),
             agenda: Agenda::default(),
             meter: Meter::default(),
@@ -164,7 +179,10 @@ impl Home {
         self.time = time;
         if !self.early.is_over() {
             // Several streams can wake up side by side.
-            self.wake(id, message);
+            let sleeper = self.sleeper_for(id, message);
+            if let Some(key) = sleeper.filter(|key| !self.sleepers.is_offline(*key)) {
+                self.wake(key);
+            }
         } else if self.handle(id, message, clients) {
             return;
         }
@@ -199,11 +217,16 @@ impl Home {
         if has_stream {
             return true;
         }
-        let wakes = self.wake(id, message);
-        if !wakes && self.interests.get(id) == Some(Wanted::Acks) {
-            self.refuse(message);
+        let sleeper = self.sleeper_for(id, message);
+        if sleeper.is_some_and(|key| self.wake(key)) {
+            return false;
         }
-        !wakes
+        match (self.interests.get(id), sleeper) {
+            (Some(Wanted::Acks), _) => self.refuse(message),
+            (Some(Wanted::Messages(_)), Some(key)) => self.refuse_offline_message(key, message),
+            _ => {}
+        }
+        true
     }
 
     /// Answers a client. Without a reply subject it wants no answer.
@@ -246,6 +269,7 @@ impl Home {
             self.usage.update(held);
             self.meter.count(held.stream.log().meter.take());
         }
+        self.collect_shortages(key);
     }
 
     /// Does one slice of the work that is left.
@@ -267,6 +291,7 @@ impl Home {
                 break;
             }
         }
+        self.retry_offline();
         self.wake_some();
         self.handle_early(clients);
         self.endings.retry(time.now);
@@ -305,6 +330,7 @@ impl Home {
         }
         self.agenda.speaking.add(key);
         self.agenda.changed.add(key);
+        self.collect_shortages(key);
         self.tell_of_consumers(key, clients);
     }
 
@@ -326,7 +352,9 @@ impl Home {
         if self.early.is_due() || self.sleepers.are_busy() {
             return Now::ZERO;
         }
-        self.endings.next_time().min(self.usage.cache.next_time())
+        let retry = self.sleepers.next_retry();
+        let cache = self.usage.cache.next_time();
+        self.endings.next_time().min(cache).min(retry)
     }
 
     /// The next message for clients of the account.
@@ -394,6 +422,18 @@ impl Home {
                 .extend(orders.drain(..).map(|order| (id, order)));
         }
         self.agenda.orders.pop_front()
+    }
+
+    /// The server is about to stop: the pull requests that wait get their answer.
+    pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
+        self.time = time;
+        for key in self.by_name.values().copied().collect::<Vec<_>>() {
+            let held = self.streams.get_mut(key);
+            if let Some(held) = held.filter(|held| held.stream.consumers().len() > 0) {
+                held.stream.shut_down();
+                self.run_stream(key, clients);
+            }
+        }
     }
 
     /// The server stops: all changes are written, and the progress of consumers.

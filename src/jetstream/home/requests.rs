@@ -2,12 +2,15 @@
 //! gets.*
 
 use super::Home;
+use super::offline::OFFLINE_STATUS;
 use crate::base::budget::price;
+use crate::jetstream::account_directory::fits_a_directory;
 use crate::jetstream::advisory::{Action, Advisory};
 use crate::jetstream::api::{Call, Kind, Place};
-use crate::jetstream::config::memory_of;
+use crate::jetstream::capacity::Shortage;
+use crate::jetstream::config::{Storage, memory_of};
 use crate::jetstream::consumer::Interest;
-use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON};
+use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE};
 use crate::jetstream::registrar::{Decision, Order, Registrar, Used};
 use crate::jetstream::stream::{Publication, Request, refusal};
 
@@ -33,8 +36,14 @@ impl Home {
         }
         self.meter.count(message.payload.len() * price::JSON_BYTE);
         let stream = self.by_name.get(call.stream).copied();
-        if stream.is_none() && self.sleepers.named(call.stream).is_some() {
-            return false;
+        let mut offline = None;
+        if stream.is_none() {
+            let sleeper = self.sleepers.named(call.stream);
+            // A deletion needs no open files.
+            if call.kind != Kind::StreamDelete && sleeper.is_some_and(|key| self.wake(key)) {
+                return false;
+            }
+            offline = self.offline_error(&call);
         }
         let ticket = self.begin_audit(&call, message, clients);
         let request = Request {
@@ -48,8 +57,12 @@ impl Home {
             self.usage.assets.settle();
         }
         let errors_before = self.api.errors;
-        match (call.place(), stream) {
-            (Place::Home, Some(key)) => {
+        match (call.place(), stream, offline) {
+            (_, _, Some(_)) if call.is_of_asset() => {
+                self.answer(request.reply, OFFLINE_STATUS, b"")
+            }
+            (_, _, Some(error)) => self.refuse_request(&request, error),
+            (Place::Home, Some(key), None) => {
                 let has_responder = self.request_to_stream(key, &request, clients);
                 if !has_responder {
                     self.refuse(message);
@@ -120,7 +133,7 @@ impl Home {
             Decision::Refuse(error) => return self.refuse_request(request, error),
             Decision::List { page, names } => {
                 let infos = names.iter().filter_map(|name| self.stream_info(name, now));
-                Registrar::list(call, page, infos.collect())
+                self.registrar.list(call, page, infos.collect())
             }
             Decision::AccountInfo => {
                 let [memory, storage] = self.usage.bytes();
@@ -152,7 +165,15 @@ impl Home {
                 if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
             {
                 self.registrar.remove(&entry.config.name);
+                self.note_shortage(Shortage::Assets, entry.config.storage, 1);
                 return self.refuse_request(request, INSUFFICIENT_RESOURCES);
+            }
+            Order::Create(entry)
+                if entry.config.storage == Storage::File && !fits_a_directory(&self.account) =>
+            {
+                self.registrar.remove(&entry.config.name);
+                let why = "error creating store for stream: the name of the account is too long";
+                return self.refuse_request(request, STREAM_CREATE.with(why));
             }
             Order::Create(entry) => Some(self.create(*entry)),
             Order::Show(name) => return self.show(request, &name),

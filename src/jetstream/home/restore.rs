@@ -2,15 +2,54 @@
 
 use super::endings::Last;
 use super::held::Held;
-use super::{Home, StreamId};
+use super::{Home, Restored, StreamId};
 use crate::jetstream::config::Storage;
 use crate::jetstream::consumer::{Moment, Status};
 use crate::jetstream::registrar::{Claimed, Entry};
 use crate::jetstream::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
 use crate::jetstream::stream::Stream;
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+
+/// Finds the directories of a store that must give way to another one of the same stream, and
+/// returns their places in `found`. The stream that was created last keeps the name.
+///
+/// A crash between a deletion and its work on the files leaves such a directory, but so does a
+/// backup that is copied back. So the caller sets them aside, and does not remove them.
+pub fn superseded<'a>(
+    found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
+) -> BTreeSet<usize> {
+    let mut ranked = Vec::new();
+    for (place, (directory, restored)) in found.enumerate() {
+        let known = |entry: &Entry| (entry.config.name.clone(), entry.created);
+        let known = match restored {
+            Restored::Read(opened) => match Entry::read(&opened.states) {
+                Some(entry) => Some(known(&entry)),
+                // Its creation was not finished, so it wants no name.
+                None => continue,
+            },
+            Restored::Unread(_, resting) => Some((resting.config.name.clone(), resting.created)),
+            Restored::Offline(unopened) => unopened.entry.as_ref().map(known),
+            Restored::Unlisted => continue,
+        };
+        let (name, created) = known.unzip();
+        let name = name.unwrap_or_else(|| directory.stream.clone());
+        // A copy under another name gives way to its original.
+        let rank = Reverse((created, name == directory.stream));
+        ranked.push((rank, &directory.account, name, directory.number, place));
+    }
+    ranked.sort_unstable();
+    let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
+    let mut superseded = BTreeSet::new();
+    for (_, account, name, number, place) in ranked {
+        if !names.insert((account, name)) || !numbers.insert((account, number)) {
+            superseded.insert(place);
+        }
+    }
+    superseded
+}
 
 impl Home {
     /// Takes in a stream that was there before a restart.
@@ -37,18 +76,6 @@ impl Home {
             config: stream.config().clone(),
             created: stream.created(),
         };
-        let existing = self.by_name.get(&entry.config.name).copied();
-        let existing = existing.and_then(|key| self.streams.get(key));
-        if let Some(existing) = existing {
-            // The older one was deleted, and the server has ended before its files were gone.
-            if existing.stream.created().nanos() >= entry.created.nanos() {
-                let (log, ..) = stream.end();
-                self.endings.add(id, log, Last::default());
-                return Ok(Claimed::Alone);
-            }
-            self.registrar.remove(&entry.config.name);
-            self.delete(&entry.config.name, b"", Vec::new());
-        }
         let claimed = self.registrar.restore(entry)?;
         self.add(id, stream, None);
         Ok(claimed)
@@ -113,6 +140,14 @@ impl Home {
 
     /// Ends a stream. `answer` is for the client that has deleted it.
     pub(super) fn delete(&mut self, name: &str, to: &[u8], answer: Vec<u8>) {
+        if let Some(key) = self.sleepers.named(name) {
+            let last = Last {
+                to: to.into(),
+                answer,
+                ..Last::default()
+            };
+            return self.delete_sleeper(key, last);
+        }
         let key = self.by_name.remove(name);
         let held = key.and_then(|key| self.streams.remove(key));
         let (Some(key), Some(held)) = (key, held) else {

@@ -1,6 +1,6 @@
 //! What the monitor shows of an account: its streams and consumers, some at a time. *Control path.*
 
-use super::Home;
+use super::{Home, Limit};
 use crate::jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use crate::jetstream::consumer::Moment;
 use std::ops::Bound;
@@ -24,6 +24,10 @@ pub struct StreamTotals {
     pub index_bytes: u64,
     /// Memory that streams and consumers themselves take.
     pub asset_bytes: u64,
+    /// Streams whose files cannot be opened.
+    pub offline: u64,
+    /// Refusals since the start, in the order of [`Limit::ALL`].
+    pub refused_at_limit: [u64; Limit::ALL.len()],
 }
 
 impl StreamTotals {
@@ -39,6 +43,10 @@ impl StreamTotals {
         self.cache_hits += other.cache_hits;
         self.index_bytes += other.index_bytes;
         self.asset_bytes += other.asset_bytes;
+        self.offline += other.offline;
+        for (sum, count) in self.refused_at_limit.iter_mut().zip(other.refused_at_limit) {
+            *sum += count;
+        }
     }
 }
 
@@ -59,6 +67,8 @@ impl Home {
             cache_hits: self.usage.cache.hits(),
             index_bytes: self.usage.index.bytes(),
             asset_bytes: self.usage.assets.bytes(),
+            offline: self.registrar.offline().len() as u64,
+            refused_at_limit: self.refusals.counts,
         }
     }
 

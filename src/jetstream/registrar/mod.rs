@@ -10,14 +10,15 @@ mod claims;
 
 use super::api::{
     self, AccountInfo, AccountStats, ApiCounts, Call, Kind, List, NamesRequest, Page, Server,
-    StreamInfo, Success, needs_higher_level,
+    StreamInfo, StreamList, Success, needs_higher_level,
 };
 use super::capacity::Capacity;
 use super::config::{self, AccountLimits, Storage, StreamConfig};
 use super::errors::{self, ApiError};
 use super::json::{self, Time};
 use super::patterns::Comparison;
-use super::stream::Request;
+use super::store::SavedState;
+use super::stream::{Request, Resting};
 use crate::base::budget::{Meter, price};
 use claims::Claims;
 use serde::de::DeserializeOwned;
@@ -34,6 +35,8 @@ const STREAMS_SHOWN: usize = 256;
 pub struct Registrar {
     limits: AccountLimits,
     streams: BTreeMap<String, Entry>,
+    /// Those of them whose files cannot be opened, each with the reason.
+    offline: BTreeMap<String, &'static str>,
     claims: Claims,
     /// What the streams have reserved.
     reserved: Reserved,
@@ -48,6 +51,15 @@ pub struct Registrar {
 pub struct Entry {
     pub config: StreamConfig,
     pub created: Time,
+}
+
+impl Entry {
+    /// The stream that the states of a log describe. `None` if they have no configuration that can
+    /// be read.
+    pub fn read(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Entry> {
+        let (config, created) = Resting::config_in(states)?;
+        Some(Entry { config, created })
+    }
 }
 
 /// Whose subjects a stream has after a restart.
@@ -123,6 +135,21 @@ impl Registrar {
 
     pub fn entry(&self, name: &str) -> Option<&Entry> {
         self.streams.get(name)
+    }
+
+    pub fn first_name(&self) -> Option<&str> {
+        self.streams.keys().next().map(String::as_str)
+    }
+
+    /// Notes why the files of a stream cannot be opened. That holds until the stream is removed.
+    pub fn set_offline(&mut self, name: &str, why: &'static str) {
+        debug_assert!(self.streams.contains_key(name));
+        self.offline.insert(name.to_owned(), why);
+    }
+
+    /// The streams whose files cannot be opened, each with the reason.
+    pub fn offline(&self) -> &BTreeMap<String, &'static str> {
+        &self.offline
     }
 
     /// Changes the limits for new streams and updates.
@@ -261,6 +288,7 @@ impl Registrar {
     /// Forgets a stream: it is deleted, or its home could not create it. Returns whether there was
     /// one.
     pub fn remove(&mut self, name: &str) -> bool {
+        self.offline.remove(name);
         let removed = self.streams.remove(name);
         if let Some(entry) = &removed {
             self.claims.remove(&entry.config.subjects);
@@ -275,7 +303,7 @@ impl Registrar {
     }
 
     fn names(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
-        let (page, names) = self.select(request, server, NAMES_SHOWN)?;
+        let (page, names) = self.select(request, server, NAMES_SHOWN, |_| true)?;
         let list = List {
             page,
             streams: Some(names).filter(|names| !names.is_empty()),
@@ -284,7 +312,9 @@ impl Registrar {
     }
 
     fn page(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
-        let (page, mut names) = self.select(request, server, STREAMS_SHOWN)?;
+        // Clients page by the number of streams that they have got, so the total has no others.
+        let is_online = |name: &str| !self.offline.contains_key(name);
+        let (page, mut names) = self.select(request, server, STREAMS_SHOWN, is_online)?;
         let configs = names.iter().filter_map(|name| self.streams.get(name));
         let count = api::fitting(configs.map(|entry| shown_bytes(&entry.config)));
         names.truncate(count);
@@ -293,9 +323,18 @@ impl Registrar {
     }
 
     /// The answer to a list request, from what the homes of its streams know.
-    pub fn list(call: &Call<'_>, page: Page, streams: Vec<StreamInfo>) -> Vec<u8> {
-        let streams = Some(streams);
-        api::answer(call.answer, Ok(List { page, streams }))
+    pub fn list(&self, call: &Call<'_>, page: Page, streams: Vec<StreamInfo>) -> Vec<u8> {
+        let offline = self.offline.iter().take(NAMES_SHOWN);
+        let offline: BTreeMap<_, _> = offline.map(|(name, why)| (name.clone(), *why)).collect();
+        let list = StreamList {
+            list: List {
+                page,
+                streams: Some(streams),
+            },
+            missing: offline.keys().cloned().collect(),
+            offline,
+        };
+        api::answer(call.answer, Ok(list))
     }
 
     /// The streams that a request asks for, by name.
@@ -304,6 +343,7 @@ impl Registrar {
         request: &Request<'_>,
         server: &Server,
         limit: usize,
+        is_listed: impl Fn(&str) -> bool,
     ) -> Result<(Page, Vec<String>), ApiError> {
         let mut options = NamesRequest::default();
         if json::has_options(request.body) {
@@ -315,7 +355,10 @@ impl Registrar {
             self.meter.count(subjects.len() * price::NODE);
             subject.is_empty() || subjects.any(|own| config::overlap(own, subject))
         };
-        let all = self.streams.iter().filter(|(_, entry)| is_asked_for(entry));
+        let all = self
+            .streams
+            .iter()
+            .filter(|(name, entry)| is_listed(name) && is_asked_for(entry));
         let names: Vec<&String> = all.map(|(name, _)| name).collect();
         let offset = usize::try_from(options.offset)
             .unwrap_or(0)

@@ -20,7 +20,7 @@ impl Resting {
     /// has something to do: it waits for acks, pushes, or ends when no client uses it. Or if only
     /// the messages can tell how many a consumer has left.
     pub fn read(state: &LogState, states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Resting> {
-        let Created { config, created } = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
+        let (config, created) = Resting::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
         if !is_empty && have_times {
@@ -48,6 +48,12 @@ impl Resting {
             created,
             consumers,
         })
+    }
+
+    /// The configuration of any stream among the states of its log, and when it was created.
+    pub fn config_in(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<(StreamConfig, Time)> {
+        let Created { config, created } = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
+        Some((config, created))
     }
 
     /// The messages that a consumer of such a stream has left.

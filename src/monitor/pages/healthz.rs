@@ -1,6 +1,6 @@
 //! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
-//! can write.
+//! are online and can write.
 
 use crate::base::go_text::go_quote;
 use crate::base::log::{Level, Record};
@@ -45,11 +45,19 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
     } else {
         let failure = readiness(context).await;
         match failure.or_else(|| mesh(context).filter(|_| with_mesh)) {
-            None if !enabled_only && !server_only => streams(context, query).await?,
+            None if !enabled_only && !server_only => {
+                let names = ["account", "stream", "consumer"].map(|name| query.text(name));
+                streams(context, names).await?
+            }
             failure => failure,
         }
     };
     Ok(verdict(context, failure, with_details))
+}
+
+/// Whether the page finds no fault with the streams. This logs nothing.
+pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
+    Ok(streams(context, [""; 3]).await?.is_none())
 }
 
 /// Why a check has failed.
@@ -142,16 +150,27 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 
+/// A stream is offline. Without a name, all streams of the account are.
+fn offline(account: &str, stream: &str, why: &str) -> Failure {
+    let [of_account, of_stream] = [account, stream].map(go_quote);
+    let (kind, subject) = match stream {
+        "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
+        _ => ("STREAM", format!("JetStream stream {of_stream}")),
+    };
+    let text = format!("{subject} on account {of_account} is offline: {why}");
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Failure::of_jetstream(code, kind, text, &[account, stream])
+}
+
 /// Whether there are all streams, or the account, stream or consumer that the client names. Without
 /// JetStream there is nothing to check.
-async fn streams(context: &MonitorContext, query: &Query) -> Result<Option<Failure>, Refusal> {
+async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Failure>, Refusal> {
     if context.server_state.options.jetstream.is_none() {
         return Ok(None);
     }
     if let Some(failure) = disk(context) {
         return Ok(Some(failure));
     }
-    let names = ["account", "stream", "consumer"].map(|name| query.text(name));
     let [account, stream, consumer] = names;
     let scan = context.surveyor.scan().await?;
     let mut accounts = scan.streams().await?;
@@ -164,6 +183,18 @@ async fn streams(context: &MonitorContext, query: &Query) -> Result<Option<Failu
         );
         let code = StatusCode::SERVICE_UNAVAILABLE;
         return Ok(Some(Failure::of_jetstream(code, "ACCOUNT", text, &[name])));
+    }
+    for (id, found) in accounts
+        .iter()
+        .filter(|(_, found)| !found.offline.is_empty())
+    {
+        let name = context.account_name(*id);
+        let is_asked_for = |own: &str| stream.is_empty() || own.is_empty() || own == stream;
+        if (account.is_empty() || account == name)
+            && let Some((own, why)) = found.offline.iter().find(|(own, _)| is_asked_for(own))
+        {
+            return Ok(Some(offline(name, own, why)));
+        }
     }
     if account.is_empty() {
         return Ok(None);

@@ -47,12 +47,16 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let links = context.links().await?;
     exporter.add_page("routez", &Routez::new(context, &links));
     exporter.add_connections(&sums);
+    let with_jetstream = context.accounts().map(|(_, account)| account);
+    let with_jetstream = with_jetstream.filter(|account| context.has_jetstream(account));
     exporter.add_accounts(
         &Accstatz::new(context, &accounts, true),
         context.system_account(),
+        &with_jetstream.map(|account| &*account.name).collect(),
     );
     exporter.add_leafs();
-    exporter.add_health(!totals.in_lame_duck);
+    let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
+    exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
     let streams = Jsz::new(context, &Wanted::everything()).await?;
     jetstream::add(&mut families, &context.server_state.info, &streams);
     own::add(
@@ -76,6 +80,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         let totals = context.surveyor.scan().await?.stream_totals().await?;
         let options = context.server_state.options.jetstream.as_ref();
         own::add_memory(&mut families, server_id, &totals, options);
+        own::add_troubles(&mut families, server_id, &totals);
     }
     for one in &slow {
         own::add_slow_consumer(&mut families, context.account_name(one.account), one);

@@ -1,13 +1,17 @@
 //! Streams and consumers of all accounts.
 
-use super::Scan;
+use super::{Scan, Surveyor, receive};
 use crate::base::ids::{AccountId, ShardId};
 use crate::base::limits::SURVEYED_CONSUMERS;
 use crate::jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
-use crate::jetstream::home::StreamTotals;
+use crate::jetstream::home::{Purging, StreamTotals};
 use crate::monitor::reply::Refusal;
+use crate::runtime::directive::Directive;
+use crate::shard::home_of;
 use crate::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::oneshot;
 
 /// The streams of one account, by name.
 #[derive(Debug)]
@@ -18,7 +22,23 @@ pub(in crate::monitor) struct StreamsOfAccount {
     pub(in crate::monitor) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub(in crate::monitor) is_restoring: bool,
+    /// The first streams that are offline, each with the reason. The empty name stands for all.
+    pub(in crate::monitor) offline: Vec<(String, &'static str)>,
     pub(in crate::monitor) streams: Vec<StreamInfo>,
+}
+
+impl Surveyor {
+    /// Has the shard of an account do the next step of deleting all its streams.
+    pub(in crate::monitor) async fn purge_some(
+        &self,
+        account: Arc<str>,
+    ) -> Result<Purging, Refusal> {
+        let shard = home_of(&account, self.shards().count());
+        let (sender, receiver) = oneshot::channel();
+        self.send_directive(shard, Directive::PurgeAccount(account, sender))
+            .await?;
+        receive(shard, receiver).await
+    }
 }
 
 impl Scan<'_> {
@@ -59,6 +79,7 @@ impl Scan<'_> {
                         shard,
                         requests: found.requests,
                         is_restoring: found.is_restoring,
+                        offline: found.offline,
                         streams: Vec::new(),
                     });
                     of_account.streams.extend(found.streams);

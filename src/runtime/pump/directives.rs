@@ -9,8 +9,9 @@ use crate::runtime::acceptor::Acceptor;
 use crate::runtime::directive::{Directive, Reload, Report};
 use crate::shard::moving::Moves;
 use crate::shard::{Routes, Streams};
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
 
 /// Directives that one turn follows.
 const DIRECTIVES_MAX: usize = 16;
@@ -25,6 +26,8 @@ pub(super) struct Mailbox {
     reloads_owed: u32,
     /// The supervisor does not know yet that the listeners are closed.
     owes_closed_doors: bool,
+    /// The supervisor waits until this is dropped: [`Directive::StopStreams`].
+    stopping_streams: Option<Sender<Infallible>>,
 }
 
 impl Mailbox {
@@ -34,6 +37,7 @@ impl Mailbox {
             has_more: false,
             reloads_owed: 0,
             owes_closed_doors: false,
+            stopping_streams: None,
         }
     }
 
@@ -107,6 +111,14 @@ impl Pump {
             }
             Directive::SignOfLife => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
+            Directive::PurgeAccount(account, reply) => {
+                // The request may have been given up.
+                let _ = reply.send(Streams::of(shard).purge_some(&account));
+            }
+            Directive::StopStreams(sender) => {
+                Streams::of(shard).shut_down();
+                self.mailbox.stopping_streams = Some(sender);
+            }
             Directive::ShutDown => {
                 self.io.is_stopping = true;
                 // What other shards have pushed before is for the clients that are closed now, too:
@@ -142,6 +154,9 @@ impl Pump {
         // A reload is done once the other shards can know everything that follows from it.
         let shard = &self.io.shard;
         let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
+        if self.mailbox.stopping_streams.is_some() && !shard.has_open_parcels() {
+            self.mailbox.stopping_streams = None;
+        }
         if self.mailbox.reloads_owed > 0 && shard.may_send() && !is_waiting() {
             for _ in 0..std::mem::take(&mut self.mailbox.reloads_owed) {
                 self.report(Report::Reloaded);

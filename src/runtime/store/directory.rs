@@ -8,27 +8,29 @@
 //!
 //! The directory and its files are for the user of the server only.
 
+use super::accounts::AccountDirectories;
 use super::names;
+use super::removal::{self, DELETED, DELETED_FILE};
 use crate::jetstream::store::{FileNumber, StreamDirectory};
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// What the format file has: the version is at the end.
-const FORMAT: &str = "trunkline store 1\n";
+const FORMAT: &str = "trunkline store 2\n";
+/// Earlier formats that this version reads. A start makes them the present one.
+const EARLIER_FORMATS: [&str; 1] = ["trunkline store 1\n"];
 const FORMAT_FILE: &str = "trunkline";
 
 /// The file with the checkpoint of a stream.
 pub(super) const CHECKPOINT: &str = "checkpoint";
 
-/// The end of the name of a stream's directory that is being removed.
-const DELETED: &str = ".deleted";
-
 /// The directory of the store, locked.
 #[derive(Debug)]
 pub struct StoreDirectory {
     path: PathBuf,
+    accounts: AccountDirectories,
     /// The lock ends when it is dropped.
     _lock: File,
 }
@@ -64,9 +66,22 @@ impl StoreDirectory {
         let shown = path.display();
         let failed =
             |error: io::Error| format!("Could not use the store directory {shown}: {error}");
-        create_directories(&path).map_err(failed)?;
         let format_file = path.join(FORMAT_FILE);
-        if !format_file.try_exists().map_err(failed)? && is_of_nats_server(&path).map_err(failed)? {
+        let is_new = !format_file.try_exists().map_err(failed)?;
+        if is_new && is_store(parent) {
+            return Err(format!(
+                "The store_dir {} has the files of a store itself. They belong into {shown}: move \
+                 them there",
+                parent.display()
+            ));
+        }
+        // The operator may have named the directory that nats-server shows, or the one above it.
+        let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
+        if !is_in_parent {
+            create_directories(&path).map_err(failed)?;
+        }
+        if is_in_parent || is_new && is_of_nats_server(&path).map_err(failed)? {
+            let shown = if is_in_parent { parent } else { &path }.display();
             return Err(format!(
                 "The store directory {shown} was written by nats-server, and Trunkline cannot read \
                  its files. Use another directory. To take the data along, let clients copy it \
@@ -89,13 +104,25 @@ impl StoreDirectory {
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
         let format = read_format(&mut file).map_err(failed)?;
-        // Without a whole line, the first start has not come to its end.
-        if !format.ends_with('\n') {
-            write_format(&path, &mut file).map_err(failed)?;
-        } else if format != FORMAT {
+        if is_unfinished(&format) {
+            // While the format is unfinished, each start does this again.
+            sync_ancestors(&path).map_err(failed)?;
+        } else if !is_known(&format) {
             return Err(other_format(&path, &format));
         }
-        Ok(StoreDirectory { path, _lock: file })
+        if format != FORMAT {
+            file.write_all_at(FORMAT.as_bytes(), 0).map_err(failed)?;
+            file.sync_all().map_err(failed)?;
+        }
+        StoreDirectory::locked(&path, file).map_err(failed)
+    }
+
+    fn locked(path: &Path, lock: File) -> io::Result<StoreDirectory> {
+        Ok(StoreDirectory {
+            path: path.to_owned(),
+            accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
+            _lock: lock,
+        })
     }
 
     /// Opens the store in `parent` to look at it. Nothing is created or changed.
@@ -110,7 +137,8 @@ impl StoreDirectory {
             _ => format!("{shown} cannot be read: {error}"),
         };
         let mut file = File::open(path.join(FORMAT_FILE)).map_err(failed)?;
-        match file.try_lock() {
+        // NFS gives an exclusive lock only for a file that is open for writing.
+        match file.try_lock_shared() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(format!("A server uses {shown}: stop it first"));
@@ -118,10 +146,10 @@ impl StoreDirectory {
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
         let format = read_format(&mut file).map_err(failed)?;
-        if format != FORMAT && format.ends_with('\n') {
+        if !is_known(&format) && !is_unfinished(&format) {
             return Err(other_format(&path, &format));
         }
-        Ok(StoreDirectory { path, _lock: file })
+        StoreDirectory::locked(&path, file).map_err(failed)
     }
 
     pub fn path(&self) -> &Path {
@@ -130,7 +158,7 @@ impl StoreDirectory {
 
     /// The directory of a stream.
     pub(super) fn of(&self, directory: &StreamDirectory) -> PathBuf {
-        let account = self.path.join(names::of_account(&directory.account));
+        let account = self.accounts.of(&self.path, &directory.account);
         account.join("streams").join(names::of_stream(directory))
     }
 
@@ -148,19 +176,7 @@ impl StoreDirectory {
 
     /// Removes a stream.
     pub(super) fn remove(&self, stream: &Path) -> io::Result<()> {
-        let mut deleted = stream.as_os_str().to_owned();
-        deleted.push(DELETED);
-        match fs::rename(stream, &deleted) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(error),
-        }
-        if let Some(parent) = stream.parent() {
-            File::open(parent)?.sync_all()?;
-        }
-        // The next start removes what is left.
-        let _ = fs::remove_dir_all(deleted);
-        Ok(())
+        removal::remove(stream)
     }
 
     /// Lists the streams that are there.
@@ -170,33 +186,71 @@ impl StoreDirectory {
             if name == FORMAT_FILE {
                 continue;
             }
-            let streams = path.join("streams");
-            let account = names::account(&name).filter(|_| streams.is_dir());
-            let Some(account) = account else {
+            let account = names::account(&name).map(|(account, _)| account);
+            let account = account.filter(|_| may_have_streams(&name, &path));
+            let is_own = |account: &String| self.accounts.of(&self.path, account) == path;
+            let Some(account) = account.filter(is_own) else {
                 all.foreign.push(path);
                 continue;
             };
-            let listed = fs::read_dir(&streams).and_then(entries);
-            let listed = listed.unwrap_or_else(|error| {
-                all.unreadable.push((streams, error));
-                Vec::new()
-            });
-            for (name, path) in listed {
-                let deleted = name.strip_suffix(DELETED);
-                if deleted.is_some_and(|name| names::stream(&account, name).is_some()) {
-                    all.deleted.push(path);
-                } else if let Some(directory) = names::stream(&account, &name) {
-                    match find_files(directory, &path) {
-                        Ok(found) => all.streams.push(found),
-                        Err(error) => all.unreadable.push((path, error)),
-                    }
-                } else {
-                    all.foreign.push(path);
-                }
+            let streams = path.join("streams");
+            match fs::read_dir(&streams).and_then(entries) {
+                Ok(listed) => all.add_streams(&account, listed),
+                Err(error) => all.unreadable.push((streams, error)),
             }
         }
         Ok(all)
     }
+
+    /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
+    pub(super) fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
+        let mut parts = path.strip_prefix(&self.path).ok()?.iter();
+        let (account, _) = names::account(parts.next()?.to_str()?)?;
+        let stream = parts.nth(1).and_then(|name| name.to_str());
+        let stream = stream.and_then(|name| names::stream(&account, name));
+        Some((account, stream))
+    }
+}
+
+impl Listed {
+    /// Adds what is in the directory `streams` of an account.
+    fn add_streams(&mut self, account: &str, entries: Vec<(String, PathBuf)>) {
+        for (name, path) in entries {
+            let deleted = name.strip_suffix(DELETED);
+            if deleted.is_some_and(|name| names::stream(account, name).is_some()) {
+                self.deleted.push(path);
+            } else if let Some(directory) = names::stream(account, &name) {
+                match find_files(directory, &path) {
+                    Ok(found) if found.others.contains(&path.join(DELETED_FILE)) => {
+                        self.deleted.push(path);
+                    }
+                    Ok(found) => self.streams.push(found),
+                    Err(error) => self.unreadable.push((path, error)),
+                }
+            } else {
+                self.foreign.push(path);
+            }
+        }
+    }
+}
+
+/// Whether an entry of the store has a directory `streams`, or does not let the server find out.
+fn may_have_streams(name: &str, path: &Path) -> bool {
+    match fs::symlink_metadata(path.join("streams")).map_err(|error| error.kind()) {
+        Ok(_) => true,
+        Err(ErrorKind::NotADirectory) => false,
+        // A link may lead to a volume that is not mounted.
+        Err(ErrorKind::NotFound) => path.is_symlink() && !path.exists(),
+        // Only root may look into this one.
+        Err(_) => name != "lost+found",
+    }
+}
+
+/// Whether the directory has the format file of a store.
+pub fn is_store(directory: &Path) -> bool {
+    let path = directory.join(FORMAT_FILE);
+    let read = || read_format(&mut File::open(&path)?);
+    path.is_file() && read().is_ok_and(|format| format.starts_with("trunkline store "))
 }
 
 /// Looks for the files of a stream's log.
@@ -226,15 +280,14 @@ pub(super) fn segments_in(path: &Path) -> io::Result<Vec<(FileNumber, u64)>> {
         .collect()
 }
 
-/// Names and paths of what is in a directory. Names that are no text are left out: they are not of
-/// this store.
+/// Names and paths of what is in a directory. A name that is no text is empty: it is not of this
+/// store.
 fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
     let mut entries = Vec::new();
     for entry in listed {
         let entry = entry?;
-        if let Ok(name) = entry.file_name().into_string() {
-            entries.push((name, entry.path()));
-        }
+        let name = entry.file_name().into_string().unwrap_or_default();
+        entries.push((name, entry.path()));
     }
     Ok(entries)
 }
@@ -250,23 +303,41 @@ fn read_format(file: &mut File) -> io::Result<String> {
     Ok(format)
 }
 
+fn is_known(format: &str) -> bool {
+    format == FORMAT || EARLIER_FORMATS.contains(&format)
+}
+
+/// Whether a first start has ended before it had written the whole format.
+fn is_unfinished(format: &str) -> bool {
+    let written = format.trim_end_matches('\0');
+    let mut formats = EARLIER_FORMATS.iter().chain([&FORMAT]);
+    !is_known(format) && formats.any(|whole| whole.starts_with(written))
+}
+
 fn other_format(store: &Path, format: &str) -> String {
     format!(
-        "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} only",
+        "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} and earlier ones only",
         store.display(),
         format.trim_end(),
         FORMAT.trim_end()
     )
 }
 
-/// Writes the format file of a new store, and makes it durable.
-fn write_format(store: &Path, file: &mut File) -> io::Result<()> {
-    use std::os::unix::fs::FileExt;
-    file.write_all_at(FORMAT.as_bytes(), 0)?;
-    file.flush()?;
-    file.sync_all()?;
-    for directory in store.ancestors().take(2) {
-        File::open(directory)?.sync_all()?;
+/// Makes the names in a new store durable, and those that lead to it: any directory above it on its
+/// file system may be new, too.
+fn sync_ancestors(store: &Path) -> io::Result<()> {
+    let store = fs::canonicalize(store)?;
+    let device = fs::metadata(&store)?.dev();
+    for directory in store.ancestors() {
+        let opened = match File::open(directory) {
+            // The server has not created a directory that it may not read.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
+            opened => opened?,
+        };
+        if opened.metadata()?.dev() != device {
+            break;
+        }
+        opened.sync_all()?;
     }
     Ok(())
 }
@@ -337,9 +408,17 @@ pub(super) mod tests {
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
         let format = scratch.0.join("jetstream").join(FORMAT_FILE);
-        fs::write(&format, "trunkline store 2\n").unwrap();
-        let refused = StoreDirectory::open(&scratch.0).unwrap_err();
-        assert!(refused.contains("\"trunkline store 2\""), "{refused}");
+        for unknown in ["trunkline store 3\n", "something else"] {
+            fs::write(&format, unknown).unwrap();
+            let refused = StoreDirectory::open(&scratch.0).unwrap_err();
+            assert!(refused.contains(unknown.trim_end()), "{refused}");
+            assert_eq!(fs::read_to_string(&format).unwrap(), unknown);
+        }
+        fs::write(&format, EARLIER_FORMATS[0]).unwrap();
+        drop(StoreDirectory::inspect(&scratch.0).expect("an earlier format"));
+        assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMATS[0]);
+        drop(StoreDirectory::open(&scratch.0).expect("an earlier format"));
+        assert_eq!(fs::read_to_string(&format).unwrap(), FORMAT);
         // The first start was killed while it wrote the file.
         fs::write(&format, "trunkl").unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it has no format yet"));

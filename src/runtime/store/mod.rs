@@ -5,6 +5,8 @@
 //! |---|---|
 //! | [`directory`] | the store's directory: lock, format, and which streams are there |
 //! | `names` | names of accounts and streams as names of directories |
+//! | `accounts` | which directory each account has |
+//! | `removal` | removes the directory of a stream, or sets it aside |
 //! | `work` | does orders |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
@@ -13,6 +15,7 @@
 //! | [`check`] | verifies a store, without a server |
 //! | [`measure`] | what the disk can do |
 
+mod accounts;
 pub mod check;
 pub mod directory;
 pub mod faults;
@@ -20,6 +23,7 @@ pub mod figures;
 pub mod measure;
 mod names;
 pub mod recovery;
+mod removal;
 mod unsynced;
 mod work;
 pub mod workers;

@@ -1,38 +1,38 @@
 //! Names of accounts and streams as names of directories. Accounts and streams have any names that
 //! clients and operators choose, so a name may contain what a path must not.
 
+use crate::jetstream::account_directory::directory_name;
 use crate::jetstream::store::StreamDirectory;
-use std::fmt::Write;
 
 /// Bytes of a stream's name that its directory shows. The configuration in its log has the whole
 /// name, and the number makes the directory's name unique.
 const STREAM_BYTES_MAX: usize = 200;
 
-/// The name of an account's directory: the account's name, with `%` and two digits for bytes that
-/// a path cannot have.
-pub(super) fn of_account(account: &str) -> String {
-    let mut name = String::new();
-    for (at, char) in account.char_indices() {
-        let is_hidden = at == 0 && char == '.';
-        if is_hidden || matches!(char, '/' | '%' | '\0'..='\x1f' | '\x7f') {
-            let _ = write!(name, "%{:02X}", u32::from(char));
-        } else {
-            name.push(char);
-        }
+/// Stands between the name of an account and a number. No escaped name has it.
+const VARIANT: &str = "%%";
+
+/// A name for an account's directory. Variant 0 is the usual one, and the others end in `%%` and
+/// their number: they are for accounts whose usual name is taken.
+pub(super) fn of_account(account: &str, variant: u32) -> String {
+    match variant {
+        0 => directory_name(account),
+        _ => format!("{}{VARIANT}{variant}", directory_name(account)),
     }
-    name
 }
 
-/// The account whose directory has this name. `None` if [`of_account`] does not make such names.
-pub(super) fn account(name: &str) -> Option<String> {
-    let mut parts = name.split('%');
+/// The account whose directory has this name, and the variant. `None` if [`of_account`] does not
+/// make such names.
+pub(super) fn account(name: &str) -> Option<(String, u32)> {
+    let (escaped, variant) = name.split_once(VARIANT).unwrap_or((name, "0"));
+    let variant = variant.parse().ok()?;
+    let mut parts = escaped.split('%');
     let mut account = parts.next()?.to_owned();
     for part in parts {
         let (digits, rest) = part.split_at_checked(2)?;
         account.push(char::from(u8::from_str_radix(digits, 16).ok()?));
         account.push_str(rest);
     }
-    (!name.is_empty() && of_account(&account) == name).then_some(account)
+    (!account.is_empty() && of_account(&account, variant) == name).then_some((account, variant))
 }
 
 /// The name of a stream's directory: `NAME.NUMBER`.
@@ -73,20 +73,31 @@ mod tests {
             ("a.b 100%\n", "a.b 100%25%0A"),
             ("Zürich", "Zürich"),
         ] {
-            assert_eq!(of_account(name), directory);
-            assert_eq!(account(directory).as_deref(), Some(name));
+            assert_eq!(of_account(name, 0), directory);
+            assert_eq!(account(directory), Some((name.to_owned(), 0)));
         }
-        for other in ["", ".", "..", "lost+found%", "%2e.", "%41", "a%2", "%zz"] {
+        for other in [
+            "",
+            ".",
+            "..",
+            "lost+found%",
+            "%2e.",
+            "%41",
+            "a%2",
+            "%zz",
+            "a%%0",
+            "%%1",
+        ] {
             assert_eq!(account(other), None, "{other}");
         }
     }
 
     proptest! {
         #[test]
-        fn an_account_comes_back(name in ".{1,40}") {
-            let directory = of_account(&name);
+        fn an_account_comes_back(name in ".{1,40}", variant in 0..3_u32) {
+            let directory = of_account(&name, variant);
             prop_assert!(!directory.contains('/') && !directory.starts_with('.'));
-            prop_assert_eq!(account(&directory), Some(name));
+            prop_assert_eq!(account(&directory), Some((name, variant)));
         }
 
         #[test]

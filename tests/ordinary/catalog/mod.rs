@@ -1,1 +1,4 @@
 //! The streams of a server over starts, reloads and limits.
+
+mod offline;
+mod tools;

@@ -5,8 +5,10 @@ use super::disks::{Disks, End, Found};
 use super::mutant::Mutant;
 use crate::chance::{Rngs, pick};
 use crate::host::Host;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
+use trunkline::jetstream::home::superseded;
 use trunkline::session::settings::Settings;
 use trunkline::shard::{Shard, Streams, home_of};
 
@@ -16,6 +18,8 @@ pub(super) struct Server {
     pub(super) host: Host,
     pub(super) disks: Disks,
     settings: Settings,
+    /// The numbers of the streams whose directories a start has set aside.
+    set_aside: BTreeSet<u64>,
 }
 
 /// What all clients send first.
@@ -28,6 +32,7 @@ impl Server {
             host: Host::default(),
             disks: Disks::new(seed, mutant),
             settings,
+            set_aside: BTreeSet::new(),
         }
     }
 
@@ -45,7 +50,8 @@ impl Server {
         crashes: u32,
         rngs: &mut Rngs,
     ) -> Vec<String> {
-        let (found, mut refused) = self.disks.recover(crashes);
+        let (mut found, mut refused) = self.disks.recover(crashes);
+        self.set_aside(&mut found);
         let count = *pick(&mut rngs.faults, &[1, 2, 2, 3]);
         self.host.begin(&self.settings, count, now, rngs);
         self.host.set_wall_clock(wall);
@@ -60,6 +66,17 @@ impl Server {
         }
         self.submit_files();
         refused
+    }
+
+    /// Leaves out the second directories of streams, as `runtime::store::recovery` does.
+    fn set_aside(&mut self, found: &mut Vec<Found>) {
+        found.retain(|(directory, _)| !self.set_aside.contains(&directory.number));
+        let all = found
+            .iter()
+            .map(|(directory, restored)| (&**directory, restored));
+        for place in superseded(all).into_iter().rev() {
+            self.set_aside.insert(found.remove(place).0.number);
+        }
     }
 
     fn restore(&mut self, (directory, restored): Found) -> Option<String> {

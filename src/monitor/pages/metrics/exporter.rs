@@ -6,6 +6,7 @@ use crate::shard::survey::Sums;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 
 const SYSTEM: &str = "gnatsd";
 /// Strings that become labels. Others are omitted.
@@ -95,7 +96,12 @@ impl<'a> Exporter<'a> {
 
     /// Adds the numbers of `/accstatz` and `/accountz`, by account. Limits of accounts come from
     /// JWTs, which do not exist here yet.
-    pub(super) fn add_accounts(&mut self, page: &impl Serialize, system_account: &str) {
+    pub(super) fn add_accounts(
+        &mut self,
+        page: &impl Serialize,
+        system_account: &str,
+        with_jetstream: &BTreeSet<&str>,
+    ) {
         let json = serde_json::to_value(page).unwrap_or_default();
         for account in json["account_statz"].as_array().into_iter().flatten() {
             let text = |key: &str| account[key].as_str().unwrap_or_default().to_owned();
@@ -126,7 +132,10 @@ impl<'a> Exporter<'a> {
                 ("is_system", is_system),
                 ("complete", 1.0),
                 ("expired", 0.0),
-                ("jetstream_enabled", 0.0),
+                (
+                    "jetstream_enabled",
+                    f64::from(with_jetstream.contains(&*text("acc"))),
+                ),
             ] {
                 let mut labels = self.labels();
                 labels.push(("account_id", text("acc")));
@@ -138,18 +147,16 @@ impl<'a> Exporter<'a> {
     }
 
     /// Adds the health. As in the exporter, 0 means healthy.
-    pub(super) fn add_health(&mut self, is_healthy: bool) {
-        let (status, text) = if is_healthy {
-            (0.0, "ok")
-        } else {
-            (1.0, "error")
-        };
-        // Without JetStream, the JetStream checks test the same.
-        for endpoint in [
-            "healthz",
-            "healthz_js_enabled_only",
-            "healthz_js_server_only",
+    pub(super) fn add_health(&mut self, is_ready: bool, streams_are_healthy: bool) {
+        for (endpoint, is_healthy) in [
+            ("healthz", is_ready && streams_are_healthy),
+            ("healthz_js_enabled_only", is_ready),
+            ("healthz_js_server_only", is_ready),
         ] {
+            let (status, text) = match is_healthy {
+                true => (0.0, "ok"),
+                false => (1.0, "error"),
+            };
             let name = format!("{SYSTEM}_{endpoint}_status");
             self.gauge(&name, "status", self.labels(), status);
             let mut labels = self.labels();

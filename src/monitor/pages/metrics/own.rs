@@ -3,7 +3,7 @@
 use super::family::{Families, Labels, Value, classes, figure};
 use crate::base::histogram::Histogram;
 use crate::config::Jetstream;
-use crate::jetstream::home::StreamTotals;
+use crate::jetstream::home::{Limit, StreamTotals};
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::{Figures, WAVE_STEPS};
@@ -162,6 +162,25 @@ pub(super) fn add_memory(
             help,
             vec![("server_id", server_id.to_owned())],
             value,
+        );
+    }
+}
+
+/// Adds the streams that are offline, and what streams have refused at each limit.
+pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &StreamTotals) {
+    let server = || ("server_id", server_id.to_owned());
+    families.add(
+        "trunkline_store_offline_streams",
+        "Streams whose files cannot be opened now",
+        vec![server()],
+        Value::Gauge(figure(totals.offline)),
+    );
+    for (limit, count) in Limit::ALL.into_iter().zip(totals.refused_at_limit) {
+        families.add(
+            "trunkline_store_limit_refusals",
+            "Messages, streams and consumers that were refused at a limit",
+            vec![server(), ("limit", limit.name().to_owned())],
+            Value::Count(count),
         );
     }
 }
