@@ -151,6 +151,10 @@ impl RequestHandler {
                 .envelope
                 .answer(&self.context, &self.user_info(message).await),
             Service::NoJetstream => {
+                if let Some(account) = super::purge::account_in(&message.subject) {
+                    let body = super::purge::answer(self, account, message).await?;
+                    return Some(Publication::plain(&message.reply, body));
+                }
                 let mut call = Call::of(message.subject.as_bytes())?;
                 if call.kind != Kind::AccountInfo {
                     call.answer = "io.nats.jetstream.api.v1.system_response";

@@ -24,6 +24,7 @@
 //! | `options` | parses the options in a request's body |
 //! | `waiting` | requests that wait for their answer |
 //! | `user` | the answer about a user's own permissions |
+//! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
 //! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
 //! | `cadence`, `heartbeat` | the times of periodic events |
@@ -37,6 +38,7 @@ mod handler;
 mod heartbeat;
 mod options;
 mod peers;
+mod purge;
 mod reload;
 mod storage;
 mod sums;
