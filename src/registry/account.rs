@@ -25,6 +25,7 @@ pub(super) struct Maker<'a> {
     pub(super) accounts: &'a mut [Account],
     pub(super) ids: &'a HashMap<String, AccountId>,
     pub(super) crossings: &'a mut Crossings,
+    pub(super) promised: &'a mut super::promised::Promised,
     /// In seconds since the Unix epoch.
     pub(super) now: i64,
 }
@@ -35,12 +36,21 @@ const RETRY_SECONDS: i64 = 30;
 impl Maker<'_> {
     /// Makes the account with its exports, and without imports.
     pub(super) fn without_imports(&mut self, options: &Options) {
+        let had = self.account().jetstream;
         self.accounts[self.id.index()] = self.own();
         if self.id == options.system_account && self.account().jetstream.take().is_some() {
             self.omit(
                 "JetStream",
                 "Not allowed to enable JetStream on the system account",
             );
+        }
+        let wanted = self.account().jetstream;
+        if let Err(why) = self
+            .promised
+            .change(had, wanted, options.jetstream.as_ref())
+        {
+            self.account().jetstream = had;
+            self.omit("JetStream limits", &why);
         }
         self.add_mappings();
         if self.account().jetstream.is_some() {

@@ -4,6 +4,7 @@
 //! exports or signing keys have changed.
 
 use super::account::Maker;
+use super::promised::Promised;
 use crate::base::ids::AccountId;
 use crate::config::Options;
 use crate::config::crossings::{Crossings, Imports};
@@ -20,6 +21,7 @@ pub(super) struct Loaded {
     importers: HashMap<String, BTreeSet<AccountId>>,
     crossings: Crossings,
     imports: Imports,
+    promised: Promised,
     /// Accounts to make again, each as the shards have it.
     outdated: BTreeMap<AccountId, Account>,
     /// When imports may have another outcome: by time, and by account.
@@ -36,6 +38,7 @@ impl Loaded {
             importers: HashMap::new(),
             crossings: Crossings::new(!options.no_system_account),
             imports: Imports::default(),
+            promised: Promised::default(),
             outdated: BTreeMap::new(),
             timers: BTreeSet::new(),
             timer_of: BTreeMap::new(),
@@ -120,7 +123,11 @@ impl Loaded {
             let account = &mut self.accounts[id.index()];
             match account.token.clone() {
                 Some(token) => self.maker(id, &token, now).0.without_imports(options),
-                None => *account = former(&account.name),
+                None => {
+                    // Less always fits.
+                    let _ = self.promised.change(account.jetstream, None, None);
+                    *account = former(&account.name);
+                }
             }
         }
         for id in outdated.keys().copied() {
@@ -153,6 +160,7 @@ impl Loaded {
             accounts: &mut self.accounts,
             ids: &self.ids,
             crossings: &mut self.crossings,
+            promised: &mut self.promised,
             now,
         };
         (maker, &mut self.imports)

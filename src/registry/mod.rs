@@ -20,6 +20,7 @@
 
 mod account;
 mod loaded;
+mod promised;
 
 #[cfg(test)]
 mod tests;
