@@ -72,6 +72,9 @@ use watchdog::Watchdog;
 /// How long the shards may take to close their connections at the end.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// How long the streams may take before that.
+const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Runs a broker until a signal ends it. Returns the exit code of the process. `request` says where
 /// the options came from if that was a file: a reload reads it again. `inbox` holds the signals
 /// that have arrived so far.
@@ -111,6 +114,7 @@ pub fn check(options: &Options) -> Result<(), String> {
     // nats-server also reads certificates when it checks a file.
     TlsBlocks::load(options, |_| {})?;
     monitor::Port::check(options)?;
+    store_limits::find(&mut options.clone())?;
     options.trust().map(TokenSource::new).transpose()?;
     let compiled = Accounts::compile(&options.accounts, options.system_account);
     compiled.map(|_| ()).map_err(|error| error.to_string())
@@ -219,6 +223,7 @@ impl<'a> Broker<'a> {
             port: address.map_or(options.port, |address| address.port()),
             ..options.clone()
         };
+        store_limits::warning(options).into_iter().for_each(warn);
         store_limits::find(&mut resolved)?;
         let jetstream = resolved.jetstream.iter();
         for line in jetstream.flat_map(Jetstream::announcement) {
@@ -226,7 +231,7 @@ impl<'a> Broker<'a> {
         }
         let mut settings =
             Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
-        let store = OpenStore::open(options, logger)?;
+        let store = OpenStore::open(&resolved, logger)?;
         let with_streams = store.iter().flat_map(OpenStore::accounts);
         let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
         let settings = Arc::new(settings);
@@ -632,6 +637,7 @@ impl<'a> Broker<'a> {
 
     fn stop(mut self) {
         self.info("Initiating Shutdown...");
+        self.stop_streams();
         self.announce_departure(Departure::Shutdown);
         self.services = None;
         self.monitor = None;
@@ -680,6 +686,19 @@ impl<'a> Broker<'a> {
             self.log(Level::Error, error.to_string());
         }
         self.info("Server Exiting..");
+    }
+
+    /// Lets the streams answer the pull requests that wait. Returns when the answers are on their
+    /// way to the shards of the clients, which are closed after this.
+    fn stop_streams(&self) {
+        if self.running.store.is_none() {
+            return;
+        }
+        let (sender, reports) = std::sync::mpsc::channel();
+        self.send_to_all(|| Directive::StopStreams(sender.clone()));
+        drop(sender);
+        // Each shard drops its sender. One that hangs must not keep the server from stopping.
+        let _ = reports.recv_timeout(STREAMS_WAIT_MAX);
     }
 
     fn send_to_all(&self, directive: impl Fn() -> Directive) {

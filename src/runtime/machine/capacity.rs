@@ -24,6 +24,8 @@ pub fn memory_bytes() -> Option<u64> {
 
 /// The free space of the file system that has `directory`, which need not exist yet.
 pub fn free_disk_bytes(directory: &Path) -> Option<u64> {
+    // The last ancestor of a relative path is the empty one, which does not exist.
+    let directory = std::path::absolute(directory).ok()?;
     let existing = directory.ancestors().find(|path| path.exists())?;
     let disk = statvfs(existing).ok()?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))

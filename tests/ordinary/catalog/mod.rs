@@ -1,5 +1,8 @@
 //! The streams of a server over starts, reloads and limits.
 
+mod directories;
+mod limits;
 mod offline;
 mod purge;
+mod stop;
 mod tools;
