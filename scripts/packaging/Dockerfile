@@ -2,7 +2,7 @@
 #
 #     docker build -f scripts/packaging/Dockerfile -t trunkline .
 #
-# The default seccomp profiles of most runtimes forbid io_uring. docs/operations.md#containers
+# The default seccomp profiles of most runtimes forbid io_uring. docs/containers.md
 # explains how to make one that allows it:
 #
 #     docker run -p 4222:4222 --security-opt seccomp=io_uring.json --ulimit memlock=-1 --ulimit nofile=1048576 \

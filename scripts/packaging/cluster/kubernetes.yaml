@@ -1,5 +1,5 @@
 # Three servers in one cluster. Replace the image and the password, and put the seccomp profile on
-# the nodes. See docs/operations.md#in-kubernetes.
+# the nodes. See docs/cluster-deployment.md#in-kubernetes.
 
 # A Secret, because the file contains the password of the routes.
 apiVersion: v1
