@@ -5,6 +5,7 @@
 //! words for some mistakes, so the texts are close to those of a given nats-server, not always
 //! equal.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Error, Value};
 
 /// Parses `body`. Bytes that are not UTF-8 are replaced, as in Go.
@@ -12,6 +13,14 @@ use serde_json::{Error, Value};
 /// # Errors
 /// Go's text for the first mistake.
 pub fn parse(body: &[u8]) -> Result<Value, String> {
+    parse_as(body)
+}
+
+/// The same for another type that takes any value.
+///
+/// # Errors
+/// Go's text for the first mistake.
+pub fn parse_as<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     let body = String::from_utf8_lossy(body);
     serde_json::from_str(&body).map_err(|error| go_text(&error, &body))
 }

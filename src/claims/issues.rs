@@ -35,8 +35,10 @@ impl Issues {
     }
 
     fn add(&mut self, text: impl Into<String>, severity: Severity) {
-        // A token may repeat the same mistake in thousands of places.
-        if self.0.len() < ISSUES_MAX {
+        // A token may repeat the same mistake in thousands of places. Each severity has room of
+        // its own: warnings must not take the place of an error.
+        let alike = self.0.iter().filter(|issue| issue.severity == severity);
+        if alike.count() < ISSUES_MAX {
             let text = text.into();
             self.0.push(Issue { text, severity });
         }

@@ -7,13 +7,14 @@
 //! - The signature of a [`Signed`] value is valid, because only [`Token::decode`] makes one. It
 //!   does not follow that its issuer is trusted: `config` and `auth` decide that.
 //! - Formats, limits and texts are those of nats-server's library (`jwt/v2`). Unknown fields are
-//!   ignored, and `null` is as good as absent.
+//!   ignored, the case of a field's name does not matter, and `null` is as good as absent.
 //! - A limit of -1 means unlimited. An absent limit is 0: nothing is allowed.
 //! - No error quotes a token.
 
 mod account;
 mod activation;
 pub mod authorization;
+mod canonical;
 mod checks;
 mod decorated;
 mod exchange;

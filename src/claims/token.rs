@@ -6,9 +6,11 @@
 
 use super::account::Account;
 use super::activation::Activation;
+use super::canonical::canonical;
 use super::issues::Issues;
 use super::operator::Operator;
 use super::user::User;
+use crate::base::go_json::Written;
 use data_encoding::{Encoding, Specification};
 use nkeys::{KeyPair, KeyPairType};
 use serde::Deserialize;
@@ -260,20 +262,15 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
     let Value::Object(mut claims) = claims else {
         return Err(TokenError::Not("object"));
     };
-    let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let mut nats = match claims.remove("nats") {
         None => Map::new(),
         Some(Value::Object(nats)) => nats,
         Some(_) => return Err(TokenError::Not("object")),
     };
-    let old_type = text(claims.get("type"));
-    let version = match old_type.is_empty() {
-        true => nats.get("version").and_then(Value::as_i64).unwrap_or(0),
-        false => 1,
-    };
-    let kind = match version {
-        1 if !old_type.is_empty() => old_type,
-        _ => text(nats.get("type")),
+    let old_type: String = field(&claims, "type")?;
+    let (kind, version) = match old_type.is_empty() {
+        true => (field(&nats, "type")?, field(&nats, "version")?),
+        false => (old_type, 1),
     };
     if version > VERSION_MAX {
         return Err(TokenError::NewerVersion);
@@ -302,6 +299,14 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
         }),
     };
     Ok((version, body))
+}
+
+/// The value of a field, or the default if it is absent. A value of another type is an error.
+pub(super) fn field<T: DeserializeOwned + Default>(
+    object: &Map<String, Value>,
+    name: &str,
+) -> Result<T, TokenError> {
+    object.get(name).map_or_else(|| Ok(T::default()), read)
 }
 
 /// Brings claims of version 1 into the form of version 2.
@@ -343,28 +348,13 @@ fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value
     }
 }
 
-/// Reads an object, in which a field with `null` is absent.
+/// Reads an object into its canonical form.
 fn json(bytes: &[u8]) -> Result<Value, TokenError> {
-    let value: Value = serde_json::from_slice(bytes).map_err(|error| not_json(&error))?;
-    match value {
-        Value::Object(_) => Ok(without_nulls(value)),
+    match serde_json::from_slice(bytes).map_err(|error| not_json(&error))? {
+        Written::Object(fields) => canonical(fields)
+            .map(Value::Object)
+            .map_err(|why| TokenError::NotJson(why.to_owned())),
         _ => Err(TokenError::Not("object")),
-    }
-}
-
-/// serde_json limits the depth of values, and so of this recursion.
-fn without_nulls(value: Value) -> Value {
-    match value {
-        Value::Object(map) => {
-            let fields = map.into_iter().filter(|(_, value)| !value.is_null());
-            Value::Object(
-                fields
-                    .map(|(key, value)| (key, without_nulls(value)))
-                    .collect(),
-            )
-        }
-        Value::Array(list) => Value::Array(list.into_iter().map(without_nulls).collect()),
-        other => other,
     }
 }
 

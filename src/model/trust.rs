@@ -175,7 +175,8 @@ impl TrustedAccount {
 impl Permissions {
     /// The permissions in the token of a user or account. `None` if it has none.
     ///
-    /// Entries that are no subjects are left out: no message could match them.
+    /// Entries that are no subjects are left out: no message could match them. In the rules for
+    /// subscriptions, any white space may surround the subject and the queue group.
     pub fn claimed(
         publish: &Rules,
         subscribe: &Rules,
@@ -189,7 +190,7 @@ impl Permissions {
         };
         let mut permissions = Permissions {
             publish: read(publish),
-            subscribe: read(subscribe),
+            subscribe: read(&with_plain_spaces(subscribe)),
             responses: responses.map(AllowResponses::claimed),
             places: Places::default(),
         };
@@ -216,6 +217,15 @@ impl SubjectRules {
             allow: rules.allow.as_ref().map(|allow| subjects(allow)),
             deny: subjects(&rules.deny),
         }
+    }
+}
+
+fn with_plain_spaces(rules: &Rules) -> Rules {
+    let plain = |entry: &String| entry.split_ascii_whitespace().collect::<Vec<_>>().join(" ");
+    let all = |entries: &Vec<String>| entries.iter().map(plain).collect::<Vec<String>>();
+    Rules {
+        allow: rules.allow.as_ref().map(all),
+        deny: all(&rules.deny),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The JSON of `CONNECT`. *Control path.*
 
+use crate::base::go_json::fold;
 use crate::config::websocket::CookieCredentials;
 use crate::model::Secret;
 use serde::Deserialize;
@@ -198,7 +199,7 @@ impl<'de> Visitor<'de> for Merge<'_> {
         let options = self.0;
         while let Some(key) = map.next_key::<String>()? {
             let map = &mut map;
-            match key.to_ascii_lowercase().as_str() {
+            match fold(&key).as_str() {
                 "verbose" => set(&mut options.verbose, map)?,
                 "pedantic" => set(&mut options.pedantic, map)?,
                 "echo" => set(&mut options.echo, map)?,

@@ -3,6 +3,7 @@
 //! Names, types and error texts are those of nats-server's option structs (`events.go`,
 //! `monitor.go`).
 
+use crate::base::go_json::{Written, fold};
 use crate::base::json_errors;
 use crate::protocol::info::ServerInfo;
 use serde_json::{Map, Value};
@@ -74,20 +75,22 @@ impl Form {
         if body.is_empty() {
             return Ok(options);
         }
-        let object = match json_errors::parse(body)? {
-            Value::Object(object) => object,
-            Value::Null => return Ok(options),
+        let fields = match json_errors::parse_as(body)? {
+            Written::Object(fields) => fields,
+            Written::Scalar(Value::Null) => return Ok(options),
             other => {
-                let (kind, name) = (go_kind(&other), self.name);
+                let (kind, name) = (go_kind(&other.into()), self.name);
                 return Err(format!(
                     "json: cannot unmarshal {kind} into Go value of type server.{name}"
                 ));
             }
         };
-        self.check(&object)?;
+        let object = self.known(fields)?;
         options.filter = Filter::of(&object);
         for (name, kind, argument) in self.fields {
-            let values = field(&object, name).map_or_else(Vec::new, |value| kind.values(value));
+            let values = object
+                .get(*name)
+                .map_or_else(Vec::new, |value| kind.values(value));
             if !values.is_empty() {
                 options.arguments.insert(argument, values);
             }
@@ -95,16 +98,17 @@ impl Form {
         Ok(options)
     }
 
-    /// Refuses a body with a value of the wrong type.
-    fn check(&self, object: &Map<String, Value>) -> Result<(), String> {
-        let form = self.name;
-        for (name, value) in object {
-            let mut fields = self.fields.iter().chain(FILTER);
-            let field = fields.find(|(known, ..)| known.eq_ignore_ascii_case(name));
-            let Some((name, kind, _)) = field else {
+    /// The options among the fields, by their own names. As in Go, the last of equal keys counts,
+    /// and `null` changes nothing but a list. A value of the wrong type is refused.
+    fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
+        let (form, mut object) = (self.name, Map::new());
+        for (key, written) in fields {
+            let (key, mut known) = (fold(&key), self.fields.iter().chain(FILTER));
+            let Some((name, kind, _)) = known.find(|(name, ..)| *name == key) else {
                 continue;
             };
-            kind.check(value).map_err(|(found, kind)| {
+            let value = Value::from(written);
+            kind.check(&value).map_err(|(found, kind)| {
                 format!("json: cannot unmarshal {found} into Go struct field {form}.{name} of type {kind}")
             })?;
             for (index, element) in value.as_array().into_iter().flatten().enumerate() {
@@ -114,8 +118,11 @@ impl Form {
                     )
                 })?;
             }
+            if !value.is_null() || *kind == OptionType::Texts {
+                object.insert(key, value);
+            }
         }
-        Ok(())
+        Ok(object)
     }
 }
 
@@ -166,14 +173,6 @@ impl OptionType {
     }
 }
 
-/// The value of that name. Upper and lower case are equal, as in Go. If the object has both, the
-/// upper case wins. In Go, it is the last one, but the object does not keep the order.
-fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
-    let mut fields = object.iter();
-    let found = fields.find(|(known, _)| known.eq_ignore_ascii_case(name));
-    found.map(|(_, value)| value)
-}
-
 /// Go's name for the type of a value.
 fn go_kind(value: &Value) -> &'static str {
     match value {
@@ -188,8 +187,8 @@ fn go_kind(value: &Value) -> &'static str {
 
 impl Filter {
     fn of(object: &Map<String, Value>) -> Filter {
-        let text = |name| {
-            let text = field(object, name).and_then(Value::as_str);
+        let text = |name: &str| {
+            let text = object.get(name).and_then(Value::as_str);
             text.unwrap_or_default().to_owned()
         };
         Filter {
@@ -197,9 +196,10 @@ impl Filter {
             cluster: text("cluster"),
             host: text("host"),
             domain: text("domain"),
-            tags: field(object, "tags")
+            tags: object
+                .get("tags")
                 .map_or_else(Vec::new, |tags| OptionType::Texts.values(tags)),
-            is_exact: field(object, "exact_match") == Some(&Value::Bool(true)),
+            is_exact: object.get("exact_match") == Some(&Value::Bool(true)),
         }
     }
 
