@@ -43,6 +43,17 @@ pub(super) enum Service {
     OfferedToken,
 }
 
+impl Service {
+    /// Whether a message has an effect besides its answer, and so counts without a reply subject.
+    pub(super) fn works_without_reply(self) -> bool {
+        use TokenService::{Delete, Update, UpdateOf};
+        matches!(
+            self,
+            Service::Statistics | Service::Tokens(Update | UpdateOf | Delete)
+        )
+    }
+}
+
 /// What another server of the cluster says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerEvent {

@@ -138,9 +138,6 @@ impl RequestHandler {
         service: Service,
         message: &ReceivedMessage,
     ) -> Option<Publication> {
-        if message.reply.is_empty() {
-            return None;
-        }
         let body = match service {
             Service::Id => self.id(),
             Service::Statistics => return self.statistics(&message.reply, &message.body).await,

@@ -424,7 +424,7 @@ impl SystemService {
         }
         let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
         if is_for_counts && self.cluster.takes_request(&message, &context)
-            || message.reply.is_empty() && service != Service::Statistics
+            || message.reply.is_empty() && !service.works_without_reply()
         {
             return;
         }
@@ -516,7 +516,8 @@ impl SystemService {
         self.is_busy[asker as usize] = true;
         // A request for statistics without a reply subject makes the server publish them to all
         // subscribers.
-        let to_all = message.reply.is_empty().then(|| self.statistics_subject());
+        let is_for_all = service == Service::Statistics && message.reply.is_empty();
+        let to_all = is_for_all.then(|| self.statistics_subject());
         if to_all.is_some() {
             self.cadence.published(self.handler.context.clock());
         }
@@ -526,6 +527,8 @@ impl SystemService {
                 Some(subject) => handler.statistics(&subject, &message.body).await,
                 None => handler.answer(service, &message).await,
             };
+            // A command without a reply subject is done, and has no answer.
+            let publication = publication.filter(|answer| !answer.subject.is_empty());
             // The services may have stopped.
             let _ = answered.send((asker, publication));
         });
