@@ -10,7 +10,8 @@ use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};
 use crate::base::ids::AccountId;
 use crate::claims::authorization::{Grant, SUBJECT};
-use crate::model::{self, Callout};
+use crate::model::{self, Callout, Credentials, Secret};
+use crate::protocol::connect::ConnectOptions;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -25,7 +26,30 @@ pub struct Delegation {
     pub xkey: Option<String>,
     /// In operator mode: the user whose token the client has shown.
     pub shown: Option<Arc<TokenUser>>,
+    /// The configured user that a client without credentials stands for.
+    pub default_user: Option<Credentials>,
+    /// In operator mode: the token of the default sentinel, if the client has shown none.
+    pub sentinel: Option<Secret>,
     pub(super) is_proxied: bool,
+}
+
+impl Delegation {
+    /// The nkey or name that the client has given, or that of the default user. It is no secret.
+    pub fn named_user<'a>(&'a self, connect: &'a ConnectOptions) -> Option<&'a str> {
+        let of_default = self.default_user.as_ref().map_or("", Credentials::name);
+        [&*connect.nkey, &*connect.user, of_default]
+            .into_iter()
+            .find(|name| !name.is_empty())
+    }
+
+    /// What pages and logs call a client whose user from the service has no name.
+    pub fn shown_user<'a>(&'a self, connect: &'a ConnectOptions) -> &'a str {
+        let otherwise = match connect.token.is_empty() {
+            true => "",
+            false => "[REDACTED]",
+        };
+        self.named_user(connect).unwrap_or(otherwise)
+    }
 }
 
 /// The callout of a configuration, compiled.
@@ -48,7 +72,8 @@ impl CalloutRules {
             .filter(|(_, account)| !account.is_former);
         let compile = |(id, account): (AccountId, &model::Account)| {
             let old = old.and_then(|old| old.accounts.get(&account.name));
-            let known = KnownAccount::new(id, account, id == callout.account, old);
+            // As in nats-server, the default permissions in a file are for its own users only.
+            let known = KnownAccount::new(id, None, id == callout.account, old);
             (account.name.clone(), known)
         };
         CalloutRules {
@@ -62,7 +87,9 @@ impl CalloutRules {
         let allowed = &self.callout.allowed_accounts;
         let is_delegated =
             account == AccountId::GLOBAL || allowed.is_empty() || allowed.contains(&account);
-        !is_delegated || self.callout.auth_users.iter().any(|user| user == name)
+        // A client without a name is no user of the service, whatever the list has.
+        let mut auth_users = self.callout.auth_users.iter();
+        !is_delegated || !name.is_empty() && auth_users.any(|user| user == name)
     }
 
     pub(super) fn delegation(&self, is_proxied: bool) -> Delegation {
@@ -71,6 +98,8 @@ impl CalloutRules {
             issuer: self.callout.issuer.clone(),
             xkey: self.callout.xkey.clone(),
             shown: None,
+            default_user: None,
+            sentinel: None,
             is_proxied,
         }
     }
@@ -88,12 +117,15 @@ impl CalloutRules {
     pub(super) fn accept(
         &self,
         grant: &Grant,
+        delegation: &Delegation,
         claim: &Claim<'_>,
-        is_proxied: bool,
     ) -> Result<Identity, Refusal> {
         let user = &grant.user;
         let (expected, got, name) = (&self.callout.issuer, &user.base.issuer, &user.base.audience);
-        let why = if !user.claims.issuer_account.is_empty() {
+        let why = if !grant.is_encrypted && grant.signer != *expected {
+            let got = &grant.signer;
+            format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
+        } else if !user.claims.issuer_account.is_empty() {
             "Error non operator mode account: attempted to use issuer_account".to_owned()
         } else if got != expected {
             format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
@@ -103,10 +135,11 @@ impl CalloutRules {
                 &user.claims.rights,
                 PermissionSource::Token,
                 claim,
-                is_proxied,
+                delegation.is_proxied,
             )?;
             (shown.account, shown.signer) = (name.as_str().into(), Some(got.as_str().into()));
-            return Ok(account.identity(shown.delegated(), own));
+            let shown = shown.delegated(delegation.shown_user(claim.connect));
+            return Ok(account.identity(shown, own));
         } else {
             format!("No valid account {name:?} for auth callout response")
         };

@@ -16,7 +16,8 @@ use crate::base::peer_address::Peer;
 use crate::claims::Token;
 use crate::claims::authorization::Grant;
 use crate::model::{
-    self, Access, Auth, ConnectionType, Credentials, PeerRule, Secret, is_default_user,
+    self, Access, Auth, CertifiedWays, ConnectionType, Credentials, PeerRule, Secret,
+    is_default_user,
 };
 use crate::protocol::connect::ConnectOptions;
 use nkeys::KeyPair;
@@ -36,6 +37,7 @@ pub struct Directory {
     anonymous: Option<Box<str>>,
     /// Users with a name log in by their certificates, and in no other way.
     maps_certificates: bool,
+    certified_ways: CertifiedWays,
     proxies: Vec<KeyPair>,
     /// The public nkeys of the proxies.
     trusted_proxies: Vec<String>,
@@ -74,7 +76,6 @@ pub(super) struct User {
     /// The user's name as a distinguished name, if it is one.
     subject: Option<DistinguishedName>,
     proof: Proof,
-    connection_types: Option<Vec<ConnectionType>>,
     pub(super) proxy_required: bool,
 }
 
@@ -197,6 +198,7 @@ impl Directory {
             callout,
             anonymous: access.no_auth_user.map(Box::from),
             maps_certificates: access.maps_certificates,
+            certified_ways: access.certified_ways,
             proxies,
             trusted_proxies: access.trusted_proxies.to_vec(),
             proxy_required: access.proxy_required,
@@ -261,7 +263,7 @@ impl Directory {
     ) -> Result<Identity, Refusal> {
         match (&self.rules, &self.callout) {
             (LoginRules::Tokens(rules), _) => rules.accept(grant, delegation, claim),
-            (_, Some(callout)) => callout.accept(grant, claim, delegation.is_proxied),
+            (_, Some(callout)) => callout.accept(grant, delegation, claim),
             (_, None) => Err(Refusal::Credentials("There is no auth callout")),
         }
     }
@@ -298,18 +300,30 @@ impl Directory {
     /// The verdict for a client about which the configured callout decides.
     fn delegate(&self, claim: &Claim<'_>, is_proxied: bool) -> Option<Verdict> {
         let callout = self.callout.as_ref()?;
-        let (name, account, proxy_required) = match self.find(claim, &mut |_| {}) {
-            Some((user, _)) => (
+        let found = self.find(claim, &mut |_| {});
+        let (name, account, proxy_required) = match (found, &self.rules) {
+            (Some((user, _)), _) => (
                 user.written.name(),
                 user.identity.account,
                 user.proxy_required,
             ),
-            None => (&*claim.connect.user, AccountId::GLOBAL, self.proxy_required),
+            // A token proves no name, so it makes no client a user of the service.
+            (None, LoginRules::Token(_)) => ("", AccountId::GLOBAL, self.proxy_required),
+            (None, _) => (&*claim.connect.user, AccountId::GLOBAL, self.proxy_required),
         };
-        (!callout.exempts(name, account)).then(|| match proxy_required && !is_proxied {
-            true => Verdict::Refused(Refusal::ProxyRequired),
-            false => Verdict::Delegated(Box::new(callout.delegation(is_proxied))),
-        })
+        if callout.exempts(name, account) {
+            return None;
+        }
+        if proxy_required && !is_proxied {
+            return Some(Verdict::Refused(Refusal::ProxyRequired));
+        }
+        let default_user = found
+            .filter(|(user, is_anonymous)| *is_anonymous && !is_default_user(user.written.name()))
+            .map(|(user, _)| user.written.credentials.clone());
+        Some(Verdict::Delegated(Box::new(Delegation {
+            default_user,
+            ..callout.delegation(is_proxied)
+        })))
     }
 
     fn checks_itself(&self, name: &str, account: AccountId) -> bool {
@@ -370,17 +384,18 @@ impl Directory {
         Some((user, told))
     }
 
-    /// The identity of a client that sends another operation before `CONNECT`. Only a user with a
-    /// name can be the default for such clients, not a user with an nkey.
-    pub fn greet(&self, connection_type: ConnectionType) -> Option<Identity> {
+    /// Whether a client may begin with another operation than `CONNECT`. It is then examined as one
+    /// without credentials. Only a user with a name can be the default for such clients, not a user
+    /// with an nkey.
+    pub fn takes_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
         let LoginRules::Users { by_name, .. } = &self.rules else {
-            return None;
+            return false;
         };
-        let user = by_name.get(self.anonymous.as_deref()?)?;
-        let is_process = matches!(user.proof, Proof::Process(_));
-        let may = !user.proxy_required && !is_process && user.may_come_by(connection_type);
-        let may = may && self.checks_itself(user.written.name(), user.identity.account);
-        may.then(|| self.guard(user.identity.clone()))
+        let user = self.anonymous.as_deref().and_then(|name| by_name.get(name));
+        user.is_some_and(|user| {
+            let is_process = matches!(user.proof, Proof::Process(_));
+            !user.proxy_required && !is_process && user.may_come_by(connection_type)
+        })
     }
 
     pub(super) fn has_proxies(&self) -> bool {
@@ -415,6 +430,7 @@ impl Directory {
             Proof::Process(rule) if rule.admits(claim.peer) => Verdict::Granted(identity),
             Proof::Process(_) => self.refuse_name(claim),
             _ if is_anonymous => Verdict::Granted(identity),
+            Proof::Password(_) if self.lacks_certificate_for(user) => self.refuse_name(claim),
             Proof::Password(password) => self.decide(
                 password.compare(&connect.password),
                 identity,
@@ -425,6 +441,14 @@ impl Directory {
                 Err(why) => Verdict::Refused(Refusal::Credentials(why)),
             },
         }
+    }
+
+    /// Whether this user is proven by a certificate alone, which only other listeners ask for. The
+    /// user for clients without credentials needs no proof.
+    pub(super) fn lacks_certificate_for(&self, user: &User) -> bool {
+        !self.maps_certificates
+            && self.certified_ways.are_only_proof_of(&user.written)
+            && self.anonymous.as_deref() != Some(user.written.name())
     }
 
     /// Refuses a client whose user does not exist or does not fit.
@@ -618,7 +642,6 @@ impl User {
                 name: Some(name),
             },
             proof,
-            connection_types: user.connection_types.clone(),
             proxy_required: user.proxy_required,
         }
     }
@@ -629,8 +652,7 @@ impl User {
     }
 
     pub(super) fn may_come_by(&self, connection_type: ConnectionType) -> bool {
-        let types = self.connection_types.as_ref();
-        types.is_none_or(|types| types.contains(&connection_type))
+        self.written.may_come_by(connection_type)
     }
 }
 

@@ -31,6 +31,8 @@ pub struct TokenUser {
     /// The public nkey.
     pub key: Box<str>,
     pub name: Box<str>,
+    /// Of a delegated user: what its client has called itself.
+    pub given_name: Box<str>,
     pub tags: Vec<String>,
     /// The name of the account. In operator mode, that is its public nkey.
     pub account: Box<str>,
@@ -65,16 +67,18 @@ pub enum PermissionSource {
 impl TokenUser {
     /// What logs and pages call the user. The key of a delegated user is only a random one.
     pub fn label(&self) -> &str {
-        match self.is_delegated && !self.name.is_empty() {
-            true => &self.name,
-            false => &self.key,
+        match (self.is_delegated, &*self.name) {
+            (false, _) => &self.key,
+            (true, "") => &self.given_name,
+            (true, name) => name,
         }
     }
 
     /// The user as the service of a callout has made it. As in nats-server, the limits in its token
     /// do not count: many services leave them out, which would allow nothing.
-    pub(super) fn delegated(self) -> TokenUser {
+    pub(super) fn delegated(self, given_name: &str) -> TokenUser {
         TokenUser {
+            given_name: given_name.into(),
             is_delegated: true,
             is_bearer: false,
             subscriptions_max: None,
@@ -99,6 +103,7 @@ impl TokenUser {
         size_of::<TokenUser>()
             + self.key.len()
             + self.name.len()
+            + self.given_name.len()
             + self.account.len()
             + signer
             + tags

@@ -117,6 +117,7 @@ impl Directory {
             Some(was)
                 if was.written.credentials == user.written.credentials
                     && user.may_come_by(claim.connection_type)
+                    && !self.lacks_certificate_for(user)
                     && (!user.proxy_required || used_proxy) =>
             {
                 ReloadVerdict::Changed(self.guard(user.identity.clone()))

@@ -203,14 +203,14 @@ fn a_user_for_those_who_say_nothing() {
     assert_eq!(name_of(&users, r#"{"user":"guest"}"#), None);
     assert_eq!(name_of(&users, r#"{"user":"ann"}"#), None);
     assert_eq!(name_of(&users, r#"{"pass":"x"}"#), None);
-    assert!(users.greet(ConnectionType::Standard).is_some());
+    assert!(users.takes_clients_without_connect(ConnectionType::Standard));
     let key = KeyPair::new_user();
     let keyed = directory(|options| {
         options.auth = Auth::Users(vec![user("ann", "a"), nkey_user(&key)]);
         options.no_auth_user = Some(key.public_key());
     });
     assert_eq!(name_of(&keyed, "{}"), Some(key.public_key()));
-    assert!(keyed.greet(ConnectionType::Standard).is_none());
+    assert!(!keyed.takes_clients_without_connect(ConnectionType::Standard));
 }
 
 #[test]
@@ -244,7 +244,10 @@ fn some_users_may_only_come_by_certain_ways() {
             may
         );
         assert_eq!(name_of(&users, "{}").is_some(), may);
-        assert_eq!(users.greet(ConnectionType::Standard).is_some(), may);
+        assert_eq!(
+            users.takes_clients_without_connect(ConnectionType::Standard),
+            may
+        );
     }
 }
 
@@ -294,8 +297,8 @@ fn whoever_says_nothing_has_come_through_no_proxy() {
             options.auth = Auth::Users(vec![guest]);
             options.no_auth_user = Some("guest".to_owned());
         });
-        let greeted = users.greet(ConnectionType::Standard);
-        assert_eq!(greeted.is_some(), !proxy_required);
+        let greeted = users.takes_clients_without_connect(ConnectionType::Standard);
+        assert_eq!(greeted, !proxy_required);
     }
 }
 
@@ -554,7 +557,7 @@ fn processes_are_users_by_the_kernels_word() {
         options.no_auth_user = Some("admin".to_owned());
     });
     assert_eq!(who(&open, "{}", None), "-");
-    assert!(open.greet(ConnectionType::Standard).is_none());
+    assert!(!open.takes_clients_without_connect(ConnectionType::Standard));
 }
 
 #[test]

@@ -40,7 +40,7 @@ impl KnownAccount {
     /// Keeps the permissions of `old` if they are the same.
     pub(super) fn new(
         id: AccountId,
-        account: &model::Account,
+        defaults: Option<&model::Permissions>,
         has_callout: bool,
         old: Option<&KnownAccount>,
     ) -> KnownAccount {
@@ -50,7 +50,7 @@ impl KnownAccount {
             has_callout,
         };
         let old = old.and_then(|old| old.defaults.as_ref());
-        known.defaults = known.compile(account.default_permissions.clone(), old);
+        known.defaults = known.compile(defaults.cloned(), old);
         known
     }
 
@@ -113,7 +113,7 @@ impl TokenRules {
         };
         let has_callout = !token.claims.claims.authorization.auth_users.is_empty();
         let old = self.accounts.get(&account.name).map(|(old, _)| old);
-        let known = KnownAccount::new(id, account, has_callout, old);
+        let known = KnownAccount::new(id, account.default_permissions.as_ref(), has_callout, old);
         self.accounts
             .insert_mut(account.name.clone(), (known, Arc::clone(token)));
     }
@@ -157,6 +157,8 @@ impl TokenRules {
             issuer: account.key().to_owned(),
             xkey: Some(authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
             shown: Some(Arc::new(shown)),
+            default_user: None,
+            sentinel: None,
             is_proxied,
         })))
     }
@@ -170,8 +172,9 @@ impl TokenRules {
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
         let (_, service) = self.account(&delegation.issuer, claim.now)?;
-        let is_known = |signer: &String| signer == service.key() || service.knows(signer);
-        if !grant.signer.as_ref().is_none_or(is_known) {
+        let is_known = (grant.signer == service.key() || service.knows(&grant.signer))
+            && (grant.signer_account.is_empty() || grant.signer_account == service.key());
+        if !is_known && !grant.is_encrypted {
             return Err(Refusal::Token(
                 "Auth callout signing key is unknown".to_owned(),
             ));
@@ -188,7 +191,8 @@ impl TokenRules {
         check_revocation(user, account)?;
         let (mut shown, own) = admit(user, &rights, source, claim, delegation.is_proxied)?;
         shown.account_ends_at = end_of(account);
-        Ok(known.identity(shown.delegated(), own))
+        let shown = shown.delegated(delegation.shown_user(claim.connect));
+        Ok(known.identity(shown, own))
     }
 
     /// What a user would be, if its client proved its key and came at the right time and place.
@@ -337,6 +341,7 @@ fn describe(
     let user = TokenUser {
         key: user.base.subject.as_str().into(),
         name: user.base.name.as_str().into(),
+        given_name: Box::default(),
         tags: user.claims.tags.clone(),
         account: user.account().into(),
         signer: (signer != user.account()).then(|| signer.as_str().into()),

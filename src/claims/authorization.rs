@@ -4,11 +4,11 @@
 
 use super::issues::Issues;
 use super::keys::is_public_key;
-use super::token::{Body, Signed, TOKEN_PREFIX, Token};
+use super::token::{Body, Signed, TOKEN_PREFIX, Token, field};
 use super::user::User;
 use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD};
 use nkeys::{KeyPair, KeyPairType, XKey};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
 
 /// The subject of the requests, in the account of the service.
@@ -44,9 +44,12 @@ pub struct Exchange<'a> {
 #[derive(Clone, Debug)]
 pub struct Grant {
     pub user: Signed<User>,
-    /// The key that has signed the response. `None` if the response was encrypted, which proves its
-    /// origin too.
-    pub signer: Option<String>,
+    /// The key that has signed the response.
+    pub signer: String,
+    /// The account for which that key claims to sign. Empty if it names none.
+    pub signer_account: String,
+    /// The response was encrypted with the key of the service, which proves its origin too.
+    pub is_encrypted: bool,
 }
 
 impl Exchange<'_> {
@@ -109,13 +112,19 @@ impl Exchange<'_> {
         let text = String::from_utf8_lossy(opened.as_deref().unwrap_or(body));
         let invalid = |why: &dyn std::fmt::Display| format!("Invalid auth callout response: {why}");
         let Token { base, body } = Token::decode(&text).map_err(|error| invalid(&error))?;
-        let field = |name: &str| match &body {
-            Body::Other(fields) => fields.get(name).and_then(Value::as_str).unwrap_or_default(),
-            _ => "",
+        let no_fields = Map::new();
+        let fields = match &body {
+            Body::Other(fields) => fields,
+            _ => &no_fields,
         };
+        let text = |name| field::<String>(fields, name).map_err(|error| invalid(&error));
         let is_of_account = is_public_key(&base.issuer, &KeyPairType::Account);
-        if field("type") != "authorization_response" || !is_of_account {
+        if text("type")? != "authorization_response" || !is_of_account {
             return Err(invalid(&"not an authorization response of an account"));
+        }
+        let (error, account) = (text("error")?, text("issuer_account")?);
+        if !account.is_empty() && !is_public_key(&account, &KeyPairType::Account) {
+            return Err(invalid(&"issuer_account is not an account public key"));
         }
         let mut issues = Issues::default();
         base.check_times(now, &mut issues);
@@ -128,13 +137,12 @@ impl Exchange<'_> {
         if base.audience != self.server.signing.public_key() {
             return violation("auth callout response is not for server");
         }
-        if !field("error").is_empty() {
+        if !error.is_empty() {
             return Err(format!(
-                "Auth callout service returned an error: {:.1000}",
-                field("error")
+                "Auth callout service returned an error: {error:.1000}"
             ));
         }
-        let user = Token::user(field("jwt")).map_err(|error| invalid(&error))?;
+        let user = Token::user(&text("jwt")?).map_err(|error| invalid(&error))?;
         let issues = user.issues(now);
         if issues.are_blocking() {
             return Err(format!("Error validating user JWT: {issues}"));
@@ -147,7 +155,9 @@ impl Exchange<'_> {
         }
         Ok(Grant {
             user,
-            signer: opened.is_none().then_some(base.issuer),
+            signer: base.issuer,
+            signer_account: account,
+            is_encrypted: opened.is_some(),
         })
     }
 

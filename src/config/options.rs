@@ -8,7 +8,9 @@ use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use super::tls::Tls;
 use crate::base::go_text::go_quote;
 use crate::base::ids::AccountId;
-use crate::model::{Access, Auth, ConnectionType, Credentials, Trust, User, is_default_user};
+use crate::model::{
+    Access, Auth, CertifiedWays, ConnectionType, Credentials, Trust, User, is_default_user,
+};
 use std::sync::Arc;
 
 impl Options {
@@ -18,11 +20,18 @@ impl Options {
             auth: &self.auth,
             no_auth_user: self.no_auth_user.as_deref(),
             maps_certificates: self.tls.as_ref().is_some_and(|tls| tls.map),
+            certified_ways: self.certified_ways(),
             trusted_proxies: &self.trusted_proxies,
             proxy_required: self.proxy_required,
             callout: self.auth_callout.as_ref(),
             accounts: &self.accounts,
         }
+    }
+
+    fn certified_ways(&self) -> CertifiedWays {
+        use ConnectionType::{Http, Standard, Websocket};
+        let maps = |kind: &ConnectionType| self.tls_of(*kind).is_some_and(|tls| tls.map);
+        CertifiedWays([Standard, Websocket, Http].map(|kind| Some(kind).filter(maps)))
     }
 
     /// The operators, in operator mode.
@@ -39,7 +48,8 @@ impl Options {
         let websocket = websocket.map(|own| {
             (
                 ConnectionType::Websocket,
-                own.auth.as_ref(),
+                // With operators, every client needs a token of an account.
+                own.auth.as_ref().filter(|_| self.trust().is_none()),
                 own.no_auth_user.as_deref(),
             )
         });
@@ -131,6 +141,12 @@ impl Options {
                 go_quote(name)
             ));
         }
+        let websocket = self.websocket.as_ref();
+        if self.trust().is_some() && websocket.is_some_and(|own| own.auth.is_some()) {
+            warnings.push(
+                "The user or token of the websocket block has no effect with operators".to_owned(),
+            );
+        }
         if self.unix_socket.is_none() && self.has_processes() {
             warnings.push(
                 "Users with peer_user or peer_group cannot connect: there is no unix_socket"
@@ -182,15 +198,17 @@ impl Options {
         let Auth::Users(users) = &self.auth else {
             return None;
         };
-        let by_certificate = self.tls.as_ref().is_some_and(|tls| tls.map);
+        let certified_ways = self.certified_ways();
         let is_meant =
             |name: &str| is_default_user(name) || self.no_auth_user.as_deref() == Some(name);
         let without = |user: &&User| match &user.credentials {
             Credentials::Password { name, password } => password.is_empty() && !is_meant(name),
             Credentials::Nkey(_) | Credentials::Process { .. } => false,
         };
-        let first = users.iter().filter(|_| !by_certificate).find(without);
-        first.map(User::name)
+        let mut others = users
+            .iter()
+            .filter(|user| !certified_ways.are_only_proof_of(user));
+        others.find(without).map(User::name)
     }
 
     /// Whether a password in the configuration is not hashed. Nkeys and processes need no password.

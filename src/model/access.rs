@@ -2,7 +2,7 @@
 //!
 //! *Control path.* It borrows its parts from the options or claims that they come from.
 
-use super::{Account, Auth};
+use super::{Account, Auth, ConnectionType, Credentials, User};
 use crate::base::ids::AccountId;
 
 /// Who may connect, and what the server requires of clients besides their credentials.
@@ -13,6 +13,9 @@ pub struct Access<'a> {
     pub no_auth_user: Option<&'a str>,
     /// The client's certificate decides which user it is.
     pub maps_certificates: bool,
+    /// The ways to connect on which certificates decide, of all listeners of the server. A user
+    /// without a password who may come by one of them needs a certificate on every listener.
+    pub certified_ways: CertifiedWays,
     /// Public nkeys of proxies.
     pub trusted_proxies: &'a [String],
     /// Clients that log in with [`Auth::UserPassword`] or [`Auth::Token`] must come through a
@@ -21,6 +24,24 @@ pub struct Access<'a> {
     pub callout: Option<&'a Callout>,
     /// The accounts that a callout can put clients into, by [`AccountId`].
     pub accounts: &'a [Account],
+}
+
+/// For each kind of listener, its connection type if certificates decide there which user a client
+/// is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CertifiedWays(pub [Option<ConnectionType>; 3]);
+
+impl CertifiedWays {
+    /// Whether a certificate is the only proof that this user has.
+    pub fn are_only_proof_of(self, user: &User) -> bool {
+        let has_no_password = matches!(&user.credentials, Credentials::Password { password, .. } if password.is_empty());
+        has_no_password
+            && self
+                .0
+                .into_iter()
+                .flatten()
+                .any(|way| user.may_come_by(way))
+    }
 }
 
 /// A service that decides about logins (auth callout, ADR-26).

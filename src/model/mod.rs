@@ -14,7 +14,7 @@ mod secret;
 mod trust;
 mod user;
 
-pub use access::{Access, Callout, DEFAULT_USER, is_default_user};
+pub use access::{Access, Callout, CertifiedWays, DEFAULT_USER, is_default_user};
 pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, JetstreamLimits,
     Mapping, MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,

@@ -40,15 +40,17 @@ pub struct User {
 impl User {
     /// The user's name or nkey.
     pub fn name(&self) -> &str {
-        match &self.credentials {
-            Credentials::Password { name, .. } | Credentials::Process { name, .. } => name,
-            Credentials::Nkey(key) => key,
-        }
+        self.credentials.name()
     }
 
     /// Whether this is the user's name or nkey.
     pub fn is_called(&self, called: &str) -> bool {
         self.name() == called
+    }
+
+    pub fn may_come_by(&self, connection_type: ConnectionType) -> bool {
+        let types = self.connection_types.as_ref();
+        types.is_none_or(|types| types.contains(&connection_type))
     }
 }
 
@@ -61,6 +63,16 @@ pub enum Credentials {
     /// A process of this machine that connects through the Unix socket. The kernel tells which
     /// process it is.
     Process { name: String, rule: PeerRule },
+}
+
+impl Credentials {
+    /// The user's name or nkey.
+    pub fn name(&self) -> &str {
+        match self {
+            Credentials::Password { name, .. } | Credentials::Process { name, .. } => name,
+            Credentials::Nkey(key) => key,
+        }
+    }
 }
 
 /// Which processes are a user. At least one field is set, and every field that is set must hold.

@@ -136,6 +136,10 @@ impl Client {
             let left = &bytes[taken..];
             if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
                 self.begin_without_connect(context)?;
+                if !self.intake.is_open() {
+                    break;
+                }
+                limits = self.parse_limits(context);
             }
             if let Some((run, len)) = parser::next_run(left, &limits, &mut memo, takes_runs) {
                 let shared = whole.map(|whole| whole.slice_ref(run.first.tail));

@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::auth::{Delegation, Nonce};
+use crate::model::Credentials;
 use crate::session::settings::Settings;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
@@ -14,18 +15,30 @@ impl Client {
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let nonce = nonce.filter(|_| !options.signature.is_empty());
         let shown = delegation.shown.as_deref();
+        let user = match shown {
+            Some(shown) => delegation.named_user(options).unwrap_or(&shown.key),
+            None => delegation.shown_user(options),
+        };
+        // The service sees the defaults of the configuration as if the client had sent them.
+        let jwt = delegation.sentinel.as_ref().unwrap_or(&options.jwt);
+        let (nkey, name, password) = match &delegation.default_user {
+            Some(Credentials::Password { name, password }) => (&options.nkey, name, password),
+            Some(Credentials::Nkey(key)) => (key, &options.user, &options.password),
+            _ => (&options.nkey, &options.user, &options.password),
+        };
         let mut about = json!({
             "server_id": without_empty(json!({
                 "name": info.server_name,
                 "host": info.host,
                 "id": info.server_id,
                 "version": info.version,
+                "cluster": info.topology.cluster,
                 "tags": info.labels.tags(),
             })),
             "client_info": without_empty(json!({
                 "host": endpoint.address.host(),
                 "id": endpoint.number.0,
-                "user": shown.map_or_else(|| profile.named_user(), |user| &user.key),
+                "user": user,
                 "name": options.name,
                 "tags": shown.map(|user| &user.tags),
                 "name_tag": shown.map(|user| &user.name),
@@ -34,12 +47,12 @@ impl Client {
                 "nonce": nonce.as_ref().map(Nonce::as_str),
             })),
             "connect_opts": without_empty(json!({
-                "jwt": options.jwt.expose(),
-                "nkey": options.nkey,
+                "jwt": jwt.expose(),
+                "nkey": nkey,
                 "sig": options.signature.expose(),
                 "auth_token": options.token.expose(),
-                "user": options.user,
-                "pass": options.password.expose(),
+                "user": name,
+                "pass": password.expose(),
                 "name": options.name,
                 "lang": options.lang,
                 "version": options.version,

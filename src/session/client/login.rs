@@ -78,6 +78,8 @@ type Search = Option<Result<(), String>>;
 pub(super) enum Purpose {
     /// The client wants to be let in.
     Admission,
+    /// The same for a client that has sent no `CONNECT`.
+    AdmissionWithoutConnect,
     /// The client is connected, and its user has another password since a reload.
     Confirmation,
 }
@@ -370,22 +372,36 @@ impl Client {
         self.login.deadline = None;
         match purpose {
             Purpose::Admission => self.admit(identity, context),
+            Purpose::AdmissionWithoutConnect => self.admit_without_connect(identity, context),
             Purpose::Confirmation => self.stay_as(identity, context),
         }
     }
 
     /// The first operation is not `CONNECT`. That is allowed if the configuration has a user for
-    /// clients without credentials.
+    /// clients without credentials. The client passes the same checks as with an empty `CONNECT`,
+    /// and may have to wait for one.
     #[cold]
     pub(super) fn begin_without_connect(&mut self, context: &mut Context<'_>) -> Handled {
         let kind = self.user.endpoint.kind;
-        let greeted = context.settings.directory(kind).greet(kind);
-        let Some(identity) = greeted else {
+        let directory = context.settings.directory(kind);
+        if !directory.takes_clients_without_connect(kind) {
             return Err(self.user.refuse(Refusal::Credentials(""), context));
-        };
-        self.login.deadline = None;
+        }
+        self.prove(Purpose::AdmissionWithoutConnect, context)
+    }
+
+    fn admit_without_connect(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         self.login.stage = Stage::Connected;
+        self.enter(identity, context)
+    }
+
+    /// Makes the client this user, until a token of the user expires.
+    fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         self.user.act_as(identity, context)?;
+        if self.user.member.rules.subscriptions_max == Some(0) {
+            return Err(self.user.refuse_subscriptions(context));
+        }
+        self.login.ends = self.user.end(context);
         context.requests.changed.push(self.user.endpoint.id);
         self.user.report_connected(context);
         Ok(())
@@ -397,15 +413,9 @@ impl Client {
         if !options.account.is_empty() || options.new_account {
             return Err(self.user.refuse(Refusal::Credentials(""), context));
         }
-        self.user.act_as(identity, context)?;
-        if self.user.member.rules.subscriptions_max == Some(0) {
-            return Err(self.user.refuse_subscriptions(context));
-        }
-        self.login.ends = self.user.end(context);
+        self.enter(identity, context)?;
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         self.liveness.expect_first_ping(context.now, interval);
-        context.requests.changed.push(self.user.endpoint.id);
-        self.user.report_connected(context);
         if self.login.stage != Stage::Connected {
             self.login.stage = Stage::Connected;
             let party = self.user.profile.party(&context.settings.accounts);
