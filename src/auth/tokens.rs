@@ -125,8 +125,12 @@ impl TokenRules {
     pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
         let refused = |why: String| Err(Refusal::Token(why));
         let sent = Token::user(claim.connect.jwt.expose()).ok();
-        let sentinel = self.trust.default_sentinel.as_deref();
-        let Some(user) = sent.as_ref().or(sentinel) else {
+        let sentinel = self
+            .trust
+            .default_sentinel
+            .as_deref()
+            .filter(|_| sent.is_none());
+        let Some(user) = sent.as_ref().or_else(|| sentinel.map(|one| &one.user)) else {
             return refused("Authentication requires a user JWT".to_owned());
         };
         if user.claims.rights.proxy_required && !is_proxied {
@@ -158,7 +162,7 @@ impl TokenRules {
             xkey: Some(authorization.xkey.clone()).filter(|xkey| !xkey.is_empty()),
             shown: Some(Arc::new(shown)),
             default_user: None,
-            sentinel: None,
+            sentinel: sentinel.map(|one| one.token.clone()),
             is_proxied,
         })))
     }

@@ -21,5 +21,5 @@ pub use account::{
 };
 pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
 pub use secret::Secret;
-pub use trust::{Deletion, Resolver, ResolverTls, TokenDirectory, Trust, TrustedAccount};
+pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};

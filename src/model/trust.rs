@@ -3,8 +3,10 @@
 //!
 //! *Control path.* `registry` knows the accounts that are in use.
 
-use super::{AllowResponses, Permissions, Places, SubjectRules};
-use crate::claims::{Account, Operator, Responses, Rights, Rules, Signed, Token, User};
+use super::{AllowResponses, Permissions, Places, Secret, SubjectRules};
+use crate::claims::{
+    Account, Base, Limits, Operator, Responses, Rights, Rules, Signed, Token, User,
+};
 use crate::subject::Pattern;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,7 +27,15 @@ pub struct Trust {
     /// Only users of these accounts may connect. `None` means all accounts.
     pub pinned_accounts: Option<BTreeSet<String>>,
     /// The user that clients without a token become.
-    pub default_sentinel: Option<Arc<Signed<User>>>,
+    pub default_sentinel: Option<Arc<Sentinel>>,
+}
+
+/// The user of clients without a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sentinel {
+    /// As it was written, for the service of a callout. It is a bearer's token.
+    pub token: Secret,
+    pub user: Signed<User>,
 }
 
 /// Where the server finds the token of an account.
@@ -95,7 +105,7 @@ pub enum Deletion {
     Removes,
 }
 
-/// An account with a valid token.
+/// An account with a valid token, or [`TrustedAccount::stand_in`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustedAccount {
     pub token: String,
@@ -145,6 +155,37 @@ impl Trust {
 }
 
 impl TrustedAccount {
+    /// Stands in for the system account until the resolver has its token, so that the operator can
+    /// log in and push that token. It has no limits, and only its own key signs its users.
+    pub fn stand_in(key: &str) -> Arc<TrustedAccount> {
+        let limits = Limits {
+            subs: -1,
+            data: -1,
+            payload: -1,
+            conn: -1,
+            leaf: -1,
+            ..Limits::default()
+        };
+        Arc::new(TrustedAccount {
+            token: String::new(),
+            claims: Signed {
+                base: Base {
+                    subject: key.to_owned(),
+                    ..Base::default()
+                },
+                claims: Account {
+                    limits,
+                    ..Account::default()
+                },
+            },
+            is_strict: false,
+        })
+    }
+
+    pub fn is_stand_in(&self) -> bool {
+        self.token.is_empty()
+    }
+
     /// The public nkey.
     pub fn key(&self) -> &str {
         &self.claims.base.subject

@@ -9,7 +9,7 @@ use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_
 use crate::config::NATS_SERVER_VERSION;
 use crate::config::duration::parse_duration;
 use crate::config::language::{Position, Value};
-use crate::model::{Deletion, Resolver, ResolverTls, TokenDirectory, Trust};
+use crate::model::{Deletion, Resolver, ResolverTls, Secret, Sentinel, TokenDirectory, Trust};
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -390,10 +390,7 @@ impl Reader<'_> {
     }
 
     /// The token of clients that bring none must not need a signature.
-    fn settle_sentinel(
-        &mut self,
-        written: Option<Placed<String>>,
-    ) -> Option<Arc<Signed<crate::claims::User>>> {
+    fn settle_sentinel(&mut self, written: Option<Placed<String>>) -> Option<Arc<Sentinel>> {
         let Placed { position, value } = written.filter(|written| !written.value.is_empty())?;
         let Ok(user) = Token::user(&value) else {
             self.fault(position, "default sentinel JWT not valid");
@@ -405,7 +402,10 @@ impl Reader<'_> {
         if !rights.bearer_token && !is_scoped {
             self.fault(position, "default sentinel must be a bearer token");
         }
-        Some(Arc::new(user))
+        Some(Arc::new(Sentinel {
+            token: Secret::new(value),
+            user,
+        }))
     }
 }
 
