@@ -48,6 +48,7 @@ pub use error::AccountError;
 pub use export::{ExportId, ServiceExport};
 pub use service::{ServiceImport, ServiceImports};
 pub use stream::StreamImport;
+pub use system_services::importable_system_services;
 
 /// All accounts of a server. A clone shares them, and is cheap.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ use super::export::{ExportId, Exports, ServiceExport};
 use super::service::ServiceImport;
 use super::{Account, Accounts};
 use crate::base::ids::AccountId;
-use crate::model::{RESPONSE_THRESHOLD, ResponseKind};
+use crate::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 use crate::subject::Pattern;
 use std::sync::Arc;
 
@@ -223,6 +223,22 @@ impl Accounts {
     }
 }
 
+/// The services that an account may also import under a subject of its own choice.
+pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
+    let importable = SERVICES.iter().filter(|service| service.local != [FLUSH]);
+    importable.map(|service| model::Export {
+        subject: service.exported.to_owned(),
+        accounts: None,
+        account_token_position: service.account_token_position,
+        kind: model::ExportKind::Service {
+            responses: service.responses,
+            response_threshold: RESPONSE_THRESHOLD,
+            latency: None,
+        },
+        allow_trace: false,
+    })
+}
+
 fn is_token(name: &str) -> bool {
     let is_plain = !name.contains(|c: char| c == '.' || c.is_whitespace());
     is_plain && Pattern::new(name.as_bytes()).is_some_and(Pattern::is_literal)
@@ -231,7 +247,6 @@ fn is_token(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model;
     use crate::model::{Export, ExportKind, Import, ImportKind};
 
     fn compiled(names: &[&str], change: impl FnOnce(&mut Vec<model::Account>)) -> Accounts {

@@ -64,6 +64,16 @@ pub enum PermissionSource {
     Account,
 }
 
+impl Identity {
+    /// When the user's token ends, as time since the Unix epoch.
+    pub fn ends_at(&self) -> Option<Duration> {
+        match &self.name {
+            Some(Name::Token(user)) if user.ends_at != Duration::MAX => Some(user.ends_at),
+            _ => None,
+        }
+    }
+}
+
 impl TokenUser {
     /// What logs and pages call the user. The key of a delegated user is only a random one.
     pub fn label(&self) -> &str {

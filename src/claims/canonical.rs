@@ -56,9 +56,7 @@ pub(super) fn canonical(fields: Vec<(String, Written)>) -> Result<Map<String, Va
 fn shape_of(name: &str) -> Shape {
     match name {
         "limits" => Shape::Limits,
-"pub" | "sub" | "default_permissions" | "authorization" | "template" => {
-            Shape::Object
-        }
+        "pub" | "sub" | "default_permissions" | "authorization" | "template" => Shape::Object,
         "resp" | "trace" | "service_latency" => Shape::OptionalObject,
         "imports" | "exports" | "times" => Shape::Objects,
         "revocations" => Shape::Table(Entry::Number),

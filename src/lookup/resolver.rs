@@ -1,6 +1,6 @@
 //! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
 
-use crate::claims::TOKEN_BYTES_MAX;
+use crate::claims::{TOKEN_BYTES_MAX, token_in};
 use crate::model::{Resolver, ResolverTls, Trust, TrustedAccount};
 use crate::runtime::files::tls_files::ThisMachine;
 use crate::runtime::files::token_files;
@@ -11,6 +11,23 @@ use std::path::Path;
 use std::sync::Arc;
 use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+
+/// A URL without its user and password, and these as the value of the header `Authorization`.
+fn split_login(url: &str) -> (String, Option<String>) {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let Some((login, _)) = authority.rsplit_once('@') else {
+        return (url.to_owned(), None);
+    };
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let pair: Vec<u8> =
+        percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect();
+    let header = format!("Basic {}", data_encoding::BASE64.encode(&pair));
+    (
+        format!("{scheme}://{}", &rest[login.len() + 1..]),
+        Some(header),
+    )
+}
 
 /// A resolver, ready for use.
 #[derive(Debug)]
@@ -68,7 +85,22 @@ impl TokenSource {
                 token_files::read_cached(directory, key, *ttl)?
             }
         };
-        self.trust.verify(key, text.trim())
+        self.trust.verify(key, token_in(&text))
+    }
+
+    /// Whether the resolver says that it has no token of an account. One that cannot be read, or is
+    /// not valid, is not known to be absent.
+    pub fn lacks(&self, key: &str) -> bool {
+        let is_absent = match &self.trust.resolver {
+            Resolver::Memory => true,
+            Resolver::Url { base, .. } => self
+                .call(&format!("{base}{key}"))
+                .is_ok_and(|response| response.status() == 404),
+            Resolver::Full { directory, .. } | Resolver::Cache { directory, .. } => {
+                token_files::read(directory, key).is_err_and(|why| why == token_files::NOT_FOUND)
+            }
+        };
+        is_absent && !self.trust.preloads.contains_key(key)
     }
 
     /// The token of an account in the configuration, unless the directory has a newer one.
@@ -117,11 +149,19 @@ impl TokenSource {
         })
     }
 
+    fn call(&self, url: &str) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
+        let (url, login) = split_login(url);
+        let request = self.agent.get(url);
+        match login {
+            Some(login) => request.header("Authorization", login).call(),
+            None => request.call(),
+        }
+    }
+
     fn get(&self, url: &str) -> Result<String, String> {
-        // The URL may have a password.
-        let shown = url.rsplit('@').next().unwrap_or_default();
+        let (shown, _) = split_login(url);
         let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{shown:?}>: {why}");
-        let mut response = self.agent.get(url).call().map_err(|error| failed(&error))?;
+        let mut response = self.call(url).map_err(|error| failed(&error))?;
         if response.status() != 200 {
             return Err(failed(&response.status()));
         }

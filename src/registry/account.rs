@@ -3,6 +3,7 @@
 //! - An account gets the same values as one of a configuration file, and passes the same checks.
 //! - As in nats-server, what is invalid in an account is left out, and the rest of it holds.
 
+use crate::account::importable_system_services;
 use crate::base::ids::AccountId;
 use crate::claims::{self, Activation, Kind, ResponseType, Signed, Token};
 use crate::config::crossings::{Crossings, Imports, Resolved, Wanted};
@@ -62,6 +63,9 @@ impl Maker<'_> {
         }
         self.crossings.renew_effort();
         self.add_exports();
+        if self.id == options.system_account && !options.no_system_account {
+            self.add_system_exports();
+        }
     }
 
     /// Adds the imports. Returns when they may have another outcome.
@@ -131,19 +135,10 @@ impl Maker<'_> {
     }
 
     fn add_mappings(&mut self) {
-        for (source, destinations) in &self.token.claims.claims.mappings {
-            let destinations = destinations.iter().map(|to| Destination {
-                subject: to.subject.clone(),
-                weight: to.weight(),
-                cluster: (!to.cluster.is_empty()).then(|| to.cluster.clone()),
-            });
-            let mapping = Mapping {
-                source: source.clone(),
-                destinations: destinations.collect(),
-            };
+        for mapping in mappings(&self.token.claims.claims) {
             match check_mapping(&mapping) {
                 Ok(()) => self.account().mappings.push(mapping),
-                Err(why) => self.omit(&format!("subject mapping {}", shown(source)), &why),
+                Err(why) => self.omit(&format!("subject mapping {}", shown(&mapping.source)), &why),
             }
         }
     }
@@ -167,6 +162,30 @@ impl Maker<'_> {
                 false => Err(format!("{} is no subject", shown(&claimed.subject))),
             };
             if let Err(why) = added {
+                self.omit("export", &why);
+            }
+        }
+    }
+
+    /// Lets other accounts import the services that the system account has without its token saying
+    /// so. An export of the token that covers one of them decides instead.
+    fn add_system_exports(&mut self) {
+        let kind = ImportKind::Service {
+            to: None,
+            share: false,
+        };
+        for export in importable_system_services() {
+            let wanted = Wanted {
+                importer: self.id,
+                exporter: self.id,
+                subject: &export.subject,
+                prefix: None,
+                kind: &kind,
+                allow_trace: false,
+            };
+            if self.crossings.deciding(&wanted) == Ok(None)
+                && let Err(why) = self.crossings.add_export(self.accounts, self.id, export)
+            {
                 self.omit("export", &why);
             }
         }
@@ -320,6 +339,30 @@ fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
         storage_max_stream_bytes: unless_zero(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,
         is_tier,
+    })
+}
+
+fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {
+    account.mappings.iter().map(|(source, destinations)| {
+        let destinations = destinations.iter().map(|to| Destination {
+            subject: to.subject.clone(),
+            weight: to.weight(),
+            cluster: (!to.cluster.is_empty()).then(|| to.cluster.clone()),
+        });
+        Mapping {
+            source: source.clone(),
+            destinations: destinations.collect(),
+        }
+    })
+}
+
+/// Checks that an account would get all mappings of its token.
+///
+/// # Errors
+/// The first mapping that would be left out, with the reason.
+pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
+    mappings(account).try_for_each(|mapping| {
+        check_mapping(&mapping).map_err(|why| format!("mapping {}: {why}", shown(&mapping.source)))
     })
 }
 

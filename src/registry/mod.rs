@@ -30,6 +30,7 @@ use crate::base::log::{Level, Record};
 use crate::claims::is_public_key;
 use crate::config::Options;
 use crate::model::{Account, TrustedAccount};
+pub use account::check_mappings;
 use loaded::Loaded;
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +56,8 @@ pub struct Registry<W> {
     /// Accounts that were not found in this second, each with the reason.
     misses: BTreeMap<String, String>,
     now: i64,
+    /// The account that has a stand-in for its token, and when the resolver is asked again.
+    stand_in: Option<(String, i64)>,
     /// Waiters for the next changes.
     ready: Vec<(W, Outcome)>,
     /// What has waited until all shards have the new accounts of the last changes.
@@ -104,6 +107,7 @@ impl<W> Registry<W> {
             arrived: BTreeMap::new(),
             misses: BTreeMap::new(),
             now: 0,
+            stand_in: None,
             ready: Vec::new(),
             held_back: Changes::default(),
             log: Vec::new(),
@@ -119,7 +123,18 @@ impl<W> Registry<W> {
 
     /// When [`Registry::take_changes`] has something to do by itself.
     pub fn deadline(&self) -> Option<i64> {
-        self.loaded.deadline()
+        let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
+        self.loaded.deadline().into_iter().chain(asks_at).min()
+    }
+
+    /// Lets the system account work without a token. The resolver is asked for it every second.
+    pub fn stand_in_for(&mut self, key: &str) {
+        self.loaded.set(key, Some(TrustedAccount::stand_in(key)));
+        self.stand_in = Some((key.to_owned(), self.now.saturating_add(1)));
+    }
+
+    pub fn has_stand_in(&self, key: &str) -> bool {
+        self.loaded.token(key).is_some_and(|one| one.is_stand_in())
     }
 
     /// The public nkeys of the accounts in memory.
@@ -212,6 +227,7 @@ impl<W> Registry<W> {
 
     /// The next step. All shards must have made the one before.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
+        self.replace_stand_in();
         for key in self.loaded.due(self.now) {
             self.loaded.renew(&key);
             self.load(&key, None);
@@ -238,6 +254,21 @@ impl<W> Registry<W> {
 
     pub fn take_log(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.log)
+    }
+
+    fn replace_stand_in(&mut self) {
+        let Some((key, mut asks_at)) = self.stand_in.take() else {
+            return;
+        };
+        if !self.has_stand_in(&key) {
+            let text = "System account fetched and updated".to_owned();
+            return self.log.push(Record::new(Level::Info, text));
+        }
+        if asks_at <= self.now {
+            asks_at = self.now.saturating_add(1);
+            self.load(&key, None);
+        }
+        self.stand_in = Some((key, asks_at));
     }
 
     /// Notes what is known about an account, and goes on with the loads that wait for it.
@@ -275,7 +306,9 @@ impl<W> Registry<W> {
             match (self.arrived.get(&key), self.loaded.token(&key)) {
                 (Some(token), _) => keys.extend(exporters(token)),
                 (None, Some(_)) if key != wanted => {}
-                (None, Some(token)) if !token.claims.base.has_expired(self.now) => {
+                (None, Some(token))
+                    if !token.claims.base.has_expired(self.now) && !token.is_stand_in() =>
+                {
                     keys.extend(exporters(token))
                 }
                 _ if self.misses.contains_key(&key) => {}

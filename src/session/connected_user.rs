@@ -114,7 +114,11 @@ impl ConnectedUser {
 
     /// Fails if the limits of now leave no room for the client or for its subscriptions.
     pub(super) fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Handled {
-        if self.member.give_way(context.settings) {
+        // When a token lowers the limit, the newest clients go. No shard knows which these are, so
+        // the system services choose them.
+        let is_chosen_elsewhere =
+            context.settings.system.is_some() && context.settings.options.trust().is_some();
+        if !is_chosen_elsewhere && self.member.give_way(context.settings) {
             let account = self.account();
             events::report_account_change(account, false, context);
             return Err(self.refuse_for_account(context));

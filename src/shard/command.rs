@@ -6,11 +6,13 @@ use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::auth::{Explanation, Operation, explain};
 use crate::base::ids::{AccountId, ClientNumber, ConnectionId};
+use crate::base::log::Level;
 use crate::model;
 use crate::session::close::CloseReason;
 use crate::session::description::Description;
 use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::session::settings::Settings;
+use std::time::Duration;
 
 /// Something to do or to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,8 +47,12 @@ pub enum Outcome {
     Done,
     /// The client would not understand.
     NotReady,
-    /// `None` is everything.
-    Permissions(Option<model::Permissions>),
+    Permissions {
+        /// `None` is everything.
+        allowed: Option<model::Permissions>,
+        /// When the user's token ends, as time since the Unix epoch.
+        until: Option<Duration>,
+    },
     Explained(Box<Explanation>),
     /// For each of the subjects.
     Wanted(Vec<bool>),
@@ -73,7 +79,10 @@ impl Sessions {
                 None => Outcome::NoSuchClient,
             },
             Command::Permissions(number) => match self.numbered(*number) {
-                Some(client) => Outcome::Permissions(client.permissions().cloned()),
+                Some(client) => Outcome::Permissions {
+                    allowed: client.permissions().cloned(),
+                    until: client.identity().ends_at(),
+                },
                 None => Outcome::NoSuchClient,
             },
             Command::Explain(number, operation) => self
@@ -84,9 +93,7 @@ impl Sessions {
                 Outcome::Clients(newest(&self.slots, *account, *count))
             }
             Command::KeepToLimits(id) => {
-                self.step(*id, |session, context| {
-                    session.keep_to_limits(context).map(drop)
-                });
+                self.close_if_surplus(*id);
                 Outcome::Done
             }
             Command::FlushRoutes => Outcome::Flushing(Routes(self).flush()),
@@ -105,6 +112,23 @@ impl Sessions {
         };
         self.settle();
         outcome
+    }
+
+    fn close_if_surplus(&mut self, id: ConnectionId) {
+        let Some(client) = self.slots.client(id) else {
+            return;
+        };
+        let account = self.settings.accounts.get(client.account());
+        if let Some(account) = account.filter(|account| account.surplus() > 0) {
+            let text = "maximum account active connections exceeded";
+            let key = format!("{text} - Account:{}", account.name);
+            let line = client.line(text);
+            let context = self.context();
+            context
+                .log
+                .add_seldom(context.now, Level::Error, &key, line);
+            self.close(id, CloseReason::MaximumAccountConnectionsExceeded);
+        }
     }
 
     fn warn(&mut self, id: ConnectionId) -> Outcome {

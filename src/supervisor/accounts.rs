@@ -15,7 +15,7 @@ use crate::config::Options;
 use crate::logger::Logger;
 use crate::lookup::{Fetched, TokenSource};
 use crate::model::Resolver;
-use crate::registry::{Outcome, Registry};
+use crate::registry::{Outcome, Registry, check_mappings};
 use crate::runtime::clock::unix_seconds;
 use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::runtime::files::token_files;
@@ -42,6 +42,16 @@ pub(super) enum Waiter {
     Login(WaitingLogin),
     Request(Sender<ClaimsAnswer>, ClaimsAnswer),
     Reload(Vec<ReloadReply>),
+}
+
+/// Where a new token comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// From an operator, who can correct it.
+    Push,
+    /// From another server, on which it holds already. Its revocations must hold here too, so an
+    /// invalid mapping is only left out.
+    Server,
 }
 
 impl Broker<'_> {
@@ -151,12 +161,25 @@ impl OperatorMode {
         mode.registry().load(&system, None);
         with_streams.for_each(|key| mode.registry.load(key, None));
         load_now(&mut mode.registry, &mode.source, settings)?;
-        mode.write_log();
         if is_public_key(&system, &KeyPairType::Account) && !mode.registry.keys().contains(&system)
         {
-            mode.log(Level::Warn, "Using bootstrapping system account".to_owned());
+            mode.bootstrap(&system);
+            load_now(&mut mode.registry, &mode.source, settings)?;
         }
+        mode.write_log();
         Ok(Some(mode))
+    }
+
+    /// The system account has no valid token. If it has none at all, its users may log in to push
+    /// one. A token that cannot be read may have revoked them.
+    fn bootstrap(&mut self, system: &str) {
+        if self.source.lacks(system) {
+            self.registry().stand_in_for(system);
+            self.log(Level::Warn, "Using bootstrapping system account".to_owned());
+        } else if let Err(why) = self.source.read(system) {
+            let text = format!("The system account [{system}] cannot be used: {why:.1000}");
+            self.log(Level::Error, text);
+        }
     }
 
     /// Takes over the resolver of a new configuration, and reads its tokens again.
@@ -204,6 +227,7 @@ impl OperatorMode {
                     self.log_unstored(&fetch.key, &why);
                 }
             }
+            Err(_) if self.registry.has_stand_in(&fetch.key) => {}
             Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
                 self.log(
                     Level::Warn,
@@ -222,7 +246,7 @@ impl OperatorMode {
         options: &Options,
     ) {
         let answer = match change {
-            ClaimsChange::Update { account, token } => self.update(account, &token),
+            ClaimsChange::Update { account, token } => self.update(account, &token, Origin::Push),
             ClaimsChange::Merge { account, token } => self.merge(account, &token),
             ClaimsChange::Delete { token } => self.delete(options, &token),
         };
@@ -277,7 +301,7 @@ impl OperatorMode {
         }
     }
 
-    fn update(&mut self, named: Option<String>, token: &[u8]) -> ClaimsAnswer {
+    fn update(&mut self, named: Option<String>, token: &[u8], origin: Origin) -> ClaimsAnswer {
         let source = Arc::clone(&self.source);
         let directory = source.trust.resolver.directory();
         let answer = |account: &str, message: &str, error: Option<String>| ClaimsAnswer {
@@ -328,6 +352,12 @@ impl OperatorMode {
                 None => answer(&key, failed, Some("account validation failed".to_owned())),
             };
         }
+        if origin == Origin::Push
+            && let Err(why) = check_mappings(&claims.claims)
+        {
+            let message = directory.map_or(failed, |_| invalid);
+            return answer(&key, message, Some(why));
+        }
         let is_in_use = self.registry.is_in_use(&key);
         if !is_in_use && !source.keeps(&key) {
             return answer(&key, skipped, None);
@@ -348,7 +378,7 @@ impl OperatorMode {
     fn merge(&mut self, account: String, token: &str) -> ClaimsAnswer {
         match self.source.trust.verify(&account, token) {
             Ok(verified) if self.source.is_newer(&verified) => {
-                self.update(Some(account), token.as_bytes())
+                self.update(Some(account), token.as_bytes(), Origin::Server)
             }
             verified => ClaimsAnswer {
                 message: "jwt of another server skipped".to_owned(),

@@ -37,5 +37,17 @@ pub(super) fn text(word: &str) -> Result<String, String> {
         return Ok(word.to_owned());
     }
     let bytes = ProcessSurroundings.read(word)?;
-    String::from_utf8(bytes).map_err(|_| format!("{word} is no text"))
+    decoded(bytes).ok_or_else(|| format!("{word} is no text"))
+}
+
+/// The text of a file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell writes it.
+fn decoded(bytes: Vec<u8>) -> Option<String> {
+    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes).ok(),
+    };
+    let (pairs, rest) = bytes.as_chunks();
+    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }

@@ -3,6 +3,7 @@
 //! Subjects, messages and errors are nats-server's (`accounts.go`, `events.go`). Unlike
 //! nats-server, no service stores a token that no trusted operator has signed.
 
+use super::cluster::CLOSED_AT_ONCE;
 use super::envelope::{json, object};
 use super::handler::{Publication, RequestHandler};
 use crate::model::{Auth, Resolver, TokenDirectory};
@@ -221,6 +222,11 @@ pub(super) async fn ask_supervisor(
 /// The same for a requester. Returns the body of its answer.
 async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
     let answer = ask_supervisor(handler, change).await?;
+    // A lower limit of connections holds before the answer, unless very many have to go.
+    let context = handler.context.current();
+    if let Some((account, _)) = context.account_named(&answer.account) {
+        handler.or_log(context.close_surplus(account, CLOSED_AT_ONCE).await);
+    }
     let server = handler.envelope.server(&handler.context);
     Some(object(&[("server", server), answer.field()]))
 }

@@ -10,6 +10,7 @@ use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
 use super::peers::Peers;
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, publish};
+use crate::account::Accounts;
 use crate::base::clock::Now;
 use crate::base::ids::AccountId;
 use crate::monitor::MonitorContext;
@@ -22,7 +23,7 @@ use std::time::Duration;
 const GREETINGS_APART: Duration = Duration::from_millis(250);
 const SWEEPS_APART: Duration = Duration::from_secs(30);
 /// Clients that are closed before other events are handled.
-const CLOSED_AT_ONCE: u32 = 256;
+pub(super) const CLOSED_AT_ONCE: u32 = 256;
 /// Followed by its id, the subject on which a server wants the numbers of clients.
 pub(super) const COUNTS_INBOX: &str = "$SYS._INBOX_.";
 /// Followed by the hash of its name, the beginning of the other reply subjects of a server.
@@ -108,6 +109,9 @@ impl Cluster {
     /// The server has a new state, perhaps with other links or accounts.
     pub(super) fn refresh(&mut self, before: &MonitorContext, context: &MonitorContext) {
         let (old, state) = (&before.server_state().accounts, context.server_state());
+        if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
+            self.find_crowded(old, &state.accounts);
+        }
         if state.options.cluster.is_none() {
             return;
         }
@@ -122,6 +126,19 @@ impl Cluster {
             }
         }
         self.apply_counts(context);
+    }
+
+    /// Notes the accounts whose new tokens allow fewer clients than they have.
+    fn find_crowded(&mut self, old: &Accounts, accounts: &Accounts) {
+        let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(|one| one.surplus() > 0);
+        if accounts.succeeds(old) {
+            let changed = accounts.changed_since(old);
+            self.crowded
+                .extend(changed.iter().copied().filter(is_crowded));
+        } else {
+            self.crowded
+                .extend(accounts.iter().map(|(id, _)| id).filter(is_crowded));
+        }
     }
 
     /// Asks the other servers for their part of a count of subscribers. Returns the answer that is
@@ -200,7 +217,8 @@ impl Cluster {
         }
         if let Some(account) = self.crowded.pop_first() {
             let closed = context.close_surplus(account, CLOSED_AT_ONCE).await;
-            if handler.or_log(closed) == Some(CLOSED_AT_ONCE as usize) {
+            // There may be more, or a client has moved to another shard meanwhile.
+            if handler.or_log(closed).is_some_and(|closed| closed > 0) {
                 self.crowded.insert(account);
             }
         }

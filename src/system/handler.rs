@@ -8,7 +8,7 @@ use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
-use super::user::UserInfo;
+use super::user::{UserInfo, nanos_left};
 use crate::auth::Operation;
 use crate::base::encoding::{ACCEPT_ENCODING, CONTENT_ENCODING, Encoding};
 use crate::base::ids::{AccountId, ClientNumber, ShardId};
@@ -540,9 +540,9 @@ impl RequestHandler {
                     .await
             }
         };
-        let permissions = match permissions {
-            Ok(Outcome::Permissions(permissions)) => permissions,
-            Ok(_) => None,
+        let (permissions, until) = match permissions {
+            Ok(Outcome::Permissions { allowed, until }) => (allowed, until),
+            Ok(_) => (None, None),
             Err(text) => return Content::Failed(text),
         };
         let account = self.context.account_named(&requester.account);
@@ -553,6 +553,7 @@ impl RequestHandler {
             account_name,
             user_name: &requester.name_tag,
             permissions: permissions.map(Into::into),
+            expires: until.and_then(|until| nanos_left(until, self.context.now())),
         }))
     }
 

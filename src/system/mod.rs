@@ -347,8 +347,10 @@ impl SystemService {
         };
         let outdated = async {
             let context = &self.handler.context;
-            let is_clustered = context.server_state().options.cluster.is_some();
-            if self.is_busy[Asker::Operator as usize] || !is_clustered {
+            let options = &context.server_state().options;
+            // New links and new tokens bring work of their own.
+            let is_followed = options.cluster.is_some() || options.trust().is_some();
+            if self.is_busy[Asker::Operator as usize] || !is_followed {
                 std::future::pending::<()>().await;
             }
             context.outdated().await;

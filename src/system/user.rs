@@ -2,6 +2,7 @@
 
 use crate::model::{Permissions, SubjectRules};
 use serde::Serialize;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[derive(Debug, Serialize)]
 pub(super) struct UserInfo<'a> {
@@ -13,6 +14,16 @@ pub(super) struct UserInfo<'a> {
     pub(super) user_name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) permissions: Option<Allowed>,
+    /// Nanoseconds until the user's token ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expires: Option<i64>,
+}
+
+/// The whole seconds from `now` to a time since the Unix epoch, in nanoseconds. `None` for zero.
+pub(super) fn nanos_left(until: Duration, now: SystemTime) -> Option<i64> {
+    let left = until.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let nanos = Duration::from_secs(left.as_secs()).as_nanos();
+    (nanos > 0).then(|| i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
 /// Permissions in nats-server's format.
@@ -68,7 +79,6 @@ impl From<SubjectRules> for Subjects {
 mod tests {
     use super::*;
     use crate::model::AllowResponses;
-    use std::time::Duration;
 
     #[test]
     fn permissions_have_nats_servers_format() {
@@ -90,6 +100,7 @@ mod tests {
                 account_name: "",
                 user_name: "",
                 permissions: Some(permissions.clone().into()),
+                expires: None,
             };
             serde_json::to_string(&info).expect("plain data")
         };

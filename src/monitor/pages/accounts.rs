@@ -74,8 +74,12 @@ pub(in crate::monitor) async fn figures<'a>(
 ) -> Result<Vec<(AccountId, AccountStat<'a>)>, Refusal> {
     let figures = context.surveyor.scan().await?.accounts().await?;
     let accounts = context.accounts().filter(|(id, _)| wanted.contains(id));
-    let stats =
-        accounts.map(|(id, account)| (id, AccountStat::new(&account.name, &figures.of(id))));
+    let stats = accounts.map(|(id, account)| {
+        (
+            id,
+            AccountStat::new(&account.name, account.tag(), &figures.of(id)),
+        )
+    });
     Ok(stats.collect())
 }
 
@@ -139,7 +143,7 @@ impl<'a> Accstatz<'a> {
     ) -> Accstatz<'a> {
         let stats = context
             .accounts()
-            .map(|(id, account)| AccountStat::new(&account.name, &figures.of(id)));
+            .map(|(id, account)| AccountStat::new(&account.name, account.tag(), &figures.of(id)));
         Accstatz {
             server_id: &context.server_state.info.server_id,
             now: Time(context.now()),
@@ -160,9 +164,9 @@ impl<'a> AccountStat<'a> {
         self.total_conns = connections;
     }
 
-    pub(super) fn new(name: &'a str, figures: &InAccount) -> AccountStat<'a> {
+    pub(super) fn new(acc: &'a str, name: &'a str, figures: &InAccount) -> AccountStat<'a> {
         AccountStat {
-            acc: name,
+            acc,
             name,
             conns: figures.sums.connections,
             leafnodes: 0,

@@ -2,7 +2,7 @@
 //!
 //! *Control path*, on threads that may block. Only the main thread writes.
 //!
-//! - A file appears complete or not at all.
+//! - A file appears complete or not at all, also when several servers share the directory.
 //! - Only a public account nkey becomes the name of a file. Files with other names are left alone.
 #![allow(
     clippy::disallowed_methods,
@@ -16,12 +16,14 @@ use crate::claims::{TOKEN_BYTES_MAX, is_public_key};
 use crate::model::{Deletion, TokenDirectory};
 use nkeys::KeyPairType;
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const ENDING: &str = ".jwt";
-const NOT_FOUND: &str = "account jwt not found";
+/// The error for an account without a file.
+pub const NOT_FOUND: &str = "account jwt not found";
 
 /// The public nkeys of all accounts with a token. A directory that does not exist has none.
 ///
@@ -109,16 +111,31 @@ pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), St
     }
     let write = || -> io::Result<()> {
         fs::create_dir_all(&directory.path)?;
-        let new = path.with_extension("new");
-        // A crash may have left the file, or another user a link.
-        let _ = fs::remove_file(&new);
-        let mut file = File::create_new(&new)?;
-        file.write_all(token.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(&directory.path)?.sync_all()
+        let (new, mut file) = create_beside(&path)?;
+        let written = file
+            .write_all(token.as_bytes())
+            .and_then(|()| file.sync_all());
+        if let Err(error) = written.and_then(|()| fs::rename(&new, &path)) {
+            // The first error is the one to report.
+            let _ = fs::remove_file(&new);
+            return Err(error);
+        }
+        sync(directory)
     };
     write().map_err(|error| go_error(&error))
+}
+
+/// A new file that no other process writes. Servers in containers may have the same process id, so
+/// the name is random.
+fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
+    let number = RandomState::new().hash_one(SystemTime::now());
+    let new = path.with_extension(format!("{number:016x}.new"));
+    let file = File::create_new(&new)?;
+    Ok((new, file))
+}
+
+fn sync(directory: &TokenDirectory) -> io::Result<()> {
+    File::open(&directory.path)?.sync_all()
 }
 
 /// Removes the token of an account, or renames its file. An account without a token is no error.
@@ -132,7 +149,7 @@ pub fn remove(directory: &TokenDirectory, key: &str) -> Result<(), String> {
         Some(Deletion::Renames) => fs::rename(&path, path.with_extension("jwt.deleted")),
         Some(Deletion::Removes) => fs::remove_file(&path),
     };
-    match removed {
+    match removed.and_then(|()| sync(directory)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(go_error(&error)),
         _ => Ok(()),
     }
