@@ -1,1 +1,10 @@
-//! Logins: tokens, resolvers and callouts, on every listener.
+//! Logins: no listener and no spelling of a token lets a client past a rule.
+
+mod callouts;
+mod doors;
+mod every_listener;
+mod realm;
+mod resolvers;
+mod token_files;
+mod token_spelling;
+mod token_updates;
