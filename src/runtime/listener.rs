@@ -48,8 +48,10 @@ pub fn open(host: &str, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     open_address(address, false)
 }
 
-/// Resolves a name. The C library also accepts short addresses such as `0` or `127.1`. nats-server
-/// does not.
+/// Resolves a name. Of several addresses, the first of IPv4 wins, as in nats-server: most clients
+/// of `localhost` dial 127.0.0.1.
+///
+/// The C library also accepts short addresses such as `0` or `127.1`. nats-server does not.
 fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
     let last = host.trim_end_matches('.').rsplit('.').next();
     let is_number = last.is_some_and(|last| {
@@ -60,7 +62,7 @@ fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
         false => (host, port)
             .to_socket_addrs()
             .ok()
-            .and_then(|mut found| found.next()),
+            .and_then(|found| found.min_by_key(SocketAddr::is_ipv6)),
     };
     found.ok_or_else(|| {
         let text = format!("lookup {host}: no such host");
