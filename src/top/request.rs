@@ -171,6 +171,7 @@ fn command() -> Command {
                 "DELIMITER",
                 "With -o: write a table with this text between the cells, and with all digits",
             )
+            .value_parser(delimiter)
             .requires("o"),
         )
         .arg(
@@ -310,6 +311,14 @@ fn base_of_url(url: &str) -> Result<String, Refusal> {
         return Ok(whole.to_owned());
     }
     Ok(format!("{whole}:{PORT}"))
+}
+
+/// Quotes and line ends have other meanings in a table, so they cannot separate its cells.
+fn delimiter(text: &str) -> Result<String, &'static str> {
+    match text.is_empty() || text.contains(['"', '\n', '\r']) {
+        true => Err("expected a text without quotes and line ends, such as , or ;"),
+        false => Ok(text.to_owned()),
+    }
 }
 
 #[cfg(test)]

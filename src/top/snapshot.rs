@@ -3,11 +3,12 @@
 //! - For people: the server, and a table with aligned columns.
 //! - For programs, with a delimiter (`-l`): only the table, with the number of the
 //!   snapshot first. Numbers have all digits. A cell with the delimiter, a quote or a line end is
-//!   quoted, as in RFC 4180.
+//!   quoted, as in RFC 4180. A text that a spreadsheet would take for a formula gets a `'` in front.
 
 use super::state::State;
 use super::summary;
 use super::table::Table;
+use std::borrow::Cow;
 
 /// The text of one snapshot. The first `round` is 0.
 pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String {
@@ -37,8 +38,12 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
             }
             let number = (u64::from(round) + 1).to_string();
             for cells in &table.lines {
-                let cells = cells.iter().map(String::as_str);
-                let cells: Vec<&str> = std::iter::once(&*number).chain(cells).collect();
+                let cells = cells.iter().zip(&table.columns);
+                let cells = cells.map(|(cell, column)| match column.is_number {
+                    true => Cow::from(cell),
+                    false => without_formula(cell),
+                });
+                let cells: Vec<_> = std::iter::once(Cow::from(&number)).chain(cells).collect();
                 push(&delimited(&cells, delimiter));
             }
         }
@@ -46,10 +51,20 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
     text
 }
 
+/// Clients choose their names, and spreadsheets run a cell that begins with one of these signs.
+fn without_formula(text: &str) -> Cow<'_, str> {
+    const SIGNS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+    match text.trim_start().starts_with(SIGNS) {
+        true => Cow::Owned(format!("'{text}")),
+        false => Cow::Borrowed(text),
+    }
+}
+
 fn delimited(cells: &[impl AsRef<str>], delimiter: &str) -> String {
+    // A part of a long delimiter at the edge of a cell would move the border between two cells.
+    let is_special = |one: char| matches!(one, '"' | '\n' | '\r') || delimiter.contains(one);
     let quoted = |cell: &str| {
-        let is_plain = !cell.contains(['"', '\n', '\r']) && !cell.contains(delimiter);
-        if is_plain || delimiter.is_empty() {
+        if !cell.contains(is_special) {
             cell.to_owned()
         } else {
             format!("\"{}\"", cell.replace('"', "\"\""))

@@ -15,7 +15,7 @@ pub(super) type Column<R> = (Heading, fn(&R, &Options) -> String);
 pub(super) struct Heading {
     pub(super) title: &'static str,
     /// Aligned to the right.
-    is_number: bool,
+    pub(super) is_number: bool,
     /// On a screen, longer cells are cut.
     width_max: usize,
     /// A narrow screen leaves out the column with the greatest rank first.
