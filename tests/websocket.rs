@@ -335,7 +335,7 @@ fn requests_and_answers_have_limits() {
     let mut silent = RawClient::connect(address).expect("the server accepts connections");
     silent.end().expect("the server does not wait for ever");
     let mut long = RawClient::connect(address).expect("the server accepts connections");
-    let header = format!("X: {}\r\n", "x".repeat(10_000));
+    let header = format!("X: {}\r\n", "x".repeat(64 << 10));
     long.send(request(address, &header).as_bytes())
         .expect("the server reads");
     let head = response(&mut long).expect("the server answers");

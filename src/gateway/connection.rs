@@ -4,9 +4,11 @@
 //! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
 
 use super::{HttpClient, api, websocket};
-use crate::runtime::connection_permits::{ConnectionPermit, STUCK_MAX};
+use crate::runtime::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use crate::runtime::tasks::OnThisThread;
 use crate::wire::tls::{HTTP2, handshake};
+use crate::wire::websocket::upgrade::HEADERS_MAX;
+use futures_lite::future::or;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -22,8 +24,8 @@ use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 
-/// Bytes of a request without its body, and of a ClientHello.
-const HEAD_BYTES_MAX: u16 = 16 * 1024;
+/// Bytes of a ClientHello that are looked at.
+const HELLO_BYTES_MAX: usize = 16 * 1024;
 /// How long a connection may be without a whole request.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Requests and WebSockets on one connection with HTTP/2, and the bytes that may wait for each.
@@ -32,8 +34,21 @@ const STREAM_BYTES: u16 = u16::MAX;
 
 /// Serves until the client or a limit ends the connection.
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
+    let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
     // An error concerns only this client.
-    let _ = try_serve(stream, client, permit).await;
+    let _ = or(try_serve(stream, client, permit), late(limit, permit)).await;
+}
+
+/// Returns only if the first request has not come within `limit`.
+async fn late(limit: Option<Duration>, permit: &ConnectionPermit) -> io::Result<()> {
+    if let Some(limit) = limit {
+        let before = permit.idle_period();
+        sleep(limit).await;
+        if permit.idle_period() == before {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+    }
+    std::future::pending().await
 }
 
 async fn try_serve(
@@ -42,9 +57,7 @@ async fn try_serve(
     permit: &Rc<ConnectionPermit>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    if let Some(websocket) = &client.policy.websocket
-        && !timeout(websocket.timeout(), wants_http2(&stream)).await??
-    {
+    if client.policy.websocket.is_some() && !wants_http2(&stream).await? {
         client.hand_over(stream.into_std()?.into(), None).await;
         return Ok(());
     }
@@ -81,7 +94,7 @@ async fn try_serve(
 /// Whether the ClientHello offers HTTP/2. It stays in the socket.
 async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
     stream.readable().await?;
-    let mut bytes = vec![0; HEAD_BYTES_MAX.into()];
+    let mut bytes = vec![0; HELLO_BYTES_MAX];
     let mut pause = Duration::from_millis(1);
     loop {
         let len = stream.peek(&mut bytes).await?;
@@ -131,7 +144,8 @@ async fn talk(
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_MAX)
-            .max_buf_size(HEAD_BYTES_MAX.into())
+            .max_buf_size(HEAD_BYTES_MAX)
+            .max_headers(HEADERS_MAX)
             .serve_connection(TokioIo::new(stream), service);
         return connection.await.map_err(io::Error::other);
     }
@@ -139,7 +153,7 @@ async fn talk(
         .timer(TokioTimer::new())
         .enable_connect_protocol()
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX.into())
+        .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
         .initial_stream_window_size(u32::from(STREAM_BYTES))
         .max_send_buf_size(STREAM_BYTES.into())
         .keep_alive_interval(IDLE_MAX)

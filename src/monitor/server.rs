@@ -15,6 +15,7 @@ use crate::runtime::connection_permits::{
     ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
 };
 use crate::runtime::tasks;
+use crate::wire::websocket::upgrade::HEADERS_MAX;
 use futures_lite::future::or;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
@@ -197,6 +198,7 @@ async fn talk(
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_WITHIN)
         .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
         // A client may close its sending direction after its last request. The answer then ends the
         // connection.
         .half_close(true)

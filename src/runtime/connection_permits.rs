@@ -7,6 +7,7 @@
 //!
 //! This file does not close connections. It asks them to close.
 
+use crate::wire::websocket::upgrade::REQUEST_BYTES_MAX;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Bytes of a request without its body.
-pub(crate) const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const HEAD_BYTES_MAX: usize = REQUEST_BYTES_MAX;
 /// How long a client may stop reading.
 pub(crate) const STUCK_MAX: Duration = Duration::from_secs(10);
 

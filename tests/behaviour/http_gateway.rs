@@ -313,7 +313,7 @@ fn bad_requests_have_no_effect() {
         ("POST /v1/publish/a", "Origin: https://evil.example", 0, 403),
         ("POST /v1/publish/a", "Origin: null", 0, 403),
         ("GET /v1/subscribe/a", "Sec-Fetch-Site: cross-site", 0, 403),
-        ("POST /v1/publish/a", &"A: b\n".repeat(101), 0, 431),
+        ("POST /v1/publish/a", &"A: b\n".repeat(1001), 0, 431),
     ] {
         assert_eq!(
             Http::to(&server, headers)

@@ -63,11 +63,16 @@ impl Handshake {
         let Some(policy) = &self.listener_policy.websocket else {
             return Next::Wait;
         };
+        let before = upgrade.request.len();
         if let Err(why) = upgrade.receive(&mut self.kept, outgoing) {
             return self.refuse(Refusal::Upgrade(why));
         }
         let is_secure = upgrade.secure.is_some();
-        let accepted = match upgrade::answer(&upgrade.request, is_secure, policy) {
+        let answer = match upgrade::may_be_answered(&upgrade.request, before) {
+            true => upgrade::answer(&upgrade.request, is_secure, policy),
+            false => Ok(None),
+        };
+        let accepted = match answer {
             Ok(Some(accepted)) => accepted,
             Ok(None) if now >= self.deadline => {
                 return self.refuse(Refusal::Upgrade("no request in time".to_owned()));

@@ -9,11 +9,16 @@ use crate::model::Secret;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
 use httparse::{EMPTY_HEADER, Request, Status};
+use memchr::memmem;
 use std::net::IpAddr;
 
-/// Longest request, with all of its headers.
-pub const REQUEST_BYTES_MAX: usize = 8 * 1024;
-const HEADERS_MAX: usize = 100;
+/// Longest head of a request, on every port that speaks HTTP. A browser sends all cookies of the
+/// host, whichever application has set them, and each may have 4 KiB.
+pub const REQUEST_BYTES_MAX: usize = 64 * 1024;
+/// Most headers of a request, on every port too. With HTTP/2, each cookie is a header.
+pub const HEADERS_MAX: usize = 1000;
+/// A request up to this length is parsed whenever a piece of it arrives.
+const SHORT_BYTES_MAX: usize = 2048;
 /// RFC 6455.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const COMPRESSION: &str = "permessage-deflate";
@@ -52,10 +57,16 @@ impl<'a> Headers<'a> {
         self.all(name).next().unwrap_or_default()
     }
 
+    /// A value that is not UTF-8 is there, but equals no word that a check knows.
     fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
+        self.bytes(name)
+            .map(|value| str::from_utf8(value).unwrap_or("\u{fffd}"))
+    }
+
+    fn bytes(&self, name: &str) -> impl Iterator<Item = &'a [u8]> {
         let found = self.0.iter();
         let found = found.filter(move |header| header.name.eq_ignore_ascii_case(name));
-        found.map(|header| str::from_utf8(header.value).unwrap_or_default())
+        found.map(|header| header.value)
     }
 
     /// Whether a header has this word in its list.
@@ -65,12 +76,22 @@ impl<'a> Headers<'a> {
     }
 }
 
+/// Whether [`answer`] may have an answer, now that the request has grown from `before` bytes. A
+/// long request that arrives in many pieces is parsed only at its end.
+pub fn may_be_answered(bytes: &[u8], before: usize) -> bool {
+    let fresh = &bytes[before.saturating_sub(2)..];
+    !(SHORT_BYTES_MAX..REQUEST_BYTES_MAX).contains(&bytes.len())
+        || memmem::find(fresh, b"\n\r\n").is_some()
+        || memmem::find(fresh, b"\n\n").is_some()
+}
+
 /// Answers the request in `bytes`. `None` if it is not whole yet.
 ///
 /// # Errors
 /// With the response that refuses it.
 pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<Accepted>, Refused> {
-    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+    let lines = memchr::memchr_iter(b'\n', bytes).count();
+    let mut headers = vec![EMPTY_HEADER; lines.min(HEADERS_MAX)];
     let mut request = Request::new(&mut headers);
     let len = match request.parse(bytes) {
         Ok(Status::Complete(len)) if len <= REQUEST_BYTES_MAX => len,
@@ -104,7 +125,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         without_masks: headers
             .first("Nats-No-Masking")
             .eq_ignore_ascii_case("true"),
-        browser: browser(headers.first("User-Agent")),
+        browser: headers.bytes("User-Agent").next().and_then(browser),
     };
     Ok(Some(Accepted {
         response: accept(headers.first("Sec-WebSocket-Key"), agreement, policy),
@@ -137,7 +158,7 @@ fn check(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Refused>
         (400, "key missing")
     } else if !is_key {
         (400, "invalid websocket key")
-    } else if headers.first("Sec-WebSocket-Version") != "13" {
+    } else if !headers.lists("Sec-WebSocket-Version", "13") {
         (400, "invalid version")
     } else {
         return Ok(());
@@ -169,7 +190,8 @@ fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Resu
     Ok(())
 }
 
-fn browser(agent: &str) -> Option<Browser> {
+fn browser(agent: &[u8]) -> Option<Browser> {
+    let agent = String::from_utf8_lossy(agent);
     let is_safari = agent.contains("Version/") && agent.contains("Safari/");
     agent.starts_with("Mozilla/").then_some(match is_safari {
         true => Browser::Safari,
@@ -177,15 +199,17 @@ fn browser(agent: &str) -> Option<Browser> {
     })
 }
 
-/// What the cookies with these names say.
+/// What the cookies with these names say. Of several with one name the last counts, as in
+/// nats-server.
 fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials {
     let find = |name: &str| {
-        let mut cookies = headers.all("Cookie").flat_map(|value| value.split(';'));
-        let found = cookies.find_map(|cookie| {
-            let (own, value) = cookie.trim().split_once('=')?;
-            (own == name && !name.is_empty()).then_some(value)
-        });
-        found.unwrap_or_default().trim_matches('"')
+        if name.is_empty() {
+            return "";
+        }
+        let lists = headers.bytes("Cookie");
+        let cookies = lists.flat_map(|list| list.split(|byte| *byte == b';'));
+        let values = cookies.filter_map(|cookie| value_of(cookie, name));
+        values.last().unwrap_or_default()
     };
     CookieCredentials {
         jwt: Secret::new(find(&names.jwt)),
@@ -193,6 +217,19 @@ fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials 
         password: Secret::new(find(&names.password)),
         token: Secret::new(find(&names.token)),
     }
+}
+
+/// The value of a cookie, if it has this name. A cookie with bytes that no value may have does not
+/// count, and does not affect the others.
+fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
+    let cookie = str::from_utf8(cookie).ok()?.trim_ascii();
+    let (own, value) = cookie.split_once('=').unwrap_or((cookie, ""));
+    let unquoted = value
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    let value = unquoted.unwrap_or(value);
+    let is_allowed = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
+    (own.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
 }
 
 /// The response that turns the connection into a WebSocket.
@@ -354,6 +391,16 @@ mod tests {
             longer.map_err(|refused| refused.reason),
             Err("request header is too long".to_owned())
         );
+    }
+
+    #[test]
+    fn the_end_of_a_long_request_is_noticed_wherever_it_is_cut() {
+        for end in ["\r\n\r\n", "\n\n"] {
+            let request = format!("{REQUEST}X: {}{end}", "x".repeat(SHORT_BYTES_MAX));
+            let (bytes, len) = (request.as_bytes(), request.len());
+            assert!((0..len).all(|before| may_be_answered(bytes, before)));
+            assert!(!may_be_answered(&bytes[..len - 1], 0));
+        }
     }
 
     #[test]
