@@ -77,8 +77,11 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
             eprintln!("{program}: {error}");
             return ExitCode::FAILURE;
         }
-        let digest = configured.options.config_file.map(|file| file.digest);
-        let digest = digest.unwrap_or_default();
+        let file = configured.options.config_file;
+        for note in file.iter().flat_map(|file| &file.notes) {
+            eprintln!("{program}: warning: {note}");
+        }
+        let digest = file.map(|file| file.digest).unwrap_or_default();
         eprintln!(
             "{program}: configuration file {} is valid ({digest})",
             request.path

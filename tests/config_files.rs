@@ -153,7 +153,9 @@ fn faults_of_verdict(file: &str, reference: Option<&str>) -> Vec<String> {
         if code != Some(theirs) {
             faults.push(format!("{file}: nats-server says {code:?} {their_text}"));
         }
-        if verdict == "valid" && text != their_text {
+        // Warnings about settings without effect come before the verdict.
+        let last = text.lines().last().unwrap_or_default();
+        if verdict == "valid" && last.trim_start_matches("trunkline: ") != their_text.trim_end() {
             faults.push(format!("{file}: {text} is not {their_text}"));
         }
     }
@@ -341,7 +343,7 @@ fn the_documentation_names_every_option() {
     }
 }
 
-/// Every block marked `conf` in the documentation passes `-t`.
+/// Every block marked `conf` in the documentation passes `-t`, without a warning.
 #[test]
 fn examples_in_the_documentation_are_valid() {
     let folder = std::env::temp_dir().join(format!("trunkline-examples-{}", std::process::id()));
@@ -370,8 +372,8 @@ fn examples_in_the_documentation_are_valid() {
                 .env("EDGE_PASSWORD", "a-password-of-the-edge")
                 .output()
                 .expect("the broker runs");
-            if !output.status.success() {
-                let text = String::from_utf8_lossy(&output.stderr);
+            let text = String::from_utf8_lossy(&output.stderr);
+            if !output.status.success() || text.contains("warning: ") {
                 faults.push(format!("{}:{line}: {text}", page.display()));
             }
         }
@@ -381,31 +383,47 @@ fn examples_in_the_documentation_are_valid() {
     assert!(examples > 5, "only {examples} examples");
 }
 
-/// The README and the pages of `docs`.
+/// The README, and the pages in `docs` and in its folders.
 fn pages() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let entries = fs::read_dir(root.join("docs")).expect("a folder of pages");
-    let mut pages: Vec<PathBuf> = entries
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
-        .collect();
-    pages.push(root.join("README.md"));
+    let (mut pages, mut folders) = (vec![root.join("README.md")], vec![root.join("docs")]);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).expect("a folder of pages") {
+            let path = entry.expect("an entry").path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "md") {
+                pages.push(path);
+            }
+        }
+    }
     pages.sort();
     pages
 }
 
-/// The blocks marked `conf`, each with the number of its first line.
+/// The blocks marked `conf`, also those in lists, each with the number of its first line.
 fn examples_of(page: &str) -> Vec<(usize, String)> {
     let mut examples = Vec::new();
     let mut lines = page.lines().enumerate();
     while let Some((number, line)) = lines.next() {
-        if line == "```conf" {
+        if line.trim() == "```conf" {
             let block = lines.by_ref().map(|(_, line)| line);
-            let block: Vec<&str> = block.take_while(|line| *line != "```").collect();
+            let block: Vec<&str> = block.take_while(|line| line.trim() != "```").collect();
             examples.push((number + 2, block.join("\n")));
         }
     }
     examples
+}
+
+#[test]
+fn the_generated_tables_have_every_flag() {
+    let tables = trunkline::config::reference::reference();
+    for flag in trunkline::config::table::TABLE
+        .iter()
+        .flat_map(|row| row.flags)
+    {
+        assert!(tables.contains(&format!("-{flag}`")), "{flag}");
+    }
 }
 
 /// `docs/tls.md` explains each key that the tables of `docs/configuration.md` have for `tls`.

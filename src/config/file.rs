@@ -8,6 +8,8 @@
 //! - No key is ignored silently. An unknown key is a fault, with the nearest known key. A key that
 //!   Trunkline does not support yet is refused by name. Only keys that variables refer to need not
 //!   be options, as in nats-server.
+//! - A setting that nats-server starts with, and that has no effect here, gets a note: a warning
+//!   with which the file is still valid. An empty list that would allow everything is a fault.
 //! - Each type of block (users, accounts, …) has a reader in a file of its own. `Reader::parts`
 //!   gives it the known parts whose values have the right type. `gathered` keeps the results until
 //!   all blocks are read.
@@ -28,6 +30,7 @@ mod operators;
 mod permissions;
 mod proxies;
 mod tls;
+mod unused;
 mod users;
 mod values;
 mod websocket;
@@ -35,7 +38,8 @@ mod websocket;
 use super::finish::Contradiction;
 use super::flags::Flags;
 use super::language::{
-    Document, Fault, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, digest, parse,
+    Document, Fault, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
+    digest, parse,
 };
 use super::source::ConfigFile;
 use super::table::{Draft, OptionKind, Options, Row, Shape, Sort, find_key, is_section, rows};
@@ -104,6 +108,7 @@ impl FileRequest {
         reader.section("", &document.root);
         reader.settle();
         self.flags.apply(&mut reader.draft);
+        reader.note_missing_jetstream();
         let finished = std::mem::take(&mut reader.draft).finish();
         if reader.faults.is_empty()
             && let Err(contradiction) = &finished
@@ -113,6 +118,7 @@ impl FileRequest {
         let Reader {
             mut faults,
             mut warnings,
+            notes,
             ..
         } = reader;
         match finished {
@@ -120,6 +126,7 @@ impl FileRequest {
                 options.config_file = Some(ConfigFile {
                     path: self.path.clone(),
                     digest: digest(&document.root),
+                    notes: notes.iter().map(Fault::headline).collect(),
                 });
                 Ok(Configured { options, warnings })
             }
@@ -142,6 +149,8 @@ pub struct Reader<'a> {
     seen: Vec<(&'static Row, Position)>,
     faults: Vec<Fault>,
     warnings: Vec<Fault>,
+    /// Settings without effect.
+    notes: Vec<Fault>,
 }
 
 /// The files of this machine.
@@ -161,7 +170,7 @@ impl Machine<'_> {
     }
 
     fn text(&self, path: &str) -> Result<String, String> {
-        let bytes = self.0.read(path)?;
+        let bytes = as_utf8(self.0.read(path)?).map_err(|why| format!("{path}: {why}"))?;
         String::from_utf8(bytes).map_err(|_| format!("{path} is no text"))
     }
 }
@@ -256,6 +265,7 @@ impl<'a> Reader<'a> {
             seen: Vec::new(),
             faults: Vec::new(),
             warnings: Vec::new(),
+            notes: Vec::new(),
         }
     }
 
@@ -414,6 +424,14 @@ impl<'a> Reader<'a> {
 
     fn warn(&mut self, position: Position, reason: impl Into<String>) {
         push(&mut self.warnings, self.document, position, reason.into());
+    }
+
+    fn note(&mut self, position: Position, text: impl Into<String>) {
+        push(&mut self.notes, self.document, position, text.into());
+    }
+
+    fn note_no_effect(&mut self, position: Position, key: &str, why: &str) {
+        self.note(position, format!("{key} has no effect: {why}"));
     }
 }
 

@@ -28,6 +28,13 @@ pub fn reference() -> String {
         }
         text.push('\n');
     }
+    text.push_str("### Commands\n\n| flag | what it does |\n|---|---|\n");
+    for row in TABLE {
+        if matches!(row.kind, OptionKind::Request(_)) {
+            let _ = writeln!(text, "| {} | {} |", flags(row), one_line(row.help));
+        }
+    }
+    text.push('\n');
     for heading in HEADINGS_OF_BLOCKS {
         let _ = write!(
             text,
@@ -58,17 +65,17 @@ pub fn reference() -> String {
     text
 }
 
+fn flags(row: &Row) -> String {
+    let names = row.flags.iter().map(|name| format!("`{}`", dashed(name)));
+    names.collect::<Vec<_>>().join(", ")
+}
+
 fn push_row(text: &mut String, row: &Row) {
-    let flags: Vec<String> = row
-        .flags
-        .iter()
-        .map(|name| format!("`{}`", dashed(name)))
-        .collect();
     let _ = writeln!(
         text,
         "| {} | {} | {} | {} | {} | {} |",
         keys(row),
-        flags.join(", "),
+        flags(row),
         value(row),
         default(row),
         reload(row),

@@ -9,4 +9,6 @@ pub struct ConfigFile {
     pub path: String,
     /// nats-server's digest of the file's values.
     pub digest: String,
+    /// Settings of the file that have no effect, a line each. They do not make it invalid.
+    pub notes: Vec<String>,
 }

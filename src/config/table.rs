@@ -210,7 +210,7 @@ options! {
             (draft.options.trace, draft.options.trace_verbose) = (on, on);
             Ok(())
         }) {
-            help: "Verbose trace (traces system account as well)",
+            help: "The same as -V",
             flags: &["VV"], keys: &["trace_verbose"],
             reload: Applied("TraceVerbose"),
         }
@@ -226,7 +226,7 @@ options! {
             (options.debug, options.trace, options.trace_verbose) = (on, on, on);
             Ok(())
         }) {
-            help: "Debug and verbose trace (traces system account as well)",
+            help: "The same as -DV",
             flags: &["DVV"],
         }
         trace_headers: bool = switch(|draft, on| {
@@ -237,7 +237,7 @@ options! {
             flags: &["trace_headers"], keys: &["trace_headers"],
             reload: Applied("TraceHeaders"),
         }
-        log_size_limit: u64 = size(0..=i64::MAX, Zero::Itself) {
+        log_size_limit: u64 = size(-1..=i64::MAX, Zero::Itself) {
             help: "Logfile size at which a new one is begun (default: never)",
             flags: &["log_size_limit"], operand: "<limit>", keys: &["log_size_limit", "logfile_size_limit"],
             reload: Refused("LogSizeLimit"),
@@ -606,7 +606,7 @@ options! {
             reload: Refused("SpinUs"),
         }
         linger_us: u32 = integer(0..=LINGER_US_MAX, Zero::Itself) {
-            help: "Microseconds a shard gathers messages of a stream, 0 for none",
+            help: "Microseconds a shard gathers one-way messages, 0 for none",
             flags: &["linger_us"], operand: "<number>", keys: &["linger_us"], default: LINGER_US_DEFAULT,
             reload: Refused("LingerUs"),
         }

@@ -89,7 +89,19 @@ impl Websocket {
     pub fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "wss" } else { "ws" }
     }
+
+    /// How long TLS and the request may take together. The default leaves TLS all of its own time.
+    pub fn handshake_time(&self) -> Duration {
+        let of_tls = self.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
+        match self.handshake_timeout {
+            Duration::ZERO => HANDSHAKE_TIMEOUT.max(of_tls),
+            timeout => timeout,
+        }
+    }
 }
+
+/// A client that says nothing would keep its connection for ever. nats-server lets it.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Origin {
     /// Reads `http://host:port` or `https://host`.

@@ -39,3 +39,9 @@ pub fn lines(faults: &[Fault]) -> String {
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     faults.join("\n")
 }
+
+/// All faults of a file for the log, where a text is one line.
+pub fn one_line(faults: &[Fault]) -> String {
+    let faults: Vec<String> = faults.iter().map(Fault::headline).collect();
+    faults.join("; ")
+}

@@ -79,7 +79,7 @@ struct Prepared {
     resolver: Option<TokenSource>,
     /// The changes, as lines for the log.
     lines: Vec<String>,
-    warnings: Vec<Fault>,
+    warnings: Vec<String>,
 }
 
 impl Broker<'_> {
@@ -189,7 +189,7 @@ impl Broker<'_> {
         let no_file = "can only reload config when a file is provided using -c or --config";
         let request = request.as_ref().ok_or(no_file)?;
         let configured = request.configure_again(&ProcessSurroundings, &old.accounts);
-        let configured = configured.map_err(|faults| config_file::lines(&faults))?;
+        let configured = configured.map_err(|faults| config_file::one_line(&faults))?;
         let mut options = configured.options;
         if options.port == 0 {
             options.port = old.port;
@@ -212,13 +212,18 @@ impl Broker<'_> {
             listener_policies: listening::policies(&options, &tls),
             connections_max: options.max_connections,
         };
+        let warnings = configured.warnings.iter().map(Fault::headline);
+        let notes = options
+            .config_file
+            .iter()
+            .flat_map(|file| file.notes.clone());
         Ok(Prepared {
             resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
             tls,
             log,
             lines,
-            warnings: configured.warnings,
+            warnings: warnings.chain(notes).collect(),
         })
     }
 
@@ -232,7 +237,7 @@ impl Broker<'_> {
             warnings,
         } = prepared;
         for warning in warnings {
-            self.log(Level::Warn, warning.to_string());
+            self.log(Level::Warn, warning);
         }
         let settings = Arc::clone(&reload.settings);
         let old = std::mem::replace(&mut self.running.settings, settings);

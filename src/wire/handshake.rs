@@ -364,6 +364,9 @@ impl Handshake {
         match TlsHandshake::new(&tls) {
             Ok(handshake) => {
                 self.wait(now, tls.timeout());
+                if self.listener_policy.websocket.is_some() {
+                    self.deadline = self.deadline.min(self.upgrade_by);
+                }
                 self.phase = Phase::Tls(Box::new(handshake));
                 Next::Do(Step::TlsBegins)
             }

@@ -152,9 +152,10 @@ impl Reader<'_> {
         if let Some(defaults) = defaults
             && all.is_empty()
         {
-            self.fault(
+            self.note(
                 defaults.position,
-                "these permissions are for the users of this block, and there are none",
+                "these permissions have no effect and restrict no client: they are for the users \
+                 in the list of this block, and there are none",
             );
         }
         for defined in &mut self.gathered.defined {
@@ -172,10 +173,10 @@ impl Reader<'_> {
     /// Settings for the users of the authorization block need such users.
     fn check_lists(&mut self, users: &[Placed<User>]) {
         let is_single = !self.draft.user.is_empty() || !self.draft.token.is_empty();
-        let global = |user: &Placed<User>| user.value.account == AccountId::GLOBAL;
         if let Some(list) = &self.gathered.users
             && users.is_empty()
             && !is_single
+            && !self.gathered.trust.has_operator()
         {
             let position = list.position;
             self.fault(
@@ -183,24 +184,14 @@ impl Reader<'_> {
                 "there are no users, and so everybody may connect: leave users out if that is meant",
             );
         }
-        if let Some(defaults) = &self.gathered.default_permissions
-            && !users.iter().any(global)
-        {
-            let position = defaults.position;
-            self.fault(
-                position,
-                "these permissions are for the users of this block, and there are none",
-            );
-        }
         if self.draft.options.proxy_required
             && !is_single
+            && self.place_of("authorization.auth_callout").is_none()
             && let Some(position) = self.place_of("authorization.proxy_required")
         {
-            self.fault(
-                position,
-                "proxy_required is for the user or the token of this block, and there is none; \
-                 a user in a list has its own",
-            );
+            let why = "it is for the user or the token of this block, and there is none; \
+                       a user in a list has its own";
+            self.note_no_effect(position, "proxy_required", why);
         }
     }
 
@@ -267,6 +258,26 @@ impl Reader<'_> {
         self.draft.opens_global_account = system != AccountId::GLOBAL
             && self.gathered.defined.len() == 1
             && !self.has_authorization_block();
+    }
+
+    /// Notes settings that need JetStream, if the server has none. Must come after the flags.
+    pub(super) fn note_missing_jetstream(&mut self) {
+        if self.draft.jetstream_on {
+            return;
+        }
+        let why = "the server has no JetStream; add a jetstream block at the top level, or -js";
+        let accounts = self.draft.options.accounts.iter();
+        let mut enabled = accounts.filter(|account| account.jetstream.is_some());
+        if let (Some(first), Some(position)) = (enabled.next(), self.place_of("accounts")) {
+            let what = match enabled.count() {
+                0 => format!("jetstream of account {}", first.name),
+                more => format!("jetstream of account {} and of {more} more", first.name),
+            };
+            self.note_no_effect(position, &what, why);
+        }
+        if let Some(position) = self.place_of("store_dir") {
+            self.note_no_effect(position, "store_dir", why);
+        }
     }
 
     fn has_authorization_block(&self) -> bool {

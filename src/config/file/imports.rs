@@ -59,13 +59,16 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
             _ => part.misshapen(),
         }
     }
+    if let Some(prefix) = prefix.take_if(|_| stream.is_none() && service.is_some()) {
+        reader.note_no_effect(
+            prefix.position,
+            "prefix",
+            "a service import has 'to' instead",
+        );
+    }
     let wrong = match (&stream, &service, &prefix, &to, trace) {
         (None, None, ..) => Some((position, "an import needs a stream or a service")),
         (Some(_), Some(_), ..) => Some((position, "Detected service but already saw a stream")),
-        (None, _, Some(prefix), ..) => Some((
-            prefix.position,
-            "a service import has 'to' instead of a 'prefix'",
-        )),
         (Some(_), _, Some(_), Some(to), _) => Some((
             to.position,
             "Stream import can not have a 'prefix' and a 'to' property",

@@ -30,6 +30,12 @@ pub(super) struct Written {
     sentinel: Option<Placed<String>>,
 }
 
+impl Written {
+    pub(super) fn has_operator(&self) -> bool {
+        self.position.is_some()
+    }
+}
+
 /// `operator`: tokens, or files with them.
 pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
@@ -186,6 +192,9 @@ pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "cert_file" => certificate = Some(part.text().into()),
             "key_file" => key = Some(part.text().into()),
             "insecure" => tls.insecure = part.switch(),
+            "timeout" | "verify" => {
+                reader.note_no_effect(part.position(), part.key, "it is for ports that accept TLS");
+            }
             _ => part.misshapen(),
         }
     }
@@ -249,13 +258,19 @@ impl Reader<'_> {
     pub(super) fn settle_trust(&mut self) {
         let written = std::mem::take(&mut self.gathered.trust);
         let Some(position) = written.position else {
-            return self.refuse_without_operator(&written);
+            return self.settle_without_operator(&written);
         };
         let resolver = self.settle_resolver(&written, position);
         if let Some(position) = self.place_of("accounts") {
-            let reason = "operators do not allow Accounts to be configured directly";
-            self.fault(position, reason);
+            match self.gathered.defined.is_empty() {
+                true => self.note_no_effect(position, "accounts", "it is empty"),
+                false => {
+                    let reason = "operators do not allow Accounts to be configured directly";
+                    self.fault(position, reason);
+                }
+            }
         }
+        self.drop_single_login();
         if !written.operators.is_empty() && !written.trusted_keys.is_empty() {
             let reason = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
             self.fault(position, reason);
@@ -336,19 +351,32 @@ impl Reader<'_> {
         }
     }
 
-    /// These options would have no effect.
-    fn refuse_without_operator(&mut self, written: &Written) {
+    /// With operators, only a token of a user lets a client in, as in nats-server.
+    fn drop_single_login(&mut self) {
+        for key in ["user", "token"] {
+            if let Some(position) = self.place_of(&format!("authorization.{key}")) {
+                self.note_no_effect(position, key, "with an operator, clients log in with JWTs");
+            }
+        }
+        self.draft.user.clear();
+        (self.draft.password, self.draft.token) = Default::default();
+    }
+
+    /// Settles the options that need an operator, in a file without one.
+    fn settle_without_operator(&mut self, written: &Written) {
         let keys = [
             "resolver",
             "resolver_preload",
             "resolver_pinned_accounts",
             "resolver_tls",
         ];
-        let positions = keys.map(|key| self.place_of(key));
-        for position in positions.into_iter().flatten() {
-            self.fault(position, "it has no effect without an operator");
+        for key in keys {
+            if let Some(position) = self.place_of(key) {
+                self.note_no_effect(position, key, "there is no operator, so no JWT is checked");
+            }
         }
-        if let Some(sentinel) = &written.sentinel {
+        let sentinel = written.sentinel.as_ref();
+        if let Some(sentinel) = sentinel.filter(|sentinel| !sentinel.value.is_empty()) {
             let reason = "default sentinel requires operators and accounts";
             self.fault(sentinel.position, reason);
         }

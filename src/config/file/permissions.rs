@@ -1,7 +1,8 @@
 //! Reads permissions, with all of nats-server's names for their parts.
 //!
 //! *Control path.* Pure. nats-server ignores an empty list of allowed subjects, so that everything
-//! is allowed. Here it is refused, because the operator may have meant the opposite.
+//! is allowed. Here it is refused, because the operator may have meant the opposite, unless the
+//! rest of the permissions shows what is meant.
 
 use super::values::shown;
 use super::{Field, Placed, Reader, subjects};
@@ -25,20 +26,64 @@ pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let mut permissions = Permissions::default();
     let mut places = BTreeMap::new();
+    let (mut publish_at, mut subscribe_at) = (None, None);
     for part in reader.parts("permissions", field.map()) {
         match part.name() {
-            "publish" => permissions.publish = rules(reader, &part, &mut places),
-            "subscribe" => permissions.subscribe = rules(reader, &part, &mut places),
+            "publish" => (permissions.publish, publish_at) = rules(reader, &part, &mut places),
+            "subscribe" => {
+                (permissions.subscribe, subscribe_at) = rules(reader, &part, &mut places);
+            }
             "allow_responses" => permissions.responses = responses(reader, &part),
             _ => part.misshapen(),
         }
     }
+    // Beside `allow_responses`, an empty list allows nothing in nats-server too.
+    if permissions.responses.is_none() {
+        settle_empty_allow(reader, publish_at, &mut permissions.publish);
+    }
+    settle_empty_allow(reader, subscribe_at, &mut permissions.subscribe);
     permissions.places = Places(Some(Arc::new(places)));
     // A user that may respond may publish nothing else, unless `publish` allows it.
     if permissions.responses.is_some() {
         permissions.publish.allow.get_or_insert_default();
     }
     permissions
+}
+
+/// Judges an empty list of allowed subjects. `empty` is its key, if there is such a list.
+fn settle_empty_allow(
+    reader: &mut Reader<'_>,
+    empty: Option<Placed<&str>>,
+    rules: &mut SubjectRules,
+) {
+    let Some(Placed {
+        position,
+        value: key,
+    }) = empty
+    else {
+        return;
+    };
+    if rules.deny.is_empty() {
+        let reason =
+            format!("{key} is empty, which allows everything: leave it out, or deny \">\"");
+        return reader.fault(position, reason);
+    }
+    // Subjects are denied only where others are allowed.
+    rules.allow = None;
+    reader.note_no_effect(
+        position,
+        key,
+        "it is empty, so all that is not denied is allowed",
+    );
+}
+
+/// The key of a list, if the list is empty.
+fn if_empty<'a>(field: &Field<'a>) -> Option<Placed<&'a str>> {
+    let is_empty = matches!(field.value(), Value::List(list) if list.elements.is_empty());
+    is_empty.then(|| Placed {
+        position: field.position(),
+        value: field.key,
+    })
 }
 
 /// Whether a queue group may follow the subject.
@@ -48,27 +93,29 @@ enum Queues {
     Refused,
 }
 
-/// Reads `publish` or `subscribe`, and notes where their rules stand.
+/// Reads `publish` or `subscribe`, and notes where their rules stand. Also returns the key of
+/// an empty list of allowed subjects.
 fn rules<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     places: &mut BTreeMap<String, String>,
-) -> SubjectRules {
+) -> (SubjectRules, Option<Placed<&'a str>>) {
     let mut rules = SubjectRules::default();
+    let mut empty = None;
     let verb = field.name();
     let Value::Map(map) = field.value() else {
         rules.allow = Some(subject_list(reader, field, (verb, "allow"), places));
-        return rules;
+        return (rules, if_empty(field));
     };
     for part in reader.parts("rules", map) {
         let list = subject_list(reader, &part, (verb, part.name()), places);
         match part.name() {
-            "allow" => rules.allow = Some(list),
+            "allow" => (rules.allow, empty) = (Some(list), if_empty(&part)),
             "deny" => rules.deny = list,
             _ => part.misshapen(),
         }
     }
-    rules
+    (rules, empty)
 }
 
 fn subject_list<'a>(
@@ -77,13 +124,6 @@ fn subject_list<'a>(
     (verb, effect): (&str, &str),
     places: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
-    if effect == "allow" && matches!(field.value(), Value::List(list) if list.elements.is_empty()) {
-        let reason = format!(
-            "{} is empty, which allows everything: leave it out, or deny \">\"",
-            field.key
-        );
-        reader.fault(field.position(), reason);
-    }
     let queues = match verb {
         "subscribe" => Queues::Taken,
         _ => Queues::Refused,

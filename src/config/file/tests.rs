@@ -48,6 +48,13 @@ pub(super) fn options(text: &str) -> Options {
     }
 }
 
+/// The notes of a file that a check finds valid.
+pub(super) fn noted(text: &str) -> String {
+    let configured = configure(&["-t", "-c", "a.conf"], text).expect("a valid file");
+    let file = configured.options.config_file.expect("a file");
+    file.notes.join("\n")
+}
+
 pub(super) fn refused(text: &str) -> String {
     configure(&["-c", "a.conf"], text).expect_err("a refusal")
 }

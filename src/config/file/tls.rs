@@ -28,12 +28,17 @@ struct Pair<'a> {
 
 /// Reads TLS for clients in a field that takes a map.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, refuse_known_urls)
+    read_with(reader, field, refuse_known_urls, HANDSHAKE_TIMEOUT)
+}
+
+/// The same for WebSocket. The timeout is zero if the block has none.
+pub(super) fn of_websocket<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+    read_with(reader, field, refuse_known_urls, Duration::ZERO)
 }
 
 /// The same for connections between servers.
 pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
-    read_with(reader, field, |_, _| {})
+    read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
 /// `check_known_urls` judges `verify_cert_and_check_known_urls`.
@@ -41,8 +46,12 @@ fn read_with<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
+    default_timeout: Duration,
 ) -> Tls {
-    let mut tls = Tls::default();
+    let mut tls = Tls {
+        timeout: default_timeout,
+        ..Tls::default()
+    };
     let mut pair = Pair::default();
     let mut suites = Vec::new();
     let mut insecure_allowed = false;
@@ -63,7 +72,7 @@ fn read_with<'a>(
                 check_known_urls(reader, &part);
                 tls.checks_known_urls = part.switch();
             }
-            "timeout" => tls.timeout = timeout(reader, &part),
+            "timeout" => tls.timeout = timeout(reader, &part).unwrap_or(default_timeout),
             "handshake_first" => tls.handshake_first = handshake_first(reader, &part),
             "min_version" => tls.min_version = min_version(reader, &part),
             "cipher_suites" => suites = names(reader, &part),
@@ -173,8 +182,8 @@ fn refuse_known_urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// Zero means the default.
-fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Duration {
+/// `None` for zero, which means the default.
+fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let span = match reader.span(field.row, field.key, field.entry, field.value()) {
         Ok(Some(span)) if span <= TIMEOUT_MAX => span,
         Ok(Some(_)) => {
@@ -188,11 +197,7 @@ fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Duration {
             Duration::ZERO
         }
     };
-    if span.is_zero() {
-        HANDSHAKE_TIMEOUT
-    } else {
-        span
-    }
+    Some(span).filter(|span| !span.is_zero())
 }
 
 fn handshake_first<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> HandshakeFirst {
@@ -250,12 +255,22 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<&'a str>>
     names
 }
 
+/// Whether a list names something that can be used. Leaving out the rest then allows nothing that
+/// the list forbids.
+fn has_available(known: &[(&str, Availability)], wanted: &[Placed<&str>]) -> bool {
+    let is_wanted = |name: &str| wanted.iter().any(|one| one.value == name);
+    known.iter().any(|(name, availability)| {
+        matches!(availability, Availability::Available) && is_wanted(name)
+    })
+}
+
 fn cipher_suites(
     reader: &mut Reader<'_>,
     wanted: Vec<Placed<&str>>,
     insecure_allowed: bool,
 ) -> Vec<String> {
     let mut suites = Vec::with_capacity(wanted.len());
+    let has_others = has_available(CIPHER_SUITES, &wanted);
     for Placed { position, value } in wanted {
         let known = CIPHER_SUITES.iter().find(|(name, _)| *name == value);
         let reason = match known.map(|(_, availability)| *availability) {
@@ -267,6 +282,11 @@ fn cipher_suites(
             Some(Availability::Insecure) if !insecure_allowed => format!(
                 "insecure cipher suites configured without 'allow_insecure_cipher_suites' option set: {value}"
             ),
+            Some(_) if has_others => {
+                let text = format!("cipher suite {value} has no effect: it is not supported");
+                reader.note(position, text);
+                continue;
+            }
             Some(_) => format!("cipher suite {value} is not supported"),
         };
         let names: Vec<&str> = available(CIPHER_SUITES).collect();
@@ -280,6 +300,7 @@ fn cipher_suites(
 
 fn curves(reader: &mut Reader<'_>, wanted: Vec<Placed<&str>>) -> Vec<String> {
     let mut curves = Vec::with_capacity(wanted.len());
+    let has_others = has_available(CURVES, &wanted);
     for Placed { position, value } in wanted {
         let known = CURVES.iter().find(|(name, _)| *name == value);
         let reason = match known.map(|(_, availability)| *availability) {
@@ -288,6 +309,11 @@ fn curves(reader: &mut Reader<'_>, wanted: Vec<Placed<&str>>) -> Vec<String> {
                 continue;
             }
             None => format!("unrecognized curve preference {}", shown(value)),
+            Some(_) if has_others => {
+                let text = format!("curve preference {value} has no effect: it is not supported");
+                reader.note(position, text);
+                continue;
+            }
             Some(_) => format!("curve preference {value} is not supported"),
         };
         let names: Vec<&str> = available(CURVES).collect();

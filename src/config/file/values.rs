@@ -2,6 +2,7 @@
 //!
 //! *Control path.* Pure. Blocks have readers of their own, beside this file.
 
+use super::unused::why_without_effect;
 use super::{Field, Reader};
 use crate::base::go_text::go_quote;
 use crate::config::duration::{GoDuration, parse_duration};
@@ -30,6 +31,19 @@ impl Reader<'_> {
                 set(draft, *on).map_err(ValueError::from)
             }
             (OptionKind::Switch(_), other) => return Err(wrong_type(key, "true or false", other)),
+            // A shorter limit refuses only lines that no client library writes.
+            (OptionKind::Size(range, zero, set), Value::Integer(number))
+                if row.name() == "max_control_line" && number > range.end() =>
+            {
+                let most = *range.end();
+                let taken = row.set_number(draft, range, *zero, *set, most);
+                self.note_no_effect(
+                    entry.position,
+                    &format!("{key} above {most}"),
+                    "no line may be longer",
+                );
+                taken
+            }
             (OptionKind::Integer(range, zero, set), Value::Integer(number))
             | (OptionKind::Size(range, zero, set), Value::Integer(number)) => {
                 row.set_number(draft, range, *zero, *set, *number)
@@ -68,16 +82,24 @@ impl Reader<'_> {
             (OptionKind::UnlessZero, other) => {
                 return Err(wrong_type(key, "a whole number", other));
             }
-            (OptionKind::Unsupported { .. }, _) => Err(ValueError::Unsupported),
+            (OptionKind::Unsupported { .. }, value) => why_without_effect(row.name(), value)
+                .map(|why| self.note_no_effect(entry.position, key, why))
+                .ok_or(ValueError::Unsupported),
             (OptionKind::Ignored(expected), value) => {
-                return match (expected, value) {
+                let wanted = match (expected, value) {
                     (Expected::Boolean, Value::Boolean(_))
                     | (Expected::Integer, Value::Integer(_))
-                    | (Expected::Text, Value::Text(_)) => Ok(()),
-                    (Expected::Boolean, other) => Err(wrong_type(key, "true or false", other)),
-                    (Expected::Integer, other) => Err(wrong_type(key, "a whole number", other)),
-                    (Expected::Text, other) => Err(wrong_type(key, "a text", other)),
+                    | (Expected::Size, Value::Integer(_) | Value::Text(_))
+                    | (Expected::Text, Value::Text(_)) => {
+                        self.note_no_effect(entry.position, key, row.help);
+                        return Ok(());
+                    }
+                    (Expected::Boolean, _) => "true or false",
+                    (Expected::Integer, _) => "a whole number",
+                    (Expected::Size, _) => "a size such as 512k or 8MB",
+                    (Expected::Text, _) => "a text",
                 };
+                return Err(wrong_type(key, wanted, value));
             }
             (OptionKind::Request(_), _) => unreachable!("{key}: requests have no keys (tested)"),
             (OptionKind::Block(..) | OptionKind::Part(_), _) => {

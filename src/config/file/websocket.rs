@@ -19,7 +19,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "host" => part.text().clone_into(&mut websocket.host),
             "port" => websocket.port = port(reader, &part),
             "advertise" => websocket.advertise = advertise(reader, &part),
-            "tls" => websocket.tls = Some(tls::read(reader, &part)),
+            "tls" => websocket.tls = Some(tls::of_websocket(reader, &part)),
             "no_tls" => websocket.no_tls = part.switch(),
             "same_origin" => websocket.same_origin = part.switch(),
             "allowed_origins" => websocket.allowed_origins = origins(reader, &part),
@@ -38,6 +38,14 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             }
             _ => part.misshapen(),
         }
+    }
+    // As in nats-server, TLS may use all the time of the handshake, unless it has a limit of its own.
+    let whole = websocket.handshake_time();
+    if let Some(tls) = websocket.tls.as_mut().filter(|tls| tls.timeout.is_zero()) {
+        tls.timeout = whole;
+    }
+    if websocket.port.is_none() {
+        reader.note_no_effect(field.position(), field.key, "it has no port");
     }
     if websocket.port.is_some() && websocket.tls.is_none() && !websocket.no_tls {
         reader.fault(field.position(), "websocket requires TLS configuration");

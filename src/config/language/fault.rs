@@ -36,6 +36,14 @@ impl Fault {
         }
     }
 
+    /// The position and the reason, without the line of the file. For the log.
+    pub fn headline(&self) -> String {
+        match &self.place {
+            Some(at) => format!("{}:{}:{}: {}", at.file, at.line, at.column, self.reason),
+            None => self.reason.clone(),
+        }
+    }
+
     /// A fault at a position of the file `path` with the content `bytes`.
     pub(super) fn at(
         path: &str,

@@ -5,10 +5,13 @@
 //! reads at least one byte or fails.
 
 mod scalar;
+mod typography;
 
 use super::value::{Position, Value};
 use crate::config::size::parse_size;
 use std::rc::Rc;
+
+pub(super) use typography::with_cause;
 
 /// Reads one file from its beginning to its end.
 pub(super) struct Lexer<'a> {
@@ -40,19 +43,14 @@ pub(super) type Lexed<T> = Result<T, Mistake>;
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(bytes: &'a [u8], source: u16) -> Lexer<'a> {
-        let mut lexer = Lexer {
+        Lexer {
             bytes,
             at: 0,
             line: 1,
             column: 1,
             source,
             referred_to_at: None,
-        };
-        // Some editors write this mark. nats-server takes it for a part of the first key.
-        if bytes.starts_with(BYTE_ORDER_MARK) {
-            lexer.at = BYTE_ORDER_MARK.len();
         }
-        lexer
     }
 
     /// Reads the text of a variable. All of it has the position that refers to the variable.
@@ -108,11 +106,25 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Skips spaces and tabs.
+    /// Skips white space within a line.
     pub(super) fn skip_blanks(&mut self) {
-        while matches!(self.peek(), Some(b' ' | b'\t')) {
-            self.bump();
+        while let Some(length) = self.blank_length() {
+            self.skip(length);
         }
+    }
+
+    /// The length of the blank that is next. In a file, a non-breaking space and its like are
+    /// blanks too.
+    fn blank_length(&self) -> Option<usize> {
+        match self.peek()? {
+            b' ' | b'\t' => Some(1),
+            0x80.. if self.is_in_file() => self.space_length(),
+            _ => None,
+        }
+    }
+
+    fn is_in_file(&self) -> bool {
+        self.referred_to_at.is_none()
     }
 
     /// Whether a value outside of lists is missing. nats-server takes that for an empty text.
@@ -153,6 +165,7 @@ impl<'a> Lexer<'a> {
             self.bump();
         }
         let key = self.text(start, &self.bytes[from..self.at])?;
+        self.check_word(start, &key)?;
         let is_include = self.space_length().is_some() && key.eq_ignore_ascii_case("include");
         Ok((key.into(), is_include))
     }
@@ -179,8 +192,9 @@ impl<'a> Lexer<'a> {
             Some(_) => {
                 let ends = |byte| is_line_end(byte) || b";}' \t".contains(&byte);
                 let path = self.until(start, ends)?;
+                self.check_word(start, &path)?;
                 self.take(b'\'');
-                Ok(path)
+                Ok(path.trim_end().to_owned())
             }
         }
     }
@@ -210,7 +224,8 @@ impl<'a> Lexer<'a> {
             let bytes = rest.get(..length)?;
             std::str::from_utf8(bytes).ok()?.chars().next()
         })?;
-        letter.is_whitespace().then_some(letter.len_utf8())
+        // Files that were joined have byte order marks in the middle.
+        (letter.is_whitespace() || letter == '\u{feff}').then_some(letter.len_utf8())
     }
 
     fn skip(&mut self, count: usize) {
@@ -244,5 +259,3 @@ pub(super) fn mistake_at(position: Position, reason: impl Into<String>) -> Mista
 fn is_line_end(byte: u8) -> bool {
     byte == b'\n' || byte == b'\r'
 }
-
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -10,6 +10,7 @@
 //! - It does not know the options. Only a fault asks the table which values it may quote.
 
 mod digest;
+mod encoding;
 mod fault;
 mod lexer;
 mod parser;
@@ -20,6 +21,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub use digest::digest;
+pub use encoding::as_utf8;
 pub use fault::{Fault, FaultPosition};
 pub use parser::parse;
 pub use value::{List, Map, MapEntry, Position, Value};

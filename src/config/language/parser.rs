@@ -10,8 +10,9 @@
 
 mod reference;
 
+use super::encoding::as_utf8;
 use super::fault::Fault;
-use super::lexer::{Lexed, Lexer, Mistake, Scalar, mistake_at};
+use super::lexer::{Lexed, Lexer, Mistake, Scalar, mistake_at, with_cause};
 use super::value::{List, Map, MapEntry, Position, VALUE_WEIGHT, Value};
 use super::{
     DEPTH_MAX, Document, EXPANDED_BYTES_MAX, FILES_BYTES_MAX, INCLUDE_DEPTH_MAX, INCLUDES_MAX,
@@ -74,7 +75,7 @@ impl Reading<'_> {
                 FILES_BYTES_MAX >> 20
             ));
         }
-        Ok(bytes)
+        as_utf8(bytes).map_err(|why| format!("{path}: {why}"))
     }
 
     fn file(&mut self, path: String, bytes: Vec<u8>) -> Result<Map, Fault> {
@@ -89,8 +90,9 @@ impl Reading<'_> {
         self.open_files.pop();
         self.sources[source].bytes = bytes;
         parsed.map_err(|trouble| match trouble {
-            Trouble::Here(Mistake { position, reason }) => {
+            Trouble::Here(mistake) => {
                 let source = &self.sources[source];
+                let Mistake { position, reason } = with_cause(mistake, &source.bytes);
                 Fault::at(&source.path, &source.bytes, position, reason)
             }
             Trouble::Elsewhere(fault) => fault,

@@ -3,8 +3,8 @@
 //! *Control path.* Pure. A section names a type of block, wherever such blocks may stand. If a part
 //! has several keys, readers and documentation use the first one.
 
-use super::refused::{key, switch};
-use super::row::{Effect, Group, OptionKind, Reload, Row, Seconds, Shape, Sort, of_kind};
+use super::refused::{ignored, key, switch};
+use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, Seconds, Shape, Sort, of_kind};
 use std::time::Duration;
 
 pub(super) const TEXT: Shape = Shape {
@@ -172,6 +172,8 @@ const WEBSOCKET: &str = "WebSocket, in `websocket`";
 const CLUSTER: &str = "Cluster, in `cluster`";
 const PROXIES: &str = "Proxies";
 
+const FOR_REPLICAS: &str = "it is for JetStream in a cluster";
+
 /// Every part of a block.
 #[rustfmt::skip] // As in the table.
 pub static BLOCKS: &[Row] = &[
@@ -238,7 +240,7 @@ pub static BLOCKS: &[Row] = &[
         "In `jetstream`: largest `max_bytes` of a memory stream, -1 for any").default("-1"),
     part(ACCOUNT, &["account_jetstream.disk_max_stream_bytes", "account_jetstream.store_max_stream_bytes"], SIZE,
         "In `jetstream`: largest `max_bytes` of a file stream, -1 for any").default("-1"),
-    key(&["account_jetstream.cluster_traffic"]),
+    ignored(&["account_jetstream.cluster_traffic"], Expected::Text, FOR_REPLICAS),
 
     part(EXPORT, &["export.stream"], TEXT, "Subjects whose messages other accounts may receive"),
     part(EXPORT, &["export.service"], TEXT, "Or subjects to which other accounts may send requests"),
@@ -270,18 +272,20 @@ pub static BLOCKS: &[Row] = &[
     part(MAPPING, &["destination.weight"], PERCENT_OR_NONE, "Percentage of the messages; the rest keeps its subject"),
     part(MAPPING, &["destination.cluster"], TEXT, "Only on servers of this cluster"),
 
-    part(RESOLVER, &["resolver.type"], TEXT, "`full`: all tokens are in files of a directory; `cache`: some are; or `memory`"),
-    part(RESOLVER, &["resolver.dir"], TEXT, "The directory"),
-    part(RESOLVER, &["resolver.allow_delete"], SWITCH, "Whether `$SYS.REQ.CLAIMS.DELETE` deletes accounts").default("false"),
-    part(RESOLVER, &["resolver.hard_delete"], SWITCH, "Whether the file of a deleted account is removed, and not renamed").default("false"),
-    part(RESOLVER, &["resolver.limit"], INTEGER, "Most files in the directory (default: any number; 1000 for a cache)"),
-    part(RESOLVER, &["resolver.interval"], TEXT, "Of a full resolver in a cluster: how often it asks the other servers for newer tokens").default("1m"),
-    part(RESOLVER, &["resolver.timeout"], TEXT, "Of a cache: how long the server waits for a token that it has asked for").default("1.9s"),
-    part(RESOLVER, &["resolver.ttl"], TEXT, "Of a cache: how long a file counts after its last use (default: without end)"),
+    part(RESOLVER, &["resolver.type"], TEXT, "`full`: all tokens are in files of a directory; `cache`: some are; or `memory`").refused(),
+    part(RESOLVER, &["resolver.dir"], TEXT, "The directory").refused(),
+    part(RESOLVER, &["resolver.allow_delete"], SWITCH, "Whether `$SYS.REQ.CLAIMS.DELETE` deletes accounts").default("false").refused(),
+    part(RESOLVER, &["resolver.hard_delete"], SWITCH, "Whether the file of a deleted account is removed, and not renamed").default("false").refused(),
+    part(RESOLVER, &["resolver.limit"], INTEGER, "Most files in the directory (default: any number; 1000 for a cache)").refused(),
+    part(RESOLVER, &["resolver.interval"], TEXT, "Of a full resolver in a cluster: how often it asks the other servers for newer tokens").default("1m").refused(),
+    part(RESOLVER, &["resolver.timeout"], TEXT, "Of a cache: how long the server waits for a token that it has asked for").default("1.9s").refused(),
+    part(RESOLVER, &["resolver.ttl"], TEXT, "Of a cache: how long a file counts after its last use (default: without end)").refused(),
     part(RESOLVER, &["resolver_tls.ca_file"], TEXT, "In `resolver_tls`: file with trusted authorities (default: those of the system)").refused(),
     part(RESOLVER, &["resolver_tls.cert_file"], TEXT, "In `resolver_tls`: file with the certificate that the server shows").refused(),
     part(RESOLVER, &["resolver_tls.key_file"], TEXT, "In `resolver_tls`: file with its private key").refused(),
     part(RESOLVER, &["resolver_tls.insecure"], SWITCH, "In `resolver_tls`: whether any certificate is accepted").default("false").refused(),
+    part(RESOLVER, &["resolver_tls.timeout"], SECONDS, "In `resolver_tls`: no effect, as in nats-server"),
+    part(RESOLVER, &["resolver_tls.verify"], SWITCH, "In `resolver_tls`: no effect; only `insecure` turns the check off"),
 
     part(CALLOUT, &["callout.issuer"], TEXT, "Public account nkey with which the service signs users").refused(),
     part(CALLOUT, &["callout.auth_users", "callout.users"], LIST, "Names or nkeys of the service's own users; the server checks them itself").refused(),
@@ -294,9 +298,9 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.store_dir", "jetstream.store", "jetstream.storedir"], TEXT,
         "Directory for streams and consumers; it can also stand outside of the block").default("/tmp/trunkline").refused(),
     part(JETSTREAM, &["jetstream.max_memory_store", "jetstream.max_mem_store", "jetstream.max_mem"], SIZE_OR_TEXT,
-        "Bytes of all memory streams (default: three quarters of the memory)"),
+        "Bytes of all memory streams (default: three quarters of the memory). A reload cannot lower it"),
     part(JETSTREAM, &["jetstream.max_file_store", "jetstream.max_file"], SIZE_OR_TEXT,
-        "Bytes of all file streams (default: the free space of the disk)"),
+        "Bytes of all file streams (default: three quarters of the free space of the disk). A reload cannot lower it"),
     part(JETSTREAM, &["jetstream.max_cache"], SIZE_OR_TEXT,
         "Bytes of memory for the messages of all file streams (default: 1/32 of the memory)"),
     part(JETSTREAM, &["jetstream.max_index"], SIZE_OR_TEXT,
@@ -320,19 +324,19 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.max_buffered_msgs"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.request_queue_limit"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.info_queue_limit"], INTEGER, "No effect, as the one before"),
-    key(&["jetstream_limits.max_ha_assets"]),
+    ignored(&["jetstream_limits.max_ha_assets"], Expected::Integer, FOR_REPLICAS),
     key(&["jetstream_limits.batch"]),
     key(&["jetstream.encryption_key", "jetstream.key", "jetstream.ek"]),
     key(&["jetstream.prev_encryption_key", "jetstream.prev_key", "jetstream.prev_ek"]),
-    key(&["jetstream.cipher"]),
+    ignored(&["jetstream.cipher"], Expected::Text, "it is for encryption, and `key` itself is refused"),
     key(&["jetstream.tpm"]),
-    key(&["jetstream.extension_hint"]),
-    key(&["jetstream.unique_tag"]),
-    key(&["jetstream.max_outstanding_catchup"]),
-    key(&["jetstream.meta_compact"]),
-    key(&["jetstream.meta_compact_size"]),
-    switch(&["jetstream.meta_compact_sync"]),
-    key(&["jetstream.max_concurrent_io"]),
+    ignored(&["jetstream.extension_hint"], Expected::Text, FOR_REPLICAS),
+    ignored(&["jetstream.unique_tag"], Expected::Text, FOR_REPLICAS),
+    ignored(&["jetstream.max_outstanding_catchup"], Expected::Size, FOR_REPLICAS),
+    ignored(&["jetstream.meta_compact"], Expected::Integer, FOR_REPLICAS),
+    ignored(&["jetstream.meta_compact_size"], Expected::Size, FOR_REPLICAS),
+    ignored(&["jetstream.meta_compact_sync"], Expected::Boolean, FOR_REPLICAS),
+    ignored(&["jetstream.max_concurrent_io"], Expected::Integer, "the store chooses the number of its threads itself"),
 
     part(TLS, &["tls.cert_file"], TEXT, "File with the server's certificate, followed by intermediate ones (PEM)"),
     part(TLS, &["tls.key_file"], TEXT, "File with the private key of the certificate (PEM)"),
@@ -344,7 +348,7 @@ pub static BLOCKS: &[Row] = &[
     part(TLS, &["tls.verify"], SWITCH, "Whether clients must have a certificate").default("false"),
     part(TLS, &["tls.verify_and_map"], SWITCH, "The same, and the name in the certificate decides which user the client is")
         .default("false").refused(),
-    part(TLS, &["tls.timeout"], SECONDS, "Time that a handshake may take; at most an hour").default("2s")
+    part(TLS, &["tls.timeout"], SECONDS, "Time that a handshake may take; at most an hour. In `websocket`, the default is its `handshake_timeout`").default("2s")
         .seconds(Seconds::Plain { unwarned_max: Duration::MAX }),
     part(TLS, &["tls.handshake_first", "tls.first", "tls.immediate"], SWITCH_OR_TEXT,
         "Whether TLS begins before `INFO`. A duration: the server waits so long for a handshake, then sends `INFO`; `auto` is `50ms`").default("false"),

@@ -21,22 +21,22 @@ pub(super) static REFUSED: &[Row] = &[
     ignored(
         &["connect_error_reports"],
         Expected::Integer,
-        "The log has the first failure to reach another server, and then one a minute",
+        "the log has the first failure to reach another server, and then one a minute",
     ),
     ignored(
         &["reconnect_error_reports"],
         Expected::Integer,
-        "The log has the first failure to reach another server, and then one a minute",
+        "the log has the first failure to reach another server, and then one a minute",
     ),
     ignored(
         &["disable_sublist_cache", "no_sublist_cache"],
         Expected::Boolean,
-        "Turns off a cache of nats-server; messages go the same way with and without it",
+        "it turns off a cache of nats-server; messages go the same way with and without it",
     ),
     ignored(
         &["prof_block_rate"],
         Expected::Integer,
-        "Setting of the profiling port, which is not supported: `prof_port` itself is refused",
+        "it is a setting of the profiling port, which is not supported: `prof_port` itself is refused",
     ),
 ];
 
@@ -56,7 +56,12 @@ pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
     }
 }
 
-const fn ignored(keys: &'static [&'static str], expected: Expected, why: &'static str) -> Row {
+/// A key that is accepted with a note. `why` follows "has no effect".
+pub(super) const fn ignored(
+    keys: &'static [&'static str],
+    expected: Expected,
+    why: &'static str,
+) -> Row {
     Row {
         group: Group::Ignored,
         keys,

@@ -91,6 +91,8 @@ pub enum Sort {
 pub enum Expected {
     Boolean,
     Integer,
+    /// A number, or a text such as `"1M"`.
+    Size,
     Text,
 }
 

@@ -27,15 +27,9 @@ pub struct Policy {
     pub payload_max: usize,
 }
 
-/// A client that says nothing would keep its connection for ever. nats-server lets it.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
 impl Policy {
     /// How long TLS and the request may take together.
     pub fn timeout(&self) -> Duration {
-        match self.options.handshake_timeout {
-            Duration::ZERO => HANDSHAKE_TIMEOUT,
-            timeout => timeout,
-        }
+        self.options.handshake_time()
     }
 }

@@ -1,6 +1,6 @@
 //! Blocks of users, permissions, accounts and proxies.
 
-use super::{OneFile, configure, options, refused};
+use super::{OneFile, configure, noted, options, refused};
 use crate::base::ids::AccountId;
 use crate::config::file::FileRequest;
 use crate::config::table::{OptionKind, rows};
@@ -293,9 +293,9 @@ fn default_permissions_apply_to_users_without_own_ones() {
         "authorization { token: a, default_permission {publish: d} }",
         "authorization { default_permissions {publish: d} }",
     ] {
-        assert_eq!(
-            refused(text),
-            "these permissions are for the users of this block, and there are none"
+        assert!(
+            noted(text).contains("these permissions have no effect"),
+            "{text}"
         );
     }
 }
@@ -322,11 +322,6 @@ fn a_single_user_or_token_excludes_other_users() {
         (
             "accounts { A { users: [{user: c}] } }, authorization { users: [{user: c}] }",
             "Duplicate user \"c\" detected",
-        ),
-        (
-            "authorization { users: [{user: c}], proxy_required: true }",
-            "proxy_required is for the user or the token of this block, and there is none; \
-             a user in a list has its own",
         ),
     ] {
         assert_eq!(refused(text), reason, "{text}");

@@ -297,10 +297,6 @@ fn invalid_imports_are_refused() {
             "Stream import can not have a 'prefix' and a 'to' property",
         ),
         (
-            "{service {account: A, subject: q}, prefix: p}",
-            "a service import has 'to' instead of a 'prefix'",
-        ),
-        (
             "{service {account: A, subject: q}, allow_trace: true}",
             "Detected allow_trace directive on a non-stream",
         ),

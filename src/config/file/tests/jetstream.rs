@@ -174,11 +174,7 @@ fn the_system_account_has_no_jetstream() {
 
 #[test]
 fn settings_that_are_missing_here_are_refused_by_name() {
-    for setting in [
-        "key: secret",
-        "unique_tag: x",
-        "limits { max_ha_assets: 1 }",
-    ] {
+    for setting in ["key: secret", "prev_key: secret", "tpm { keys_file: x }"] {
         let reason = refused(&format!("jetstream {{ {setting} }}"));
         assert!(reason.ends_with(" is not supported yet"), "{reason}");
         assert!(!reason.contains("secret"), "{reason}");

@@ -177,7 +177,7 @@ fn a_fault_lists_the_names_to_choose_from() {
             "error parsing tls config, 'cipher_suites' cannot be empty",
         ),
         (
-            "curve_preferences: [CurveP521, SecP384r1MLKEM1024]",
+            "curve_preferences: [SecP384r1MLKEM1024]",
             "curve preference SecP384r1MLKEM1024 is not supported; there are X25519MLKEM768, ",
         ),
         (

@@ -167,7 +167,8 @@ impl Lexer<'_> {
         let mut is_word = true;
         loop {
             match self.peek() {
-                None | Some(b'\n' | b'\r' | b';' | b',' | b']' | b'}' | b' ' | b'\t') => break,
+                None | Some(b'\n' | b'\r' | b';' | b',' | b']' | b'}') => break,
+                Some(_) if self.blank_length().is_some() => break,
                 Some(b'\\') => {
                     self.escape(&mut bytes)?;
                     is_word = false;
@@ -184,6 +185,7 @@ impl Lexer<'_> {
             }
         }
         let text = self.text(start, &bytes)?;
+        self.check_word(start, &text)?;
         if !is_word {
             return Ok(text_value(text));
         }
@@ -249,8 +251,8 @@ impl Lexer<'_> {
 
     /// nats-server does not end a number at `]`, and so refuses `[1]`.
     fn is_at_end_of_number(&self) -> bool {
-        self.peek()
-            .is_none_or(|byte| is_line_end(byte) || b"};,] \t".contains(&byte))
+        let is_end = |byte: u8| is_line_end(byte) || b"};,]".contains(&byte);
+        self.peek().is_none_or(is_end) || self.blank_length().is_some()
     }
 }
 

@@ -1,0 +1,58 @@
+//! Tells whether an option that Trunkline does not have asks for anything.
+//!
+//! *Control path.* Pure. Templates write blocks such as `leafnodes {}` for features that are off.
+//! A value that is not known to be off counts as a wish for the feature, and is refused.
+
+use crate::config::language::{Map, Value};
+
+/// Why this value of the unsupported option `name` has no effect. `None` if it has one in
+/// nats-server.
+pub(super) fn why_without_effect(name: &str, value: &Value) -> Option<&'static str> {
+    let is_word = |value: &Value, word: &str| matches!(value, Value::Text(text) if text.eq_ignore_ascii_case(word));
+    match (name, value) {
+        (_, Value::Map(map)) if map.is_empty() => Some("it is empty"),
+        ("leafnodes" | "gateway" | "mqtt", Value::Map(map)) => {
+            makes_no_connections(map).then_some("it has no port, and no servers to dial")
+        }
+        ("ocsp", Value::Map(map)) => {
+            has(map, "mode", |mode| is_word(mode, "never")).then_some("its mode is never")
+        }
+        ("tls.ocsp_peer", Value::Map(map)) => {
+            let is_off = has(map, "verify", |on| matches!(on, Value::Boolean(false)));
+            is_off.then_some("verify is false")
+        }
+        ("ocsp_cache", Value::Map(_) | Value::Boolean(_)) => Some("it is for ocsp_peer"),
+        _ => None,
+    }
+}
+
+/// Whether the map has the key, and the value fits however often the key is there.
+fn has(map: &Map, key: &str, fits: impl Fn(&Value) -> bool) -> bool {
+    let entries = map.in_order();
+    let named = entries
+        .iter()
+        .filter(|(own, _)| own.eq_ignore_ascii_case(key));
+    let mut values = named.map(|(_, entry)| &entry.value).peekable();
+    values.peek().is_some() && values.all(fits)
+}
+
+fn makes_no_connections(block: &Map) -> bool {
+    block
+        .in_order()
+        .into_iter()
+        .all(|(key, entry)| match (&*key.to_lowercase(), &entry.value) {
+            ("port" | "listen", Value::Integer(port)) => *port == 0,
+            ("remotes" | "gateways", Value::List(servers)) => servers.elements.is_empty(),
+            (key, _) => entry.is_referred_to() || SETTINGS.split_whitespace().any(|one| one == key),
+        })
+}
+
+/// Keys of `leafnodes`, `gateway` and `mqtt` that only say how their connections behave.
+const SETTINGS: &str = "
+    host net advertise leafnode_advertise no_advertise tls authorization authentication no_auth_user
+    write_deadline write_timeout compression min_version minimum_version isolate
+    isolate_leafnode_interest reconnect reconnect_delay reconnect_interval dial_timeout
+    connect_retries connect_backoff reject_unknown reject_unknown_cluster ack_wait ackwait
+    js_api_timeout api_timeout max_ack_pending max_pending max_inflight js_domain stream_replicas
+    consumer_replicas consumer_memory_storage consumer_inactive_threshold consumer_auto_cleanup
+    reject_qos2_publish downgrade_qos2_subscribe";

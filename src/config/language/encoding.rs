@@ -1,0 +1,40 @@
+//! Turns a text file, as an editor has saved it, into UTF-8.
+//!
+//! *Control path.* Pure. Notepad and PowerShell write UTF-16 and byte order marks.
+
+/// The text of a file as UTF-8 without a byte order mark, in which lines end with a line feed.
+/// Bytes that are not in UTF-16 are not checked: a comment may be in any encoding.
+///
+/// # Errors
+/// What is wrong with the encoding, to follow the name of the file.
+pub fn as_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
+    let mut text = match bytes[..] {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
+            return Err("the file is in UTF-32: save it as UTF-8");
+        }
+        // Without a mark, the first two characters tell: they are ASCII.
+        [0xff, 0xfe, ..] | [1..=127, 0, 1..=127, 0, ..] => from_utf16(&bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=127, 0, 1..=127, ..] => from_utf16(&bytes, u16::from_be_bytes)?,
+        _ => bytes,
+    };
+    if text.starts_with(BYTE_ORDER_MARK) {
+        text.drain(..BYTE_ORDER_MARK.len());
+    }
+    if !text.contains(&b'\n') {
+        for byte in text.iter_mut().filter(|byte| **byte == b'\r') {
+            *byte = b'\n';
+        }
+    }
+    Ok(text)
+}
+
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, &'static str> {
+    let (pairs, rest) = bytes.as_chunks();
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    match text {
+        Ok(text) if rest.is_empty() => Ok(text.into_bytes()),
+        _ => Err("the file begins as UTF-16, but not all of it is: save it as UTF-8"),
+    }
+}
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -1,0 +1,49 @@
+//! Names characters that word processors, chats and web pages put into a copied configuration.
+//!
+//! *Control path.* Pure. nats-server makes them a part of a word, so that a password silently gets
+//! two more letters. Between straight quotes, and in the environment, any character is a letter.
+
+use super::{Lexed, Lexer, Mistake, Position, mistake_at};
+use crate::base::visible::is_hidden;
+
+impl Lexer<'_> {
+    /// Checks a key or a value that has no quotes.
+    pub(super) fn check_word(&self, start: Position, word: &str) -> Lexed<()> {
+        if !self.is_in_file() {
+            return Ok(());
+        }
+        if word.starts_with(QUOTES) {
+            return Err(mistake_at(start, USE_STRAIGHT_QUOTES));
+        }
+        let Some(hidden) = word.chars().find(|one| !one.is_ascii() && is_hidden(*one)) else {
+            return Ok(());
+        };
+        let code = u32::from(hidden);
+        let reason = format!(
+            "this word has the invisible character U+{code:04X}: remove it, or put the word in quotes"
+        );
+        Err(mistake_at(start, reason))
+    }
+}
+
+/// Adds the likely cause to a mistake in `file`: a text that begins with a straight quote and ends
+/// with a typographic one. Such a text runs on, so the mistake may show on a later line.
+pub(in crate::config::language) fn with_cause(mut mistake: Mistake, file: &[u8]) -> Mistake {
+    let is_mixed = |line: &[u8]| {
+        let line = String::from_utf8_lossy(line);
+        let is_comment = line.trim_start().starts_with(['#', '/']);
+        let is_open = |quote: char| line.matches(quote).count() % 2 == 1;
+        !is_comment && line.contains(QUOTES) && (is_open('"') || is_open('\''))
+    };
+    let mut lines = (1..=mistake.position.line).zip(file.split(|byte| *byte == b'\n'));
+    if mistake.reason != USE_STRAIGHT_QUOTES
+        && let Some((number, _)) = lines.find(|(_, line)| is_mixed(line))
+    {
+        mistake.reason += &format!("; see line {number}: {USE_STRAIGHT_QUOTES}");
+    }
+    mistake
+}
+
+const QUOTES: [char; 9] = ['“', '”', '„', '‘', '’', '‚', '«', '»', '＂'];
+const USE_STRAIGHT_QUOTES: &str =
+    "typographic (curly) quotes do not begin or end a text: use straight quotes";
