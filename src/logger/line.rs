@@ -1,5 +1,5 @@
 //! One line of the log: process id, time, level and text, as nats-server prints it; or a JSON
-//! object. Unlike in nats-server, control characters are escaped.
+//! object. Unlike in nats-server, control characters are escaped: a record is always one line.
 //!
 //! *Control path.* Only the log's thread uses it.
 
@@ -74,7 +74,7 @@ impl Form {
         block.push_str(&printable(ended(text)));
     }
 
-    /// The keys are documented in docs/operations.md. They must not change.
+    /// The keys are documented in docs/logging.md. They must not change.
     fn object(&self, entry: &Entry) -> String {
         let Entry {
             when,
@@ -129,10 +129,10 @@ fn known_text(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// The text without characters that a terminal would obey: trace lines contain subjects of clients.
-/// Line ends are escaped too, so no client can make up a line.
+/// The text without line ends, and without characters that a terminal would obey. Texts contain
+/// names that clients, other servers and tokens have chosen, and none of these may make up a line.
 fn printable(text: &str) -> Cow<'_, str> {
-    let does_something = |one: char| is_hidden(one) && one != '\n' && one != '\t';
+    let does_something = |one: char| is_hidden(one) && one != '\t';
     if !text.contains(does_something) {
         return Cow::Borrowed(text);
     }

@@ -73,7 +73,7 @@ fn lines_look_like_those_of_nats_server() {
             Level::Trace,
             "<<- [SUB a.\x1b[31m\0\u{9b}\tü \u{202e}\u{e0041}1]\nmore"
         ),
-        "[42] [TRC] <<- [SUB a.\\x1b[31m\\x00\\x9b\tü \\u202e\\U000e00411]\nmore\n"
+        "[42] [TRC] <<- [SUB a.\\x1b[31m\\x00\\x9b\tü \\u202e\\U000e00411]\\x0amore\n"
     );
 }
 
