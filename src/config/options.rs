@@ -183,6 +183,7 @@ impl Options {
                 GoDuration(LAME_DUCK_DURATION_MIN)
             ));
         }
+        warnings.extend(self.config_file.iter().flat_map(|file| file.notes.clone()));
         warnings
     }
 

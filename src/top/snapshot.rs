@@ -3,7 +3,8 @@
 //! - For people: the server, and a table with aligned columns.
 //! - For programs, with a delimiter (`-l`): only the table, with the number of the
 //!   snapshot first. Numbers have all digits. A cell with the delimiter, a quote or a line end is
-//!   quoted, as in RFC 4180. A text that a spreadsheet would take for a formula gets a `'` in front.
+//!   quoted, as in RFC 4180. A text that a spreadsheet would take for a formula gets a `'` in
+//!   front.
 
 use super::state::State;
 use super::summary;

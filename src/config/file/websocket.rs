@@ -39,7 +39,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => part.misshapen(),
         }
     }
-    // As in nats-server, TLS may use all the time of the handshake, unless it has a limit of its own.
+    // As in nats-server, TLS may use all the time of the handshake, unless it has its own limit.
     let whole = websocket.handshake_time();
     if let Some(tls) = websocket.tls.as_mut().filter(|tls| tls.timeout.is_zero()) {
         tls.timeout = whole;

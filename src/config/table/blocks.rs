@@ -385,14 +385,15 @@ pub static BLOCKS: &[Row] = &[
     part(WEBSOCKET, &["websocket.compression", "websocket.compress"], SWITCH, "Whether clients may ask for compressed messages")
         .default("false").refused(),
     part(WEBSOCKET, &["websocket.http2"], SWITCH, "Whether clients with TLS may use HTTP/2 (RFC 8441); only Trunkline has it").default("false").refused(),
-    part(WEBSOCKET, &["websocket.handshake_timeout"], DURATION, "Time that TLS and the request may take together").default("10s").refused(),
+    part(WEBSOCKET, &["websocket.handshake_timeout"], DURATION, "Time that TLS and the request may take together").default("10s")
+        .seconds(Seconds::Plain { unwarned_max: Duration::MAX }).refused(),
     part(WEBSOCKET, &["websocket.authorization", "websocket.authentication"], MAP,
         "One user or token for WebSocket clients, instead of the server's: a map with the next four keys").refused(),
     part(WEBSOCKET, &["websocket_authorization.user", "websocket_authorization.username"], TEXT, "In `authorization`: name").refused(),
     part(WEBSOCKET, &["websocket_authorization.password", "websocket_authorization.pass"], TEXT, "In `authorization`: password").refused(),
     part(WEBSOCKET, &["websocket_authorization.token"], TEXT, "In `authorization`: a token instead of a name and a password").refused(),
     part(WEBSOCKET, &["websocket_authorization.timeout"], SECONDS, "In `authorization`: time within which a client must log in")
-        .seconds(Seconds::Plain { unwarned_max: Duration::from_secs(60) }).refused(),
+        .seconds(Seconds::Plain { unwarned_max: Duration::MAX }).refused(),
     part(WEBSOCKET, &["websocket.no_auth_user"], TEXT, "User of WebSocket clients that connect without credentials").refused(),
     part(WEBSOCKET, &["websocket.jwt_cookie"], TEXT, "Cookie with the JWT of the user, in operator mode").refused(),
     part(WEBSOCKET, &["websocket.user_cookie"], TEXT, "Cookie with the name of the user, for clients that send none").refused(),

@@ -1,7 +1,7 @@
 //! `handshake_timeout` of WebSocket holds for TLS and the request together. The other limits are
 //! far longer than a test waits, so no test depends on speed.
 
-use super::{WITHIN, block_on, both_servers, http2, start};
+use super::{WITHIN, block_on, both_servers, check, http2, start};
 use crate::support::websocket::WebSocket;
 use crate::support::{Certificates, Launch, RawClient};
 use std::time::Duration;
@@ -60,4 +60,12 @@ fn the_handshake_timeout_ends_http2_without_a_request() {
         let closed = tokio::time::timeout(Duration::from_secs(25), closed).await;
         closed.expect("the server closes it");
     });
+}
+
+#[test]
+fn the_timeouts_of_websocket_may_be_plain_seconds() {
+    let config = "websocket { port: 8080, no_tls: true\n\
+                  handshake_timeout: 5, authorization { timeout: 100 } }";
+    let (is_valid, text) = check(config.as_bytes(), &[]);
+    assert!(is_valid, "{text}");
 }
