@@ -10,6 +10,7 @@
 //! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
+use super::store::DiskSpace;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -19,6 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub struct Capacity {
     pub memory: Pool,
     pub storage: Pool,
+    /// What the disk has left, whatever the limits allow.
+    pub disk: Arc<DiskSpace>,
     /// The memory for records of files.
     pub cache: Arc<FairPool>,
     /// The memory for what streams know about their messages.
@@ -95,6 +98,7 @@ impl Capacity {
         Capacity {
             memory: Pool::new(memory),
             storage: Pool::new(storage),
+            disk: Arc::default(),
             cache: FairPool::unlimited(),
             index: FairPool::unlimited(),
             assets: FairPool::unlimited(),

@@ -84,7 +84,7 @@ pub(super) fn spawn(
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
     let (store, streams) = store
-        .map(|store| store.start(&bells, logger))
+        .map(|store| store.start(&bells, settings, logger))
         .transpose()?
         .unzip();
     let mut streams = streams.unwrap_or_default();
@@ -200,6 +200,7 @@ impl OpenStore {
     fn start(
         self,
         bells: &Doorbells,
+        settings: &Settings,
         logger: &Logger,
     ) -> Result<(StoreWorkers, Vec<Recovered>), String> {
         let bells = bells.clone();
@@ -207,6 +208,7 @@ impl OpenStore {
         let workers = StoreWorkers::start(
             &Arc::new(self.directory),
             self.options.sync_interval,
+            Arc::clone(&settings.capacity.disk),
             logger,
             done,
         );

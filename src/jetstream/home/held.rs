@@ -23,12 +23,16 @@ pub(super) struct Held {
     is_restoring: bool,
     /// When changes that no client waits for are written.
     flush_at: Now,
-    /// When the log is tried again after a fault.
+    /// When the log tries again what has failed.
     retry_at: Now,
+    /// Since when changes of many messages keep the log from beginning a wave.
+    held_back_since: Now,
     /// The bytes that the home has counted.
     counted: u64,
     /// The same for its cache.
     pub(super) cached: u64,
+    /// The same for what waits to be written.
+    unwritten: u64,
     /// The same for its open batches.
     in_batches: usize,
     /// The same for its indexes.
@@ -40,8 +44,18 @@ pub(super) struct Held {
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
+/// When waves were held back for so long, consumers wait too. Otherwise their acks could begin such
+/// changes without a pause, and no publisher would get an answer.
+const HELD_BACK_MAX: Duration = Duration::from_millis(250);
+
 /// How long a log rests after a fault.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// While reads fail, work that is due and needs one looks again after this time.
+const LOOK_AFTER: Duration = Duration::from_millis(20);
+
+/// The disk's space hears of what waits to be written in such steps.
+const UNWRITTEN_STEP: u64 = 16 << 10;
 
 impl Held {
     pub(super) fn new(id: StreamId, stream: Stream) -> Held {
@@ -52,8 +66,10 @@ impl Held {
             wake: Now::NEVER,
             flush_at: Now::NEVER,
             retry_at: Now::NEVER,
+            held_back_since: Now::NEVER,
             counted: 0,
             cached: 0,
+            unwritten: 0,
             in_batches: 0,
             in_index: 0,
             in_assets: 0,
@@ -66,12 +82,27 @@ impl Held {
             self.retry_at = Now::NEVER;
             self.stream.log_mut().retry();
         }
-        self.stream.renew_outdated_state();
-        let rests = [
-            self.stream.run(room, time),
-            self.stream.run_consumers(time, clients),
-        ];
-        rests.contains(&Rest::More)
+        self.stream.fit_segments(room);
+        let has_renewed = self.stream.renew_outdated_state();
+        let has_more = self.stream.run(room, time) == Rest::More;
+        self.held_back_since = match self.stream.is_amid_change() {
+            true => self.held_back_since.min(time.now),
+            false => Now::NEVER,
+        };
+        if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
+            return true;
+        }
+        let consumers_have_more = self.stream.run_consumers(time, clients) == Rest::More;
+        has_renewed || has_more || consumers_have_more || self.stream.is_amid_change()
+    }
+
+    /// What an operator should know about damage that reads have found.
+    pub(super) fn next_trouble(&mut self) -> Option<String> {
+        let (first, last) = self.stream.log_mut().take_new_damage()?.into_inner();
+        let name = &self.stream.config().name;
+        Some(format!(
+            "Stream {name:?} has damaged messages, the first at {first} and the last at {last}"
+        ))
     }
 
     /// Whether the stream has just become ready after a restart.
@@ -94,29 +125,48 @@ impl Held {
         });
         let consumers = self.stream.consumers().next_time();
         let log = self.flush_at.min(self.retry_at);
-        stream.min(consumers).min(log)
+        let earliest = match self.stream.log().has_failed_reads() {
+            true => time.now.after(LOOK_AFTER),
+            false => Now::ZERO,
+        };
+        stream.min(consumers).max(earliest).min(log)
     }
 
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
+    /// `now` is [`Now::NEVER`] when the server stops.
     pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOrder>) -> Option<Now> {
-        let is_awaited = self.stream.awaits_log();
+        if now == Now::NEVER {
+            self.stream.finish_changes();
+            self.stream.log_mut().mark_end();
+        }
+        let stream = &self.stream;
+        let frees_full_disk = stream.is_disk_full() && stream.log().has_empty_files();
+        let is_due = stream.awaits_log() || self.flush_at <= now || frees_full_disk;
+        let is_amid_change = stream.is_amid_change();
         let log = self.stream.log_mut();
-        let mut later = None;
-        if log.durable() == log.end() {
-            self.flush_at = Now::NEVER;
-        } else if is_awaited || self.flush_at <= now {
-            self.flush_at = Now::NEVER;
+        log.hold_back_waves(is_amid_change);
+        let end = log.end();
+        if is_due && log.durable() < end {
             log.flush();
-        } else if self.flush_at == Now::NEVER {
-            self.flush_at = now.after(FLUSH_AFTER);
-            later = Some(self.flush_at);
         }
         log.take_orders(orders);
-        if log.fault().is_some() && self.retry_at == Now::NEVER {
-            self.retry_at = now.after(RETRY_AFTER);
-            later = Some(later.map_or(self.retry_at, |at| at.min(self.retry_at)));
+        if is_due && log.end() > end {
+            // The removal of a file needs a further wave.
+            log.flush();
+            log.take_orders(orders);
         }
-        later
+        let mut later = Now::NEVER;
+        if is_due || log.durable() == log.end() {
+            self.flush_at = Now::NEVER;
+        } else if self.flush_at == Now::NEVER {
+            self.flush_at = now.after(FLUSH_AFTER);
+            later = self.flush_at;
+        }
+        if self.retry_at == Now::NEVER && log.wants_retry() {
+            self.retry_at = now.after(RETRY_AFTER);
+            later = later.min(self.retry_at);
+        }
+        (later < Now::NEVER).then_some(later)
     }
 }
 
@@ -255,6 +305,11 @@ impl Usage {
         }
     }
 
+    /// Whether a new stream with this storage could be written.
+    pub(super) fn has_disk_for(&self, storage: Storage) -> bool {
+        storage == Storage::Memory || !self.capacity.disk.is_full()
+    }
+
     /// Gives back what is left of the leases, and tells the shared pools what the home takes.
     pub(super) fn settle(&mut self) {
         self.index.settle();
@@ -276,6 +331,12 @@ impl Usage {
         let used = self.of(held.stream.config().storage);
         used.bytes = used.bytes - held.counted + bytes;
         held.counted = bytes;
+        let unwritten = held.stream.log().waiting_bytes();
+        let unwritten = unwritten - unwritten % UNWRITTEN_STEP;
+        if unwritten != held.unwritten {
+            let before = std::mem::replace(&mut held.unwritten, unwritten);
+            self.capacity.disk.recount_waiting(before, unwritten);
+        }
         self.in_batches -= std::mem::replace(&mut held.in_batches, held.stream.batches_bytes());
         self.in_batches += held.in_batches;
         self.index
@@ -293,6 +354,7 @@ impl Usage {
     pub(super) fn forget(&mut self, key: u32, held: &Held) {
         self.cache.forget(key, held);
         self.of(held.stream.config().storage).bytes -= held.counted;
+        self.capacity.disk.recount_waiting(held.unwritten, 0);
         self.in_batches -= held.in_batches;
         self.index.bytes -= held.in_index;
         self.assets.bytes -= held.in_assets;

@@ -315,6 +315,7 @@ impl Home {
             self.agenda.busy.add(key);
         }
         self.usage.cache.update(key, held);
+        self.sleepers.troubles.extend(held.next_trouble());
         if held.is_ready_now() {
             self.early.stream_is_ready();
         }

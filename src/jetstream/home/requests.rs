@@ -162,7 +162,8 @@ impl Home {
         let Call { kind, stream, .. } = request.call;
         let key = match order {
             Order::Create(entry)
-                if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
+                if memory_of(&entry.config) as u64 > self.usage.assets.allowance()
+                    || !self.usage.has_disk_for(entry.config.storage) =>
             {
                 self.registrar.remove(&entry.config.name);
                 self.note_shortage(Shortage::Assets, entry.config.storage, 1);

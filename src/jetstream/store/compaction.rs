@@ -45,8 +45,8 @@ pub(super) struct Compactor {
     present: Option<Box<Compaction>>,
     /// Copies that have failed, one after the other.
     failures: u32,
-    /// After a failure, the next copy begins when this many changes are durable.
-    rests_until: u64,
+    /// After a failure, the work goes on after so many calls of [`super::Log::retry`].
+    rests: u32,
 }
 
 /// A segment that is being copied.
@@ -103,8 +103,8 @@ const EARLY_PART: usize = 8;
 /// How much less than the removed messages must be left of the oldest segment.
 const OLDEST_FACTOR: u64 = 16;
 
-/// Changes that must become durable after a failure, doubled with each further one.
-const REST: u64 = 100;
+/// The rest after a failure is doubled with each further one, so many times at most.
+const REST_DOUBLINGS_MAX: u32 = 6;
 
 impl Segment {
     /// Whether a copy of what is left would free enough. What is left must be less than the removed
@@ -154,7 +154,7 @@ impl Files {
         if self.orders.purposes().any(is_working) {
             return;
         }
-        let durable = self.waves.durable();
+        let (durable, is_resting) = (self.waves.durable(), self.compactor.is_resting());
         let Some(present) = &mut self.compactor.present else {
             return self.begin_compaction(segments, bytes_max);
         };
@@ -171,7 +171,7 @@ impl Files {
                 }
             }
             Stage::Complete | Stage::Replacing => {}
-            Stage::Replaced if durable >= self.compactor.rests_until => {
+            Stage::Replaced if !is_resting => {
                 let works = vec![(old, Work::SyncDirectory)];
                 self.orders.add(Purpose::Copy(Copying::SyncNames), works);
             }
@@ -180,7 +180,7 @@ impl Files {
     }
 
     fn begin_compaction(&mut self, segments: &Segments, bytes_max: usize) {
-        if self.waves.durable() < self.compactor.rests_until {
+        if self.compactor.is_resting() {
             return;
         }
         // Not the last segment, and not the last closed one.
@@ -214,7 +214,8 @@ impl Files {
                 1
             };
             let file = segment.file.as_ref()?;
-            let is_settled = file.durable == segment.content.end() && !file.has_leftovers;
+            let is_settled =
+                file.durable == segment.content.end() && !self.leftovers.has_tail(*number);
             let can_begin =
                 is_settled && !self.has_erasures(*number) && segment.is_sparse(bytes_max, factor);
             can_begin.then_some(index)
@@ -328,7 +329,7 @@ impl Files {
                 self.compactor.present = None;
                 self.compactor.failures = 0;
             }
-            (Copying::SyncNames, Err(_)) => self.compactor.rest(self.waves.durable()),
+            (Copying::SyncNames, Err(_)) => self.compactor.rest(),
         }
     }
 
@@ -339,17 +340,24 @@ impl Files {
         };
         if has_failed {
             self.compactor.sparse.insert(present.old);
-            self.compactor.rest(self.waves.durable());
+            self.compactor.rest();
         }
-        let works = vec![(present.new, Work::Remove)];
-        self.orders.add(Purpose::RemoveCopy, works);
+        self.leftovers.add_stray(present.new);
     }
 }
 
 impl Compactor {
-    fn rest(&mut self, durable: u64) {
-        self.rests_until = durable + (REST << self.failures.min(10));
+    fn rest(&mut self) {
+        self.rests = 1 << self.failures.min(REST_DOUBLINGS_MAX);
         self.failures += 1;
+    }
+
+    pub(super) fn is_resting(&self) -> bool {
+        self.rests > 0
+    }
+
+    pub(super) fn retry(&mut self) {
+        self.rests = self.rests.saturating_sub(1);
     }
 }
 

@@ -1,33 +1,47 @@
 //! Removes files without messages, as soon as nothing rests on them: no removal of a message in an
 //! older file, and no state. *Control path.*
 
-use super::Log;
 use super::files::{Files, Purpose};
 use super::head::HEAD_BYTES;
 use super::orders::{FileNumber, Work};
 use super::segment::Segment;
 use super::states::Hold;
+use super::{Log, Sequence};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Files without a message. With the changes that must be durable before they go, as soon as that
-/// is known.
+/// Files without a message.
 #[derive(Debug, Default)]
-pub(super) struct Emptied(BTreeMap<FileNumber, Option<u64>>);
+pub(super) struct Emptied {
+    /// With the changes that must be durable before they go, as soon as that is known.
+    due: BTreeMap<FileNumber, Option<u64>>,
+    /// Their removal has failed. They may be gone, and a crash may bring them back. So they go
+    /// before any other.
+    failed: Vec<FileNumber>,
+    /// The next sequence at the last [`Log::retry`] that found the open segment spent.
+    spent_at: Option<Sequence>,
+}
+
+/// An open segment without messages is worth a new file if it has so many bytes.
+const SPENT_BYTES: u32 = 256 << 10;
 
 impl Emptied {
+    pub(super) fn removal_has_failed(&mut self, files: Vec<FileNumber>) {
+        self.failed = files;
+    }
+
     /// Notes that a segment has lost its last message.
     pub(super) fn add(&mut self, file: FileNumber) {
-        self.0.entry(file).or_default();
+        self.due.entry(file).or_default();
     }
 
     pub(super) fn among(&self, files: Range<FileNumber>) -> impl Iterator<Item = FileNumber> {
-        self.0.range(files).map(|(file, _)| *file)
+        self.due.range(files).map(|(file, _)| *file)
     }
 
     /// The newest one before `file`.
     pub(super) fn newest_before(&self, file: FileNumber) -> Option<FileNumber> {
-        self.0.range(..file).next_back().map(|(file, _)| *file)
+        self.due.range(..file).next_back().map(|(file, _)| *file)
     }
 }
 
@@ -36,29 +50,72 @@ impl Files {
         let mut purposes = self.orders.purposes();
         purposes.any(|purpose| matches!(purpose, Purpose::Remove(_)))
     }
+
+    fn remove(&mut self, numbers: Vec<FileNumber>) {
+        let Some(any) = numbers.first().copied() else {
+            return;
+        };
+        for number in &numbers {
+            self.emptied.due.remove(number);
+        }
+        let works = numbers.iter().map(|number| (*number, Work::Remove));
+        let works = works.chain([(any, Work::SyncDirectory)]).collect();
+        self.orders.add(Purpose::Remove(numbers), works);
+    }
 }
 
 impl Log {
-    pub(super) fn remove_empty_files(&mut self) {
-        let Some(files) = &self.files else {
+    /// Whether there are closed files without a message.
+    pub fn has_empty_files(&self) -> bool {
+        let open = self.segments.back().map_or(FileNumber(0), Segment::number);
+        let files = self.files.as_ref();
+        files.is_some_and(|files| files.emptied.newest_before(open).is_some())
+    }
+
+    /// Whether the open segment takes much space, and has no message.
+    pub(super) fn is_spent(&self) -> bool {
+        let open = self.segments.back();
+        open.is_some_and(|open| open.alive() == 0 && open.removed_bytes() > SPENT_BYTES)
+    }
+
+    /// Closes a spent segment, so that its file can go. Not while messages come: a work queue that
+    /// keeps up would get a new file again and again.
+    pub(super) fn close_if_spent(&mut self) {
+        let spent_at = self.is_spent().then_some(self.next);
+        let Some(files) = self.files.as_mut().filter(|files| !files.is_deleted) else {
             return;
         };
-        if files.emptied.0.is_empty() || files.is_removing() {
+        let before = std::mem::replace(&mut files.emptied.spent_at, spent_at);
+        let can_close = |open: &Segment| !open.must_stay_open();
+        if spent_at.is_some() && before == spent_at && self.segments.back().is_some_and(can_close) {
+            self.close_segment();
+        }
+    }
+
+    pub(super) fn remove_empty_files(&mut self) {
+        let Some(files) = &mut self.files else {
+            return;
+        };
+        if !files.emptied.failed.is_empty() {
+            let again = std::mem::take(&mut files.emptied.failed);
+            return files.remove(again);
+        }
+        if files.emptied.due.is_empty() || files.is_removing() {
             return;
         }
         let durable = files.waves.durable();
         let last = self.segments.back().map_or(FileNumber(0), Segment::number);
-        let emptied = files.emptied.0.range(..last);
+        let emptied = files.emptied.due.range(..last);
         let emptied: Vec<_> = emptied.map(|(number, due)| (*number, *due)).collect();
         let first = self.state().first;
         let mut removed = Vec::new();
-        for (number, due) in emptied {
+        for (number, mut due) in emptied {
             let index = self.segments.with_file(number);
             let Some(index) = index.filter(|index| self.segments[*index].alive() == 0) else {
                 // It was the open segment then, and got messages again. Or a failed wave has
                 // replaced it.
                 if let Some(files) = &mut self.files {
-                    files.emptied.0.remove(&number);
+                    files.emptied.due.remove(&number);
                 }
                 continue;
             };
@@ -66,38 +123,28 @@ impl Log {
             // only record of the removal of earlier messages. Those go one at a time: if a crash
             // brought back one of two files, it could be the wrong one.
             let is_oldest = self.segments[index + 1].base <= first;
-            match due {
-                None if self.prepare_removal(index, is_oldest) => {
-                    let last = self.segments.back();
-                    let last = last.and_then(|segment| segment.file.as_ref());
-                    if last.is_none_or(|file| file.durable <= HEAD_BYTES) {
-                        // It needs a commit record first, or this file has the only one.
-                        self.changes += 1;
-                    }
-                    let changes = self.changes;
-                    if let Some(files) = &mut self.files {
-                        files.emptied.0.insert(number, Some(changes));
-                    }
+            if due.is_none() && self.prepare_removal(index, is_oldest) {
+                let last = self.segments.back();
+                let last = last.and_then(|segment| segment.file.as_ref());
+                if last.is_none_or(|file| file.durable <= HEAD_BYTES) {
+                    // It needs a commit record first, or this file has the only one.
+                    self.changes += 1;
                 }
-                Some(due) if due <= durable => {
-                    removed.push(number);
-                    if !is_oldest {
-                        break;
-                    }
+                due = Some(self.changes);
+                if let Some(files) = &mut self.files {
+                    files.emptied.due.insert(number, due);
                 }
-                _ => {}
+            }
+            if due.is_some_and(|due| due <= durable) {
+                removed.push(number);
+                if !is_oldest {
+                    break;
+                }
             }
         }
-        let (Some(files), Some(any)) = (&mut self.files, removed.first().copied()) else {
-            return;
-        };
-        let works = removed.iter().map(|number| (*number, Work::Remove));
-        let mut works: Vec<_> = works.collect();
-        works.push((any, Work::SyncDirectory));
-        for number in &removed {
-            files.emptied.0.remove(number);
+        if let Some(files) = &mut self.files {
+            files.remove(removed);
         }
-        files.orders.add(Purpose::Remove(removed), works);
     }
 
     /// Writes anew what only the segment's file says about others. Returns whether the file can go
@@ -108,8 +155,14 @@ impl Log {
             .checked_sub(1)
             .and_then(|before| self.segments.get(before));
         let before = before.and_then(|segment| segment.file.as_ref());
-        if before.is_some_and(|file| file.has_leftovers) {
-            // Only this segment's head says where the one before ends.
+        let between = before.map_or(FileNumber(0), |file| file.number)..number;
+        let is_in_the_way = |files: &Files| {
+            files.leftovers.has_stray_among(between) || files.leftovers.has_tail(number)
+        };
+        // Only this segment's head says where the one before ends, and that no file lies between.
+        if before.is_some_and(|file| file.has_leftovers)
+            || self.files.as_deref().is_some_and(is_in_the_way)
+        {
             return false;
         }
         loop {

@@ -42,13 +42,8 @@ impl Erasures {
         self.last_wave = (file, start);
     }
 
-    /// Tries again after the next wave.
-    pub(super) fn have_failed(&mut self, erasures: Vec<Erasure>, durable: u64) {
-        let due = durable + 1;
-        let again = erasures
-            .into_iter()
-            .map(|erasure| Erasure { due, ..erasure });
-        self.waiting.extend(again);
+    pub(super) fn have_failed(&mut self, erasures: Vec<Erasure>) {
+        self.waiting.extend(erasures);
     }
 
     /// The messages of a file have other places now.

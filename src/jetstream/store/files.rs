@@ -6,23 +6,29 @@
 //! | `reading.rs` | reads messages |
 //! | `cache.rs` | keeps some of them in memory |
 //! | `emptied.rs` | removes files without messages |
+//! | `leftovers.rs` | clears away reserved space, and what failed work has left |
 //! | `compaction.rs` | copies what is left of others |
 //! | `erasing.rs` | overwrites deleted messages |
 //! | `states.rs` | knows where the states beside the messages are |
+//! | `end.rs` | marks the end of the log at a clean stop |
+//!
+//! Invariant: work that has failed is tried again, at the latest after [`Log::retry`].
 
 use super::cache::Cache;
 use super::compaction::{Compactor, Copying};
 use super::emptied::Emptied;
+use super::end::EndMark;
 use super::erasing::{Erasure, Erasures};
+use super::leftovers::Leftovers;
 use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
 use super::ranges::Ranges;
+use super::reading::Reads;
 use super::record::Salt;
 use super::segment::SegmentFile;
 use super::states::States;
 use super::waves::{Wave, Waves};
-use super::{Log, Report, Sequence};
+use super::{Log, Report};
 use crate::base::rng::Rng;
-use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -36,16 +42,15 @@ pub(super) struct Files {
     pub(super) removed: Ranges,
     pub(super) states: States,
     pub(super) cache: Cache,
-    /// Where the last read has ended.
-    pub(super) last_read: Option<(FileNumber, u32)>,
+    pub(super) reads: Reads,
     pub(super) emptied: Emptied,
     pub(super) compactor: Compactor,
-    /// Messages that cannot be read, and whether another attempt may help.
-    pub(super) damaged: BTreeMap<Sequence, bool>,
-    /// The damage that was found when the log was opened.
+    pub(super) leftovers: Leftovers,
+    pub(super) end_mark: EndMark,
+    /// The damage that was found when the log was opened, and by reads since.
     pub(super) report: Option<Box<Report>>,
-    /// Reads that failed, one after the other.
-    pub(super) failed_reads: u32,
+    /// Cutting, removing or overwriting has failed. Such work waits for [`Log::retry`].
+    is_resting: bool,
     pub(super) erasures: Erasures,
     /// The stream is deleted, and its directory goes.
     pub(super) is_deleted: bool,
@@ -75,13 +80,15 @@ pub(super) enum Purpose {
     Read(FileNumber, Range<u32>),
     /// Remove these files.
     Remove(Vec<FileNumber>),
-    /// Cut off what a failed wave may have left.
+    /// Cut off the tail of a closed segment.
     CutOff(FileNumber),
+    /// Remove files that are no segments.
+    RemoveStrays(Vec<FileNumber>),
     /// Overwrite messages that clients have deleted.
     Erase(Vec<Erasure>),
     /// Copy what is left of a segment.
     Copy(Copying),
-    RemoveCopy,
+    MarkEnd,
     /// Remove all files, and with them the stream.
     RemoveStream,
 }
@@ -101,12 +108,13 @@ impl Files {
             removed: Ranges::default(),
             states: States::default(),
             cache: Cache::default(),
-            last_read: None,
+            reads: Reads::default(),
             emptied: Emptied::default(),
             compactor: Compactor::default(),
-            damaged: BTreeMap::new(),
+            leftovers: Leftovers::default(),
+            end_mark: EndMark::default(),
             report: None,
-            failed_reads: 0,
+            is_resting: false,
             erasures: Erasures::default(),
             is_deleted: false,
         }
@@ -141,7 +149,7 @@ impl Orders {
     pub(super) fn add(&mut self, purpose: Purpose, works: Vec<(FileNumber, Work)>) {
         let first = Ticket(self.next_ticket);
         let last = Ticket(self.next_ticket + works.len() as u64 - 1);
-        let can_wait = matches!(purpose, Purpose::Copy(Copying::Slice));
+        let can_wait = matches!(purpose, Purpose::Copy(Copying::Slice) | Purpose::MarkEnd);
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;
@@ -192,10 +200,12 @@ impl Log {
             self.remove_stream();
         } else {
             self.submit();
-            if let Some(files) = &mut self.files {
+            if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
                 files.erase(&self.segments);
+                files.clear_leftovers(&self.segments);
+                self.remove_empty_files();
             }
-            self.remove_empty_files();
+            self.write_end_mark();
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
             }
@@ -230,21 +240,23 @@ impl Log {
                 self.segments
                     .retain(|segment| !removed.contains(&segment.number()));
             }
-            (Purpose::CutOff(number), None) => {
-                if let Some(file) = self.segments.file_mut(number) {
-                    file.has_leftovers = false;
-                }
+            (Purpose::Remove(removed), Some(_)) => {
+                files.emptied.removal_has_failed(removed);
+                files.is_resting = true;
             }
-            // The file stays, with the records that keep its messages away.
-            (Purpose::Remove(_) | Purpose::CutOff(_), Some(_)) => {}
-            (Purpose::Erase(_), None) | (Purpose::RemoveCopy, _) => {}
+            (Purpose::CutOff(number), None) => files.leftovers.is_cut(number, &mut self.segments),
+            (Purpose::RemoveStrays(strays), None) => files.leftovers.are_removed(&strays),
+            (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => files.is_resting = true,
+            (Purpose::Erase(_) | Purpose::MarkEnd, None) => {}
+            (Purpose::MarkEnd, Some(_)) => files.end_mark.has_failed(),
             (Purpose::Copy(part), error) => {
                 let result = error.map_or(result, Err);
                 let first = self.segments.first_from(0).unwrap_or(self.next);
                 files.has_copied(&mut self.segments, part, result, self.changes, first);
             }
             (Purpose::Erase(erasures), Some(_)) => {
-                files.erasures.have_failed(erasures, files.waves.durable());
+                files.erasures.have_failed(erasures);
+                files.is_resting = true;
             }
             (Purpose::RemoveStream, error) => files.waves.stream_is_removed(error, self.changes),
         }
@@ -274,7 +286,30 @@ impl Log {
         }
     }
 
-    /// The damage that was found when the log was opened, if any.
+    /// Whether the log waits for [`Log::retry`].
+    pub fn wants_retry(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| {
+            files.waves.fault().is_some()
+                || files.is_resting
+                || files.reads.have_failed()
+                || files.compactor.is_resting()
+                || self.is_spent()
+        })
+    }
+
+    /// Some time has passed: tries again what has failed, and gives up an open segment that is of
+    /// no use any more.
+    pub fn retry(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.is_resting = false;
+            files.waves.retry();
+            files.reads.retry();
+            files.compactor.retry();
+            self.close_if_spent();
+        }
+    }
+
+    /// The damage that was found when the log was opened or read, if any.
     pub fn damage(&self) -> Option<&Report> {
         self.files.as_ref()?.report.as_deref()
     }
@@ -288,6 +323,9 @@ impl Log {
         files.orders.set_next_ticket(next_ticket);
         files.waves.begin_after(self.next, self.last_time);
         for segment in self.segments.iter() {
+            if segment.has_tail() {
+                files.leftovers.add_tail(segment.number());
+            }
             match segment.alive() {
                 0 => files.emptied.add(segment.number()),
                 _ => files.compactor.look_at(segment, self.segment_bytes_max),

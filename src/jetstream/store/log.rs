@@ -31,6 +31,8 @@ pub struct Log {
     /// How many changes there were.
     pub(super) changes: u64,
     pub(super) segment_bytes_max: usize,
+    /// What [`Log::fit_segments`] has chosen.
+    segment_bytes_fitting: usize,
     /// `None` in memory.
     pub(super) files: Option<Box<Files>>,
     /// The work of searches. The stream adds its own.
@@ -45,6 +47,16 @@ const SUBJECTS_SLICE: u32 = 4096;
 
 /// In memory, an open segment without messages is replaced when it has used this much.
 const EMPTY_BYTES_KEPT: u32 = 4096;
+
+/// Space on the disk is freed by whole segments. So a segment is this part of what the log holds,
+/// or of what it may hold. But a new file costs some flushes, so there are least lengths.
+const HELD_PART: u64 = 8;
+const HELD_SEGMENT_BYTES_MIN: u64 = 8 << 20;
+const LIMIT_PART: u64 = 16;
+const LIMIT_SEGMENT_BYTES_MIN: u64 = 1 << 20;
+
+/// On a full disk, records of acks and removals live on its reserve, and must go soon.
+const FULL_DISK_SEGMENT_BYTES: u64 = 64 << 10;
 
 impl Log {
     /// An empty log in memory. The first message gets the sequence `first`. `seed` is a secret.
@@ -71,6 +83,7 @@ impl Log {
             bytes: 0,
             changes: 0,
             segment_bytes_max: segment::BYTES_MAX,
+            segment_bytes_fitting: segment::BYTES_MAX,
             files,
             meter: Meter::default(),
         }
@@ -93,6 +106,21 @@ impl Log {
     /// stream, space becomes free sooner.
     pub fn set_segment_bytes_max(&mut self, bytes: usize) {
         self.segment_bytes_max = bytes.min(segment::BYTES_MAX);
+    }
+
+    /// Chooses the length of segments for a log that can grow to `bytes_max`.
+    pub fn fit_segments(&mut self, bytes_max: u64, is_disk_full: bool) {
+        let by_held = (self.bytes / HELD_PART).max(HELD_SEGMENT_BYTES_MIN);
+        let by_limit = match is_disk_full {
+            true => FULL_DISK_SEGMENT_BYTES,
+            false => (bytes_max / LIMIT_PART).max(LIMIT_SEGMENT_BYTES_MIN),
+        };
+        self.segment_bytes_fitting = usize::try_from(by_held.min(by_limit)).unwrap_or(usize::MAX);
+    }
+
+    /// The length at which the open segment is closed.
+    pub(super) fn closing_bytes(&self) -> usize {
+        self.segment_bytes_max.min(self.segment_bytes_fitting)
     }
 
     /// Frees a part of a log that nothing uses any more. Returns whether it was the last one. To
@@ -448,22 +476,29 @@ impl Log {
 
     /// The segment for the next message. Closes the open one if that is full.
     pub(super) fn open_segment(&mut self, record_bytes: usize) -> &mut Segment {
-        let last = self.segments.len() - 1;
-        let segment = &self.segments[last];
-        // A wave is in one segment, so that may go on beyond the limits.
-        let is_open = segment.has_open_wave();
-        let bytes_max = self.segment_bytes_max;
-        let is_full = || !segment.has_room(self.next, record_bytes, bytes_max);
-        if !is_open && (is_full() || segment.is_worn(bytes_max)) {
-            let number = segment.number();
-            let closed = self.segments[last].content.close();
-            self.note_closed(number, closed);
-            let file = self.files.as_mut().map(|files| files.next_file());
-            self.segments.push_back(Segment::new(self.next, file));
-            self.look_at(last);
+        let segment = &self.segments[self.segments.len() - 1];
+        let is_full = || !segment.has_room(self.next, record_bytes, self.closing_bytes());
+        if !segment.must_stay_open() && (is_full() || segment.is_worn(self.segment_bytes_max)) {
+            self.close_segment();
         }
         let last = self.segments.len() - 1;
         &mut self.segments[last]
+    }
+
+    /// Closes the open segment, and begins the next one.
+    pub(super) fn close_segment(&mut self) {
+        let last = self.segments.len() - 1;
+        let number = self.segments[last].number();
+        let closed = self.segments[last].content.close();
+        self.note_closed(number, closed);
+        if let Some(files) = &mut self.files
+            && self.segments[last].has_tail()
+        {
+            files.leftovers.add_tail(number);
+        }
+        let file = self.files.as_mut().map(|files| files.next_file());
+        self.segments.push_back(Segment::new(self.next, file));
+        self.look_at(last);
     }
 
     /// Notes what to do with a segment that has lost a message, or that was closed.

@@ -18,9 +18,11 @@
 //! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
 //!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
 //!   [`Opening`] makes a log of the files that are there.
+//! - Work on files that has failed is tried again after [`Log::retry`]. The owner calls that once a
+//!   second while [`Log::wants_retry`].
 //! - Records of files stay in memory until [`Log::free_cache`] frees them.
 //!
-//! Where this differs from the design of JetStream
+//! Choices that shape it
 //! - A commit record ends each wave, and its absence makes the wave invalid. See `waves.rs`.
 //! - Files have a number as their name, not the first sequence: after a failed write, two files can
 //!   begin with the same sequence.
@@ -38,10 +40,12 @@ mod checkpoint;
 mod compaction;
 mod content;
 mod emptied;
+mod end;
 mod erasing;
 mod files;
 mod filter;
 mod head;
+mod leftovers;
 mod log;
 mod opening;
 mod orders;
@@ -52,6 +56,7 @@ mod scan;
 mod search;
 mod segment;
 mod segments;
+mod space;
 mod states;
 mod subjects;
 mod waves;
@@ -63,6 +68,7 @@ pub use log::Log;
 pub use opening::{Opened, Opening, Report, SavedState, Step};
 pub use orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
 pub use search::Count;
+pub use space::DiskSpace;
 pub use subjects::{SubjectId, SubjectState};
 
 use crate::subject::Subject;
@@ -129,10 +135,11 @@ impl<'a> Stored<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup<'a> {
     Ready(Stored<'a>),
-    /// The message is on its way into memory: ask again in a later turn.
+    /// The message is on its way into memory: ask again in a later turn. If reads fail, this is the
+    /// answer until one succeeds. A caller that cannot wait asks [`Log::is_unreadable`].
     Reading,
-    /// It cannot be read, or its bytes are not what was written. It is kept, so that an operator
-    /// can look at the file: skip it and say so.
+    /// Its bytes were read, and are not what was written. It is kept, so that an operator can look
+    /// at the file. [`Log::damage`] names it.
     Damaged,
     /// It was never stored, or it is removed.
     Gone,

@@ -13,8 +13,11 @@
 //! - No file is removed because it is unknown. Files go if a later one says that they were given
 //!   up, if they were never written, or if they are copies that were not finished. Others are put
 //!   into quarantine.
+//! - No sequence is given again that the end mark names. A damaged last segment gets no more
+//!   records.
 //! - No length from a file is used before it has been compared with what is left.
 
+use super::end::EndMark;
 use super::files::Files;
 use super::head::{HEAD_BYTES, Head};
 use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
@@ -49,6 +52,12 @@ pub struct Opening {
     first_alive: Sequence,
     /// The present segment is a copy.
     is_copy: bool,
+    /// The present segment has damage.
+    is_damaged: bool,
+    /// What the last clean stop has written.
+    end_mark: Option<Head>,
+    /// There is a file for it, which may be blank.
+    has_end_mark_file: bool,
     /// The last commit record of the segment.
     last_commit: Option<Commit>,
     /// The last wave, and where it stands. With the head, if it is the first one of its segment.
@@ -81,6 +90,8 @@ struct File {
     head: Option<Head>,
     /// The length of the segment, if the next one says it.
     known: Option<u32>,
+    /// The least length of the last segment; 0 if nothing says it.
+    least: u32,
     /// There is a later segment.
     is_followed: bool,
 }
@@ -172,6 +183,9 @@ impl Opening {
             is_durable: false,
             first_alive: 0,
             is_copy: false,
+            is_damaged: false,
+            end_mark: None,
+            has_end_mark_file: false,
             last_commit: None,
             last_wave: (0, Bytes::new()),
             states: BTreeMap::new(),
@@ -265,7 +279,17 @@ impl Opening {
     fn plan(&mut self, files: &[(FileNumber, u64)], heads: &[Bytes]) {
         // From the last one: each head tells about the files before it.
         let mut later: Option<Head> = None;
-        for ((number, bytes), head) in files.iter().zip(heads).rev() {
+        let mut files = files.iter().zip(heads).peekable();
+        if let Some(((_, bytes), mark)) = files.next_if(|(file, _)| file.0 == FileNumber::END_MARK)
+        {
+            let is_own = |mark: &Head| {
+                (mark.stream, mark.number) == (self.directory.number, FileNumber::END_MARK)
+            };
+            self.end_mark = Head::from_bytes(mark).filter(is_own);
+            self.has_end_mark_file = *bytes > 0;
+        }
+        let newest = self.end_mark.and_then(|mark| mark.previous);
+        for ((number, bytes), head) in files.rev() {
             let head = Head::from_bytes(head);
             let own = head.filter(|head| head.stream == self.directory.number);
             if own.is_some_and(|head| head.is_copy && head.number != *number) {
@@ -275,6 +299,10 @@ impl Opening {
             let head = own.filter(|head| head.number == *number);
             let previous = later.and_then(|later| later.previous);
             let known = previous.filter(|previous| previous.number == *number);
+            let marked = newest.filter(|newest| {
+                let is_it = |head: Head| head.salt == newest.salt && !head.is_copy;
+                later.is_none() && newest.number == *number && head.is_none_or(is_it)
+            });
             if later.is_some() && previous.is_none_or(|previous| previous.number < *number) {
                 // A later segment began without it.
                 self.order(*number, Work::Remove, false);
@@ -283,7 +311,12 @@ impl Opening {
                     number: *number,
                     bytes,
                     salt: head
-                        .map_or_else(|| known.map(|known| known.salt), |head| Some(head.salt)),
+                        .map(|head| head.salt)
+                        .or(known.or(marked).map(|named| named.salt)),
+                    least: match self.is_durable {
+                        true => bytes,
+                        false => marked.map_or(0, |marked| marked.length),
+                    },
                     head,
                     is_followed: later.is_some(),
                     known: match head {
@@ -320,11 +353,28 @@ impl Opening {
             let pieces = vec![wave];
             self.order(number, Work::Truncate { bytes }, true);
             self.order(number, Work::Write { offset, pieces }, true);
-            self.order(number, Work::Sync, true);
+            self.order(number, Work::Sync, false);
+            if !self.has_end_mark_file {
+                self.make_blank_end_mark();
+            }
         }
         // A file that is gone may come back otherwise, and contradict what follows now.
         self.order(FileNumber(0), Work::SyncDirectory, false);
         Step::More
+    }
+
+    /// With the file in its place, the next stop leaves the names and lengths that a checkpoint
+    /// has. The log can do without it, so these orders may fail.
+    fn make_blank_end_mark(&mut self) {
+        let pieces = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
+        for (work, is_linked) in [
+            (Work::Make, true),
+            (Work::Write { offset: 0, pieces }, false),
+        ] {
+            self.order(FileNumber::END_MARK, work, is_linked);
+            self.results.pop();
+            self.out.insert(Ticket(self.next_ticket - 1), usize::MAX);
+        }
     }
 
     fn begin_records(&mut self, results: Vec<FileResult>) -> Step {
@@ -332,9 +382,8 @@ impl Opening {
             return self.read_next();
         };
         let mut data = Vec::new();
-        // The first results may be those of files that are out of the way.
-        let reads = file.bytes.div_ceil(READ_BYTES) as usize;
-        for result in results.into_iter().rev().take(reads).rev() {
+        // The first results may be those of files that are out of the way. They have no bytes.
+        for result in results {
             match result {
                 Ok(bytes) => data.extend_from_slice(&bytes),
                 Err(error) => return Step::Failed(error),
@@ -366,7 +415,9 @@ impl Opening {
             .head
             .filter(|_| !is_next)
             .map_or(next, |head| head.base.max(next));
-        let segment_file = SegmentFile::new(file.number, salt);
+        let mut segment_file = SegmentFile::new(file.number, salt);
+        segment_file.has_leftovers = file.known.is_some_and(|known| known < file.bytes);
+        segment_file.former_length = (file.least > file.bytes).then_some(file.least);
         match &mut self.log {
             Some(log) => {
                 log.segments
@@ -379,8 +430,10 @@ impl Opening {
             log.last_time = head.last_time;
         }
         self.is_copy = file.head.is_some_and(|head| head.is_copy);
+        self.is_damaged = file.head.is_none();
+        let scan = Scan::new(data, HEAD_BYTES, salt, file.known).followed(file.is_followed);
         self.phase = Phase::Records(Records {
-            scan: Scan::new(data, HEAD_BYTES, salt, file.known).followed(file.is_followed),
+            scan: scan.durable_up_to(file.least),
             found: VecDeque::new(),
             removed: VecDeque::new(),
             done: HEAD_BYTES as usize,
@@ -424,13 +477,16 @@ impl Opening {
                 self.phase = Phase::Records(records);
                 return Step::More;
             } else {
-                if records.scan.end() as usize > records.done {
+                if records.scan.end() as usize > records.done || records.scan.is_cut {
                     self.note_damage();
                 }
                 let segment = self.log.as_ref().and_then(|log| log.segments.back());
-                if let Some(segment) = segment.filter(|_| records.scan.damaged > 0) {
-                    let damaged = (segment.number(), records.scan.damaged as u64);
-                    self.report.damaged.push(damaged);
+                self.is_damaged |= records.scan.damaged > 0;
+                if let Some(segment) = segment.filter(|_| self.is_damaged) {
+                    // If no record is damaged, the head is.
+                    let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
+                    let bytes = bytes.unwrap_or(HEAD_BYTES.into());
+                    self.report.damaged.push((segment.number(), bytes));
                 }
                 self.end_segment(&records.scan);
                 return self.read_next();
@@ -540,14 +596,8 @@ impl Opening {
                     log.forget(sequence);
                 }
                 _ => {
+                    self.reach_end_mark(&mut log);
                     self.report.remove_lost(&(0..=first.saturating_sub(1)));
-                    if self.is_copy
-                        && let Some(files) = &mut log.files
-                    {
-                        // The segments after it are lost. Nothing can be added to a copy.
-                        let file = files.next_file();
-                        log.segments.push_back(Segment::new(log.next, Some(file)));
-                    }
                     log.is_opened(self.next_ticket, &self.report);
                     return Step::Done(Box::new(Opened {
                         log,
@@ -561,10 +611,39 @@ impl Opening {
         Step::More
     }
 
+    /// Reports what the end mark names and the files lack, and uses up its sequences. Begins a new
+    /// segment if the last one can take no more records.
+    fn reach_end_mark(&mut self, log: &mut Log) {
+        let last = log.segments.back().and_then(|last| last.file.as_ref());
+        let last = last.filter(|file| file.durable > 0).map(|file| file.number);
+        // The segments after a copy are lost. Nothing can be added to it.
+        let mut is_closed = self.is_copy || self.is_damaged;
+        if let Some(mark) = self.end_mark {
+            if let Some(newest) = mark.previous.filter(|newest| Some(newest.number) > last) {
+                let missing = (newest.number, newest.length.into());
+                self.report.damaged.push(missing);
+                is_closed = true;
+            }
+            if log.next < mark.base {
+                self.report.add_lost(log.next, mark.base);
+                (log.next, log.last_time) = (mark.base, mark.last_time);
+            }
+        }
+        if let Some(files) = &mut log.files {
+            files.end_mark = EndMark::found(self.end_mark);
+            if is_closed && last.is_some() {
+                let file = files.next_file();
+                log.segments.push_back(Segment::new(log.next, Some(file)));
+            }
+        }
+    }
+
     /// A log with one segment, in `file` or in a new one.
     fn new_log(&self, base: Sequence, file: Option<SegmentFile>) -> Log {
         let mut files = Files::new(Arc::clone(&self.directory), self.seed);
-        files.set_next_number(self.next_number);
+        let newest = self.end_mark.and_then(|mark| mark.previous);
+        let after_newest = newest.map_or(0, |newest| newest.number.0.saturating_add(1));
+        files.set_next_number(self.next_number.max(after_newest));
         let file = file.unwrap_or_else(|| files.next_file());
         let segment = Segment::new(base, Some(file));
         Log::new(segment, self.seed, Some(Box::new(files)))

@@ -12,6 +12,8 @@ pub struct Ticket(pub(super) u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileNumber(pub(super) u32);
 
+const END_MARK_NAME: &str = "end";
+
 /// The directory of a stream's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamDirectory {
@@ -44,34 +46,23 @@ pub enum Work {
     /// Make the names in the directory durable, and the removal of names. The file does not matter.
     SyncDirectory,
     /// Reserve space up to this length.
-    Allocate {
-        bytes: u32,
-    },
+    Allocate { bytes: u32 },
     /// Write the pieces one after the other.
-    Write {
-        offset: u32,
-        pieces: Vec<Bytes>,
-    },
+    Write { offset: u32, pieces: Vec<Bytes> },
     /// Make the content durable, and the length.
     Sync,
     /// Cut the file off at this length.
-    Truncate {
-        bytes: u32,
-    },
+    Truncate { bytes: u32 },
     /// Read this range. At the end of the file the result is shorter.
-    Read {
-        offset: u32,
-        bytes: u32,
-    },
+    Read { offset: u32, bytes: u32 },
     /// Find the files of the log. [`FileNumber::listing`] makes the result. The file does not
     /// matter.
     List,
+    /// Remove the file, if it is there.
     Remove,
     /// Make the content of the file `by` durable, and give it the name of this one, whose content
     /// goes.
-    Replace {
-        by: FileNumber,
-    },
+    Replace { by: FileNumber },
     /// Move the file out of the way, where an operator finds it.
     Quarantine,
     /// Remove the directory with all files. It is done when no crash can bring the stream back. The
@@ -90,9 +81,15 @@ pub enum FileError {
 }
 
 impl FileNumber {
+    /// The one file that is no segment: it says where the log ended at the last clean stop.
+    pub const END_MARK: FileNumber = FileNumber(0);
+
     /// The name in the stream's directory.
     pub fn name(self) -> String {
-        format!("{:08x}.seg", self.0)
+        match self {
+            FileNumber::END_MARK => END_MARK_NAME.to_owned(),
+            FileNumber(number) => format!("{number:08x}.seg"),
+        }
     }
 
     /// The result of [`Work::List`] for these files with their lengths.
@@ -113,6 +110,9 @@ impl FileNumber {
 
     /// The number in a name that [`FileNumber::name`] has made.
     pub fn parse(name: &str) -> Option<FileNumber> {
+        if name == END_MARK_NAME {
+            return Some(FileNumber::END_MARK);
+        }
         let number = u32::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?;
         let number = FileNumber(number);
         (number.name() == name).then_some(number)
@@ -125,11 +125,12 @@ mod tests {
 
     #[test]
     fn a_name_names_its_number() {
-        for number in [1, 0xab_cdef, u32::MAX].map(FileNumber) {
+        for number in [0, 1, 0xab_cdef, u32::MAX].map(FileNumber) {
             assert_eq!(FileNumber::parse(&number.name()), Some(number));
         }
         for name in [
             "1.seg",
+            "00000000.seg",
             "0000000G.seg",
             "00000001.idx",
             "+0000001.seg",

@@ -1,4 +1,7 @@
 //! Reads records from the files. *Hot path.*
+//!
+//! Invariant: a read that fails says nothing about a message. Only bytes that were read and have a
+//! wrong checksum are damage.
 
 use super::content::PIECE_BYTES;
 use super::files::{Files, Purpose};
@@ -6,11 +9,59 @@ use super::orders::{FileNumber, FileResult, Work};
 use super::record;
 use super::segment::Segment;
 use super::segments::Segments;
-use super::{Lookup, Sequence};
-use std::ops::Range;
+use super::{Log, Lookup, Sequence};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
 
-/// Reads that fail one after the other before a message counts as damaged.
+/// What earlier reads have shown.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Where the last one has ended.
+    last: Option<(FileNumber, u32)>,
+    /// How often reads from these places have failed since the last [`Log::retry`].
+    failed: BTreeMap<(FileNumber, u32), u32>,
+    damaged: BTreeSet<Sequence>,
+    /// From the first to the last damaged message of which the owner has not heard.
+    untold: Option<RangeInclusive<Sequence>>,
+}
+
+/// Reads of a message that fail before the next one waits for [`Log::retry`].
 const READ_ATTEMPTS: u32 = 3;
+
+impl Reads {
+    pub(super) fn have_failed(&self) -> bool {
+        !self.failed.is_empty()
+    }
+
+    pub(super) fn retry(&mut self) {
+        self.failed.clear();
+    }
+
+    fn failures(&self, file: FileNumber, offset: u32) -> u32 {
+        self.failed.get(&(file, offset)).copied().unwrap_or(0)
+    }
+}
+
+impl Log {
+    /// Whether reads of this message have failed just now, and the next one is some time away.
+    pub fn is_unreadable(&self, sequence: Sequence) -> bool {
+        let place = self.files.as_ref().zip(self.segments.place_of(sequence));
+        place.is_some_and(|(files, (file, range))| {
+            files.reads.failures(file, range.start) >= READ_ATTEMPTS
+        })
+    }
+
+    /// Whether any read has failed since the last [`Log::retry`].
+    pub fn has_failed_reads(&self) -> bool {
+        let files = self.files.as_ref();
+        files.is_some_and(|files| files.reads.have_failed())
+    }
+
+    /// The first and the last message that reads have found to be damaged since the last call.
+    pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
+        self.files.as_mut()?.reads.untold.take()
+    }
+}
 
 /// What is read for a message at a random place, such as the value of a key. Each byte that is read
 /// is verified, and takes the place of another one in the cache.
@@ -20,7 +71,14 @@ impl Files {
     /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
     /// It does if it comes from a piece in memory, or has skipped little since the last read.
     fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
-        let last = self.last_read.filter(|(file, _)| *file == segment.number());
+        if self.reads.failures(segment.number(), offset) > 0 {
+            // A bad block may lie behind the message.
+            return 0;
+        }
+        let last = self
+            .reads
+            .last
+            .filter(|(file, _)| *file == segment.number());
         let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
         let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
         match is_near || segment.content.has_piece_before(offset) {
@@ -36,11 +94,13 @@ impl Files {
         sequence: Sequence,
         offset: u32,
     ) -> Lookup<'static> {
-        if self.damaged.contains_key(&sequence) {
+        if self.reads.damaged.contains(&sequence) {
             return Lookup::Damaged;
         }
         let number = segment.number();
-        if self.compactor.is_replacing(number) {
+        if self.compactor.is_replacing(number)
+            || self.reads.failures(number, offset) >= READ_ATTEMPTS
+        {
             return Lookup::Reading;
         }
         let mut range = segment.to_read(offset, self.read_ahead(segment, offset));
@@ -61,7 +121,7 @@ impl Files {
             bytes: range.end - range.start,
         };
         self.cache.room = self.cache.room.saturating_sub(range.len());
-        self.last_read = Some((number, range.end));
+        self.reads.last = Some((number, range.end));
         let purpose = Purpose::Read(number, range);
         self.orders.add(purpose, vec![(number, work)]);
         Lookup::Reading
@@ -81,16 +141,11 @@ impl Files {
         let wanted = (range.end - range.start) as usize;
         let messages = segment.messages_in(range.start, wanted);
         let Ok(bytes) = result else {
-            self.failed_reads += 1;
-            if self.failed_reads < READ_ATTEMPTS {
-                // The caller asks again.
-                return;
-            }
-            let damaged = messages.map(|(sequence, _)| (sequence, true));
-            self.damaged.extend(damaged);
+            // The caller asks again.
+            *self.reads.failed.entry((number, range.start)).or_default() += 1;
             return;
         };
-        self.failed_reads = 0;
+        self.reads.failed.remove(&(number, range.start));
         let mut bytes = Vec::from(bytes);
         bytes.resize(wanted, 0);
         for (sequence, entry) in messages {
@@ -102,11 +157,25 @@ impl Files {
                 rest.iter_mut()
                     .take(record::HEAD_BYTES)
                     .for_each(|byte| *byte = 0);
-                self.damaged.insert(sequence, false);
+                self.note_damage(number, sequence, entry.record_bytes());
             }
         }
         segment.content.insert(range.start, bytes.into());
         self.cache.add(number, range);
         self.cache.note_miss();
+    }
+
+    fn note_damage(&mut self, file: FileNumber, sequence: Sequence, bytes: usize) {
+        if !self.reads.damaged.insert(sequence) {
+            return;
+        }
+        let untold = self.reads.untold.take().unwrap_or(sequence..=sequence);
+        self.reads.untold = Some(sequence.min(*untold.start())..=sequence.max(*untold.end()));
+        let report = self.report.get_or_insert_default();
+        report.lost.push(sequence..=sequence);
+        match report.damaged.last_mut() {
+            Some((last, sum)) if *last == file => *sum += bytes as u64,
+            _ => report.damaged.push((file, bytes as u64)),
+        }
     }
 }

@@ -5,7 +5,8 @@
 //! other records are still good, and all that follows is.
 //!
 //! A wave was durable if a later wave began, or if the next segment did. Commit records and heads
-//! say so. One case stays open: if the very last wave of a log is damaged, it looks torn.
+//! say so. For the very last wave of a log, only the end mark of a clean stop does (`end.rs`).
+//! After a crash, damage there looks like a torn wave.
 
 use super::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
 use memchr::memmem;
@@ -15,7 +16,7 @@ use std::ops::Range;
 pub(super) struct Scan {
     data: Vec<u8>,
     salt: Salt,
-    /// Up to here the segment was durable, says the next one.
+    /// Up to here the segment was durable, says the next one or the end mark.
     known: usize,
     /// There is a later segment, so all waves were durable.
     is_followed: bool,
@@ -23,6 +24,8 @@ pub(super) struct Scan {
     at: usize,
     /// Bytes that should be records, and are none.
     pub(super) damaged: usize,
+    /// The file is shorter than it was.
+    pub(super) is_cut: bool,
 }
 
 impl Scan {
@@ -39,6 +42,7 @@ impl Scan {
                 is_followed: true,
                 at: start as usize,
                 damaged: missing,
+                is_cut: missing > 0,
                 data,
                 salt,
             };
@@ -50,12 +54,23 @@ impl Scan {
             is_followed: false,
             at: start as usize,
             damaged: 0,
+            is_cut: false,
         }
     }
 
     /// Notes that there is a later segment, which may not say how long this one is.
     pub(super) fn followed(mut self, is_followed: bool) -> Scan {
         self.is_followed |= is_followed;
+        self
+    }
+
+    /// Notes that the last segment was durable up to `length`. More waves may follow there.
+    pub(super) fn durable_up_to(mut self, length: u32) -> Scan {
+        if !self.is_followed {
+            self.known = self.data.len().min(length as usize);
+            self.damaged = length as usize - self.known;
+            self.is_cut = self.damaged > 0;
+        }
         self
     }
 
@@ -95,7 +110,7 @@ impl Scan {
             if later > start && later < end {
                 return Some(self.salvage(later));
             }
-            let was_durable = self.is_followed || self.has_wave_from(end);
+            let was_durable = self.is_followed || end <= self.known || self.has_wave_from(end);
             if later == start && was_durable {
                 return Some(self.salvage(end));
             }

@@ -55,8 +55,9 @@ pub(super) struct SegmentFile {
     /// Later files that say which messages of this one are removed.
     pub(super) removed_in: Vec<FileNumber>,
     /// The length before a copy took its place. As long as a crash can bring the old file back,
-    /// later segments must name this length. A copy knows its own.
-    pub(super) length_before_copy: Option<u32>,
+    /// later segments must name this length. A copy knows its own. The same for a file that damage
+    /// has cut short: so each start notices what is missing.
+    pub(super) former_length: Option<u32>,
     /// In a copy: bytes of records that are no messages. Another copy would have them too.
     pub(super) other_bytes: u32,
 }
@@ -132,7 +133,7 @@ impl SegmentFile {
             allocated: 0,
             has_leftovers: false,
             removed_in: Vec::new(),
-            length_before_copy: None,
+            former_length: None,
             other_bytes: 0,
         }
     }
@@ -203,7 +204,7 @@ impl Segment {
         self.first = 0;
         self.content = Content::new(end);
         if let Some(file) = &mut self.file {
-            file.length_before_copy = file.length_before_copy.or(Some(file.durable));
+            file.former_length = file.former_length.or(Some(file.durable));
             file.other_bytes = end - head::HEAD_BYTES - copied.bytes;
             (file.durable, file.submitted, file.allocated) = (end, end, end);
         }
@@ -214,10 +215,20 @@ impl Segment {
         self.file.as_ref().map_or(FileNumber(0), |file| file.number)
     }
 
-    /// Whether it has records that no wave has taken.
-    pub(super) fn has_open_wave(&self) -> bool {
+    /// Whether it must stay the open segment: a wave is in one segment, and the head of the next
+    /// one could not name a file that no wave has made.
+    pub(super) fn must_stay_open(&self) -> bool {
         let end = self.content.end();
-        self.file.as_ref().is_some_and(|file| end > file.submitted)
+        let file = self.file.as_ref();
+        file.is_some_and(|file| {
+            end > file.submitted || file.durable == 0 && end == head::HEAD_BYTES
+        })
+    }
+
+    /// Whether its file may be longer than its records.
+    pub(super) fn has_tail(&self) -> bool {
+        let file = self.file.as_ref();
+        file.is_some_and(|file| file.has_leftovers || file.allocated > self.content.end())
     }
 
     /// Whether a message with this sequence may still be added.

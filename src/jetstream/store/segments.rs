@@ -65,7 +65,7 @@ impl Segments {
         let file = self.get(index.checked_sub(1)?)?.file.as_ref()?;
         Some(Previous {
             number: file.number,
-            length: file.length_before_copy.unwrap_or(file.durable),
+            length: file.former_length.unwrap_or(file.durable),
             salt: file.salt,
         })
     }

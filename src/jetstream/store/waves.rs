@@ -4,8 +4,8 @@
 //! writes all of it and syncs the file, as linked orders. One wave is in flight at most, so waves
 //! grow while a flush takes its time.
 //!
-//! A wave ends with a commit record. The design had a record at its beginning instead: that would
-//! need the wave's length before it is known. With the record at the end, a wave without a valid
+//! A wave ends with a commit record. A record at its beginning would need
+//! the wave's length before it is known. With the record at the end, a wave without a valid
 //! one is not there: waves are whole or absent, and what is in one wave is atomic.
 //!
 //! Invariants
@@ -27,6 +27,8 @@ use std::ops::RangeInclusive;
 #[derive(Debug, Default)]
 pub(super) struct Waves {
     is_flush_wanted: bool,
+    /// The owner is in the middle of a change that must be in one wave.
+    is_held_back: bool,
     /// The changes that waves have taken.
     submitted: u64,
     /// The changes that are durable, and what the log was like after them.
@@ -48,9 +50,10 @@ pub(super) struct Wave {
     last_time: u64,
 }
 
-/// The space that is reserved for a file at first, and by what it grows at most.
-const ALLOCATED_MIN: u32 = 64 << 10;
-const ALLOCATED_STEP_MAX: u32 = 16 << 20;
+/// A file that grows reserves this part of its length in addition, and ends at a multiple of
+/// [`ALLOCATED_UNIT`]. No limit counts that space, so it is little.
+const ALLOCATED_PART: u32 = 16;
+const ALLOCATED_UNIT: u32 = 16 << 10;
 
 impl Waves {
     /// The changes that are durable.
@@ -64,6 +67,15 @@ impl Waves {
 
     pub(super) fn forget_fault(&mut self) {
         self.fault = None;
+    }
+
+    pub(super) fn retry(&mut self) {
+        self.is_flush_wanted |= self.fault.take().is_some();
+    }
+
+    /// The next sequence and the time of the last message, as far as they are durable.
+    pub(super) fn durable_end(&self) -> (Sequence, u64) {
+        (self.durable_next, self.durable_last_time)
     }
 
     /// The files have all sequences before `next`.
@@ -140,11 +152,11 @@ impl Log {
         }
     }
 
-    /// Tries again after a fault.
-    pub fn retry(&mut self) {
+    /// While waves are held back, none begins. So all changes meanwhile are durable together, or
+    /// not at all.
+    pub fn hold_back_waves(&mut self, is_held_back: bool) {
         if let Some(files) = &mut self.files {
-            files.damaged.retain(|_, may_help| !*may_help);
-            files.waves.is_flush_wanted |= files.waves.fault.take().is_some();
+            files.waves.is_held_back = is_held_back;
         }
     }
 }
@@ -158,7 +170,8 @@ impl Log {
             return;
         };
         let waves = &mut files.waves;
-        if !waves.is_flush_wanted || waves.fault.is_some() || files.orders.wave().is_some() {
+        let can_begin = !waves.is_held_back && waves.fault.is_none();
+        if !waves.is_flush_wanted || !can_begin || files.orders.wave().is_some() {
             return;
         }
         waves.is_flush_wanted = false;
@@ -167,8 +180,11 @@ impl Log {
         }
         waves.submitted = changes;
         let removed = files.removed.take(first);
-        let is_too_long = |last: &Segment| last.content.end() as usize > self.segment_bytes_max;
-        if self.segments.back().is_some_and(is_too_long) {
+        let is_done = |last: &Segment| {
+            last.content.end() as usize > self.closing_bytes()
+                || last.is_worn(self.segment_bytes_max)
+        };
+        if self.segments.back().is_some_and(is_done) {
             // Waves with nothing but removals and skipped sequences would let it grow for ever.
             self.open_segment(0);
         }
@@ -215,8 +231,7 @@ impl Log {
             works.extend([(number, Work::Make), (number, Work::SyncDirectory)]);
         }
         if end > file.allocated {
-            let step = file.allocated.clamp(ALLOCATED_MIN, ALLOCATED_STEP_MAX);
-            file.allocated = end.next_multiple_of(step);
+            file.allocated = (end + end / ALLOCATED_PART).next_multiple_of(ALLOCATED_UNIT);
             let bytes = file.allocated;
             works.push((number, Work::Allocate { bytes }));
         }
@@ -290,7 +305,6 @@ impl Log {
                 }
             }
         }
-        let mut works = vec![(wave.file, Work::Remove)];
         // Its head alone may be the only record of the sequence that comes next.
         if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
             let mut old = later.swap_remove_front(0);
@@ -304,13 +318,10 @@ impl Log {
                 }
             }
             self.segments.extend(old);
-            let bytes = wave.start;
-            works = vec![
-                (wave.file, Work::Truncate { bytes }),
-                (wave.file, Work::Sync),
-            ];
+            files.leftovers.add_tail(wave.file);
+        } else {
+            files.leftovers.add_stray(wave.file);
         }
-        files.orders.add(Purpose::CutOff(wave.file), works);
         self.segments.push_back(segment);
         files.cache.forget(|number| number >= wave.file);
         for segment in self.segments.range_mut(index..) {

@@ -309,6 +309,7 @@ impl Stream {
         if max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
+        self.check_disk(new)?;
         self.check_growth(0, OWN_BYTES + memory_of(new))?;
         match self.config.retention {
             Retention::WorkQueue => config::check_work_queue(new, counted, &self.log.meter),

@@ -90,6 +90,9 @@ const WAITING_BYTES_MAX: usize = 256 << 10;
 
 const NOT_FOUND: &[u8] = b"NATS/1.0 404 Message Not Found\r\n\r\n";
 const NO_RESULTS: &[u8] = b"NATS/1.0 404 No Results\r\n\r\n";
+/// Not 503: clients take that for "no responders".
+const UNREADABLE: &[u8] = b"NATS/1.0 500 Message Cannot Be Read\r\n\r\n";
+const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
 const TOO_MANY: &[u8] = b"NATS/1.0 413 Too Many Results\r\n\r\n";
 
 impl DirectGet {
@@ -152,6 +155,8 @@ impl DirectGet {
                 }
                 match stream.send(to, sequence, *no_headers, None) {
                     Outcome::Reading => return Rest::Reading,
+                    Outcome::Unreadable => stream.inform(to, UNREADABLE, b""),
+                    Outcome::Damaged => stream.inform(to, DAMAGED, b""),
                     Outcome::Gone => stream.inform(to, NOT_FOUND, b""),
                     Outcome::Sent(_) => {}
                 }
@@ -168,6 +173,9 @@ enum Outcome {
     /// What it counts for the limit in bytes.
     Sent(u64),
     Reading,
+    /// Reads of it fail. The client is told, and may ask again.
+    Unreadable,
+    Damaged,
     Gone,
 }
 
@@ -192,6 +200,9 @@ impl Stream {
         no_headers: bool,
         batch: Option<(u64, Sequence)>,
     ) -> Outcome {
+        if self.log.is_unreadable(sequence) {
+            return Outcome::Unreadable;
+        }
         // The messages of a batch leave in order, and its end says what there is.
         let is_alone = batch.is_none() && self.log.position_of(sequence) <= self.log.durable();
         let (answers, rests_on) = match is_alone {
@@ -201,7 +212,8 @@ impl Stream {
         let stored = match self.log.get(sequence) {
             Lookup::Ready(stored) => stored,
             Lookup::Reading => return Outcome::Reading,
-            Lookup::Gone | Lookup::Damaged => return Outcome::Gone,
+            Lookup::Damaged => return Outcome::Damaged,
+            Lookup::Gone => return Outcome::Gone,
         };
         let headers = match no_headers {
             true => Vec::new(),
@@ -287,7 +299,11 @@ impl Batch {
             let batch = Some((pending, self.sent.last));
             match stream.send(to, sequence, no_headers, batch) {
                 Outcome::Reading => return Rest::Reading,
-                Outcome::Gone => {}
+                Outcome::Unreadable => {
+                    stream.answer(to, UNREADABLE, b"");
+                    return Rest::Idle;
+                }
+                Outcome::Gone | Outcome::Damaged => {}
                 Outcome::Sent(bytes) => {
                     self.pending = Some(pending);
                     self.left -= 1;
@@ -376,7 +392,11 @@ impl Lasts {
             let batch = Some((pending, self.sent.last));
             match stream.send(to, sequence, no_headers, batch) {
                 Outcome::Reading => return Rest::Reading,
-                Outcome::Gone => {}
+                Outcome::Unreadable => {
+                    stream.answer(to, UNREADABLE, b"");
+                    return Rest::Idle;
+                }
+                Outcome::Gone | Outcome::Damaged => {}
                 Outcome::Sent(bytes) => {
                     self.batch -= 1;
                     if self.sent.note(sequence, bytes) {

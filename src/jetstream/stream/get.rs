@@ -4,7 +4,7 @@ use super::Stream;
 use super::job::Rest;
 use super::subject_walk::still_matches;
 use crate::jetstream::api::{self, MessageRequest, MessageShown};
-use crate::jetstream::errors::NO_MESSAGE_FOUND;
+use crate::jetstream::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 use crate::subject::Pattern;
@@ -131,9 +131,13 @@ impl Get {
             Found::Message(sequence) if stream.must_wait_for_disk(sequence) => {
                 return Rest::Reading;
             }
+            Found::Message(sequence) if stream.log.is_unreadable(sequence) => {
+                Err(STREAM_STORE_FAILED.with("the message cannot be read at the moment"))
+            }
             Found::Message(sequence) => match stream.log.get(sequence) {
                 Lookup::Reading => return Rest::Reading,
-                Lookup::Gone | Lookup::Damaged => Err(NO_MESSAGE_FOUND),
+                Lookup::Gone => Err(NO_MESSAGE_FOUND),
+                Lookup::Damaged => Err(STREAM_GENERAL.with("the message is damaged")),
                 Lookup::Ready(stored) => Ok(MessageShown::new(&stored, self.no_headers)),
             },
         };

@@ -76,6 +76,16 @@ impl Job {
         }
     }
 
+    /// Whether it removes messages as a part of another change: a rollup, an ack, or the deletion
+    /// of a consumer. No restart would take it up again, so all of it must be in one wave.
+    fn is_atomic(&self) -> bool {
+        match self {
+            Job::Purge(purge) => purge.is_rollup(),
+            Job::Release(_) => true,
+            _ => false,
+        }
+    }
+
     /// Whether it enforces a new configuration. Answers that show the stream wait for it.
     pub(super) fn is_change(&self) -> bool {
         matches!(self, Job::Trim | Job::TrimSubjects(_) | Job::Release(_))
@@ -96,6 +106,21 @@ impl Stream {
             self.begin(Job::Show(Box::new(show)));
         } else if !self.listings.is_empty() || show.run(self) != Rest::Idle {
             self.listings.push_back(show);
+        }
+    }
+
+    /// Whether a change has begun that a crash must not find half done. The log must begin no wave
+    /// meanwhile.
+    pub fn is_amid_change(&self) -> bool {
+        self.jobs.iter().any(Job::is_atomic)
+    }
+
+    /// The server stops: does the rest of such changes at once.
+    pub fn finish_changes(&mut self) {
+        while let Some(index) = self.jobs.iter().position(Job::is_atomic)
+            && let Some(mut job) = self.jobs.remove(index)
+        {
+            while job.run(self) != Rest::Idle {}
         }
     }
 

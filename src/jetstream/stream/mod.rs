@@ -24,6 +24,7 @@ mod consumer_requests;
 mod consumers;
 mod counters;
 mod direct;
+mod disk;
 mod fast;
 mod get;
 mod headers;

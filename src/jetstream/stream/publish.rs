@@ -278,6 +278,7 @@ impl Stream {
                 Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
             }
             Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
+            None if !self.has_disk_for(counted) => Err(errors::INSUFFICIENT_RESOURCES),
             None if counted > room.server => Err(errors::INSUFFICIENT_RESOURCES),
             None => Ok(()),
         }

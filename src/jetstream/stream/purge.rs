@@ -63,6 +63,10 @@ impl Purge {
         }
     }
 
+    pub(super) fn is_rollup(&self) -> bool {
+        self.to.is_none()
+    }
+
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
         if self.keep > 0
             && !stream
@@ -78,7 +82,12 @@ impl Purge {
             }
             match stream.log.next(self.next, &self.filter) {
                 Found::Message(sequence) if sequence < self.end => {
-                    stream.remove(sequence, Removal::Plain, Why::Purge);
+                    let why = if self.is_rollup() {
+                        Why::Rollup
+                    } else {
+                        Why::Purge
+                    };
+                    stream.remove(sequence, Removal::Plain, why);
                     self.next = sequence + 1;
                     self.purged += 1;
                 }
@@ -93,6 +102,7 @@ impl Purge {
     }
 
     fn finish(&mut self, stream: &mut Stream) -> Rest {
+        stream.purged(&self.filter);
         if let Some((to, answer)) = self.to.take() {
             let purged = Purged {
                 success: true,

@@ -105,13 +105,15 @@ impl Stream {
     }
 
     /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
-    /// removed: it would keep all later files on the disk.
-    pub fn renew_outdated_state(&mut self) {
-        if let Some(name) = self.log.outdated_state()
-            && !self.save(&name)
-        {
+    /// removed: it would keep all later files on the disk. Returns whether there was such a state.
+    pub fn renew_outdated_state(&mut self) -> bool {
+        let Some(name) = self.log.outdated_state() else {
+            return false;
+        };
+        if !self.save(&name) {
             self.log.remove_state(&name);
         }
+        true
     }
 
     /// Writes a state whole. Returns whether it has a value.

@@ -136,16 +136,19 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
-/// Why a stream cannot write its files, if there is such a stream.
+/// Why a stream cannot write or read its files, if there is such a stream.
 fn disk(context: &MonitorContext) -> Option<Failure> {
-    let fault = context.server_state.store.as_ref()?.faults.any()?;
-    let names = [&*fault.directory.account, &*fault.directory.stream];
-    let [account, stream] = names.map(go_quote);
-    let why = match fault.error {
-        FileError::Full => "the disk is full",
-        FileError::Failed => "the disk has an error",
+    let store = context.server_state.store.as_ref()?;
+    let (directory, why) = match store.faults.any() {
+        Some(fault) if fault.error == FileError::Full => {
+            (fault.directory, "cannot write: the disk is full")
+        }
+        Some(fault) => (fault.directory, "cannot write: the disk has an error"),
+        None => (store.unreadable_stream()?, "cannot read its files"),
     };
-    let text = format!("JetStream stream {stream} on account {account} cannot write: {why}");
+    let names = [&*directory.account, &*directory.stream];
+    let [account, stream] = names.map(go_quote);
+    let text = format!("JetStream stream {stream} on account {account} {why}");
     let code = StatusCode::SERVICE_UNAVAILABLE;
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }

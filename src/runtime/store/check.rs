@@ -137,7 +137,7 @@ fn check_stream(found: Found, path: &Path) -> Checked {
         let note = "its creation was not finished. The next start removes it";
         checked.notes.push(note.to_owned());
     } else if !opened.states.contains_key(&b"."[..]) {
-        let fault = "its configuration is lost, so a start leaves it out";
+        let fault = "its configuration is lost, so the stream is offline";
         checked.faults.push(fault.to_owned());
     }
     for (name, saved) in &opened.states {

@@ -1,5 +1,6 @@
 //! What the workers of the store have done, for the monitor. *On threads that may wait.*
 #![allow(
+    clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
 )]
@@ -7,15 +8,24 @@
 use super::faults::StoreFaults;
 use crate::base::clock::Now;
 use crate::base::histogram::Histogram;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use crate::jetstream::store::StreamDirectory;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]
 pub struct StoreFigures {
     counted: Mutex<Figures>,
     pub faults: StoreFaults,
+    unreadable: Mutex<Unreadable>,
 }
+
+/// By number, the streams whose last read has failed, and when.
+type Unreadable = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
+
+/// A failed read is forgotten after this time. A consumer that waits tries again much sooner.
+const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
 
 /// Since the start, but for `waiting_bytes`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,6 +74,32 @@ impl StoreFigures {
 
     fn with<T>(&self, use_them: impl FnOnce(&mut Figures) -> T) -> T {
         use_them(&mut self.counted.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// A stream whose last read has failed a moment ago.
+    pub fn unreadable_stream(&self) -> Option<Arc<StreamDirectory>> {
+        let mut unreadable = self.unreadable();
+        unreadable.retain(|_, (_, failed)| failed.elapsed() < FAILED_READ_KEPT);
+        unreadable
+            .values()
+            .next()
+            .map(|(stream, _)| Arc::clone(stream))
+    }
+
+    /// A stream has read, or has tried to.
+    pub(super) fn note_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
+        match has_failed {
+            true => self
+                .unreadable()
+                .insert(stream.number, (stream, Instant::now())),
+            false => self.unreadable().remove(&stream.number),
+        };
+    }
+
+    fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
+        self.unreadable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A wave waits for a thread.

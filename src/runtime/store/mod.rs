@@ -9,6 +9,7 @@
 //! | `removal` | removes the directory of a stream, or sets it aside |
 //! | `work` | does orders |
 //! | [`workers`] | the threads that do them while the server runs |
+//! | `reserve` | the free space of the disk, and the part of it that is kept back |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
@@ -24,6 +25,7 @@ pub mod measure;
 mod names;
 pub mod recovery;
 mod removal;
+mod reserve;
 mod unsynced;
 mod work;
 pub mod workers;

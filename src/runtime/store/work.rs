@@ -1,6 +1,7 @@
 //! Does file orders, and waits for each. *On threads that may wait.*
 
 use super::directory::{StoreDirectory, segments_in};
+use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use crate::jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
 use bytes::Bytes;
@@ -30,12 +31,24 @@ pub(super) fn perform(
     orders: Vec<FileOrder>,
     report: impl FnOnce(&Path, io::Error),
 ) -> Vec<(Ticket, FileResult)> {
+    perform_with_reserve(store, syncs, None, orders, report)
+}
+
+/// The same. An order that finds the disk full gets the space of the reserve.
+pub(super) fn perform_with_reserve(
+    store: &StoreDirectory,
+    syncs: Syncs<'_>,
+    reserve: Option<&Reserve>,
+    orders: Vec<FileOrder>,
+    report: impl FnOnce(&Path, io::Error),
+) -> Vec<(Ticket, FileResult)> {
     let Some(first) = orders.first() else {
         return Vec::new();
     };
     let mut chain = Chain {
         store,
         syncs,
+        reserve,
         stream: store.of(&first.directory),
         open: None,
     };
@@ -45,11 +58,14 @@ pub(super) fn perform(
         if let Some(error) = failed {
             return Err(error);
         }
-        chain.perform(order.file, order.work).map_err(|error| {
+        chain.perform(order.file, &order.work).map_err(|error| {
             let what = meaning(&error);
             failed = Some(what);
             if let Some(report) = report.take() {
-                report(&chain.path(order.file), error);
+                match order.work {
+                    Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                    _ => report(&chain.path(order.file), error),
+                }
             }
             what
         })
@@ -74,10 +90,18 @@ fn meaning(error: &io::Error) -> FileError {
 struct Chain<'a> {
     store: &'a StoreDirectory,
     syncs: Syncs<'a>,
+    reserve: Option<&'a Reserve>,
     stream: PathBuf,
     /// The last file that was used. A write and its sync need the same descriptor: then the sync
     /// fails also if the sync of another chain has met the error first.
-    open: Option<(FileNumber, File)>,
+    open: Option<(FileNumber, Access, File)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    /// This works on a file system that has become read-only, too.
+    Read,
+    Write,
 }
 
 impl Chain<'_> {
@@ -85,8 +109,32 @@ impl Chain<'_> {
         self.stream.join(file.name())
     }
 
-    fn perform(&mut self, number: FileNumber, work: Work) -> io::Result<Bytes> {
-        match work {
+    fn perform(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
+        let result = self.attempt(number, work);
+        if let Some(reserve) = self.reserve
+            && result.as_ref().is_err_and(is_lack_of_space)
+        {
+            reserve.release();
+            // A flush that is repeated may succeed without writing anything.
+            let has_flush = matches!(
+                work,
+                Work::Sync | Work::SyncDirectory | Work::Replace { .. }
+            );
+            if !has_flush {
+                return self.attempt(number, work);
+            }
+        }
+        result
+    }
+
+    fn attempt(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
+        let _change = match (self.syncs, work) {
+            (Syncs::Later(unsynced), Work::Write { .. } | Work::Truncate { .. }) => {
+                Some(unsynced.begin_change())
+            }
+            _ => None,
+        };
+        match *work {
             Work::Make => self.make(number)?,
             Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
             Work::SyncDirectory => {
@@ -96,28 +144,32 @@ impl Chain<'_> {
                 }
             }
             Work::Allocate { bytes } => {
-                let file = self.file(number)?;
+                let file = self.file(number, Access::Write)?;
                 match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, u64::from(bytes)) {
-                    // It makes writes faster, and an error come early. No more.
-                    Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+                    // It only makes writes faster. The write may need less space than this.
+                    Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::DQUOT) => {}
                     result => result?,
                 }
             }
-            Work::Write { offset, pieces } => {
-                let file = self.file(number)?;
+            Work::Write { offset, ref pieces } => {
+                let file = self.file(number, Access::Write)?;
                 let mut offset = u64::from(offset);
                 for piece in pieces {
-                    file.write_all_at(&piece, offset)?;
+                    file.write_all_at(piece, offset)?;
                     offset += piece.len() as u64;
                 }
             }
             Work::Sync => match self.syncs {
-                Syncs::AtOnce => self.file(number)?.sync_data()?,
-                Syncs::Later(unsynced) => unsynced.add(self.path(number)),
+                Syncs::AtOnce => self.file(number, Access::Write)?.sync_data()?,
+                Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
                 Syncs::ByCaller => {}
             },
-            Work::Truncate { bytes } => self.file(number)?.set_len(u64::from(bytes))?,
-            Work::Read { offset, bytes } => return read(self.file(number)?, offset, bytes),
+            Work::Truncate { bytes } => self
+                .file(number, Access::Write)?
+                .set_len(u64::from(bytes))?,
+            Work::Read { offset, bytes } => {
+                return read(self.file(number, Access::Read)?, offset, bytes);
+            }
             Work::List => return Ok(FileNumber::listing(&segments_in(&self.stream)?)),
             Work::Remove => {
                 self.sync_others()?;
@@ -162,17 +214,20 @@ impl Chain<'_> {
             }
             result => result?,
         };
-        self.open = Some((number, file));
+        self.open = Some((number, Access::Write, file));
         Ok(())
     }
 
-    fn file(&mut self, number: FileNumber) -> io::Result<&File> {
-        if self.open.as_ref().is_none_or(|(open, _)| *open != number) {
+    fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&File> {
+        let is_open = |open: &(FileNumber, Access, File)| (open.0, open.1) == (number, access);
+        if !self.open.as_ref().is_some_and(is_open) {
+            // Descriptors may be scarce.
+            self.open = None;
             let mut options = OpenOptions::new();
-            let file = options.read(true).write(true).open(self.path(number))?;
-            self.open = Some((number, file));
+            options.read(true).write(access == Access::Write);
+            self.open = Some((number, access, options.open(self.path(number))?));
         }
-        let file = self.open.as_ref().map(|(_, file)| file);
+        let file = self.open.as_ref().map(|(.., file)| file);
         file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
     }
 

@@ -18,13 +18,14 @@
 
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
+use super::reserve::Reserve;
 use super::unsynced::Unsynced;
 use super::work::{self, Syncs};
 use crate::base::ids::{ConnectionId, ShardId};
 use crate::base::log::{Level, Record};
 use crate::config::jetstream::SyncInterval;
 use crate::jetstream::home::StreamId;
-use crate::jetstream::store::{FileOrder, StreamDirectory, Work};
+use crate::jetstream::store::{DiskSpace, FileOrder, Work};
 use crate::logger::Logger;
 use crate::runtime::work_queue::WorkQueue;
 use crate::session::role::{FileDone, FileWork};
@@ -92,6 +93,7 @@ impl Jobs {
 #[derive(Debug)]
 struct StopOnDrop {
     queue: Arc<Queue>,
+    reserve: Arc<Reserve>,
     /// With a `sync_interval`: the files that wait, and the thread that syncs them.
     late: Option<(Arc<Unsynced>, JoinHandle<()>)>,
 }
@@ -99,6 +101,7 @@ struct StopOnDrop {
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.queue.close();
+        self.reserve.close();
         if let Some((unsynced, thread)) = self.late.take() {
             // The server is about to end, and should not leave data in the kernel's memory only.
             unsynced.close();
@@ -111,13 +114,14 @@ type Queue = WorkQueue<Jobs>;
 
 impl StoreWorkers {
     /// Starts the workers. They may run on the cores that their creator may use, and call `done` on
-    /// their threads.
+    /// their threads. They keep `space` current.
     ///
     /// # Errors
     /// When a thread cannot be started.
     pub fn start(
         store: &Arc<StoreDirectory>,
         sync_interval: SyncInterval,
+        space: Arc<DiskSpace>,
         logger: &Logger,
         done: impl Fn(ShardId, Vec<FileDone>) + Clone + Send + 'static,
     ) -> io::Result<StoreWorkers> {
@@ -130,9 +134,14 @@ impl StoreWorkers {
             SyncInterval::Every(interval) => Some(sync_late(interval, logger)?),
         };
         let figures = Arc::new(StoreFigures::default());
+        let reserve = Reserve::new(store.path(), space, Arc::clone(&figures), logger.clone());
+        let reserve = Arc::new(reserve);
+        let watched = Arc::clone(&reserve);
+        let watcher = thread::Builder::new().name("store-space".to_owned());
+        watcher.spawn(move || watched.watch())?;
         for index in 0..THREADS {
             let (store, queue) = (Arc::clone(store), Arc::clone(&queue));
-            let figures = Arc::clone(&figures);
+            let (figures, reserve) = (Arc::clone(&figures), Arc::clone(&reserve));
             let (done, logger) = (done.clone(), logger.clone());
             let unsynced = late.as_ref().map(|(unsynced, _)| Arc::clone(unsynced));
             thread::Builder::new()
@@ -141,17 +150,8 @@ impl StoreWorkers {
                     let syncs = unsynced.as_deref().map_or(Syncs::AtOnce, Syncs::Later);
                     while let Some(job) = queue.next(Jobs::take) {
                         let can_wait = job.can_wait();
-                        let ((kind, bytes), begun) = (job.size(), Instant::now());
-                        let writer = job.writer(kind);
-                        let (shard, results) = job.perform(&store, syncs, &logger);
-                        figures.is_done(kind, bytes, begun.elapsed());
-                        let error = results.iter().find_map(|done| done.result.as_ref().err());
-                        if error.is_some() {
-                            figures.has_failed();
-                        }
-                        if let Some(writer) = writer {
-                            figures.faults.note(&writer, error.copied());
-                        }
+                        let (shard, results) =
+                            job.perform_and_count(&store, syncs, &reserve, &figures, &logger);
                         done(shard, results);
                         if can_wait {
                             // This thread looks for more work itself, so it needs to wake no other.
@@ -161,7 +161,11 @@ impl StoreWorkers {
                 })?;
         }
         Ok(StoreWorkers {
-            queue: Arc::new(StopOnDrop { queue, late }),
+            queue: Arc::new(StopOnDrop {
+                queue,
+                reserve,
+                late,
+            }),
             figures,
             linked: Vec::new(),
         })
@@ -211,11 +215,41 @@ impl Job {
         self.orders.iter().all(|order| order.can_wait)
     }
 
-    /// The stream, if the result says whether its files can be written.
-    fn writer(&self, kind: Kind) -> Option<Arc<StreamDirectory>> {
-        let last = self.orders.last()?;
-        let counts = kind == Kind::Wave || matches!(last.work, Work::RemoveStream);
-        counts.then(|| Arc::clone(&last.directory))
+    fn has(&self, is_it: impl Fn(&Work) -> bool) -> bool {
+        self.orders.iter().any(|order| is_it(&order.work))
+    }
+
+    /// Does the work, and notes what it says about the disk before any client hears of it.
+    fn perform_and_count(
+        self,
+        store: &StoreDirectory,
+        syncs: Syncs<'_>,
+        reserve: &Reserve,
+        figures: &StoreFigures,
+        logger: &Logger,
+    ) -> (ShardId, Vec<FileDone>) {
+        let ((kind, bytes), begun) = (self.size(), Instant::now());
+        let stream = self.orders.last().map(|last| Arc::clone(&last.directory));
+        let is_write = kind == Kind::Wave || self.has(|work| matches!(work, Work::RemoveStream));
+        // A wave within the reserved space of its file takes no further space.
+        let is_large = kind != Kind::Wave || self.has(|work| matches!(work, Work::Allocate { .. }));
+        let (shard, results) = self.perform(store, syncs, reserve, logger);
+        figures.is_done(kind, bytes, begun.elapsed());
+        let error = results.iter().find_map(|done| done.result.as_ref().err());
+        if error.is_some() {
+            figures.has_failed();
+        }
+        match stream {
+            Some(stream) if kind == Kind::Read => figures.note_read(stream, error.is_some()),
+            Some(stream) => {
+                if is_write {
+                    figures.faults.note(&stream, error.copied());
+                }
+                reserve.note_work(&stream, is_large);
+            }
+            None => {}
+        }
+        (shard, results)
     }
 
     /// What it is for, and the bytes that it reads or writes.
@@ -232,7 +266,7 @@ impl Job {
             }
         }
         match (self.can_wait(), is_synced) {
-            (true, _) => (Kind::Copy, written as u64),
+            (true, true) => (Kind::Copy, written as u64),
             (false, true) if written > 0 => (Kind::Wave, written as u64),
             (false, _) if read > 0 => (Kind::Read, read as u64),
             _ => (Kind::Other, 0),
@@ -243,6 +277,7 @@ impl Job {
         self,
         store: &StoreDirectory,
         syncs: Syncs<'_>,
+        reserve: &Reserve,
         logger: &Logger,
     ) -> (ShardId, Vec<FileDone>) {
         let Job {
@@ -255,14 +290,14 @@ impl Job {
             let text = format!("Store: {}: {error}", path.display());
             logger.log(Record::new(Level::Error, text));
         };
-        let results = work::perform(store, syncs, orders, report).into_iter();
+        let results = work::perform_with_reserve(store, syncs, Some(reserve), orders, report);
         let done = |(ticket, result)| FileDone {
             home,
             stream,
             ticket,
             result,
         };
-        (shard, results.map(done).collect())
+        (shard, results.into_iter().map(done).collect())
     }
 }
 
@@ -272,7 +307,7 @@ mod tests {
     use crate::base::ids::Slot;
     use crate::config::Options;
     use crate::jetstream::home::Restored;
-    use crate::jetstream::store::{Log, Lookup, NewMessage};
+    use crate::jetstream::store::{Log, Lookup, NewMessage, StreamDirectory};
     use crate::runtime::store::directory::tests::Scratch;
     use crate::runtime::store::recovery::recover;
     use crate::subject::Subject;
@@ -300,7 +335,8 @@ mod tests {
                 assert_eq!(shard, ShardId(1));
                 let _ = sender.send(results);
             };
-            let workers = StoreWorkers::start(&store, sync_interval, &logger, report);
+            let workers =
+                StoreWorkers::start(&store, sync_interval, Arc::default(), &logger, report);
             let workers = workers.expect("threads");
             Stage {
                 store,

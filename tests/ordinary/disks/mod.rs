@@ -1,1 +1,9 @@
 //! Streams on disks that are full, damaged or failing.
+
+mod calls;
+mod damage;
+mod failed_flushes;
+mod failed_reads;
+mod full_disk;
+mod interrupted;
+mod tools;

@@ -113,7 +113,7 @@ impl Disks {
         let number = *busy.get(self.rng.below(count.max(1)) as usize)?;
         let stream = self.by_stream.get_mut(&number)?;
         stream.disk.failures = self.failures;
-        // A message that could not be read once is left out until the next start.
+        // A get answers with an error while reads fail, and the clients here expect none.
         stream.disk.spares_reads = true;
         stream.disk.lies = self.lies;
         let (ticket, result) = stream.disk.work()?;

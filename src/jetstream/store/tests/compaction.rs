@@ -19,7 +19,7 @@ fn overwrite(run: &mut Run, keys: u32, times: u32) {
 #[test]
 fn overwritten_messages_give_their_space_back() {
     const SEGMENT: usize = 20_000;
-    for seed in seeds(20) {
+    for seed in seeds(20).chain([164]) {
         let mut run = Run::new(seed);
         run.log.set_segment_bytes_max(SEGMENT);
         // Some subjects are never overwritten, and each segment gets one of them.

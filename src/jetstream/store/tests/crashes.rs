@@ -106,6 +106,14 @@ impl Run {
         self.remember();
     }
 
+    fn store_any(&mut self) {
+        let message = Message::random(&mut self.rng, self.model.last_time, 10);
+        self.store(message);
+        let message = self.model.messages.last().expect("it is stored");
+        let stored = self.stored.entry(message.sequence).or_default();
+        stored.push(message.clone());
+    }
+
     pub(super) fn remove(&mut self, sequence: Sequence) {
         self.model
             .messages
@@ -170,8 +178,8 @@ impl Run {
             match self.log.get(sequence) {
                 Lookup::Ready(stored) => return Some(Message::of(stored)),
                 Lookup::Gone => return None,
-                Lookup::Damaged if self.disk.failures > 0 => self.log.retry(),
                 Lookup::Damaged => panic!("{sequence} is damaged"),
+                Lookup::Reading if self.log.is_unreadable(sequence) => self.log.retry(),
                 Lookup::Reading => {}
             }
             self.give_orders();
@@ -281,7 +289,8 @@ fn directory() -> Arc<StreamDirectory> {
 
 #[test]
 fn nothing_durable_is_lost_in_a_crash() {
-    for seed in seeds(300) {
+    // With the last seed, the first wave of a file fails, and then its removal.
+    for seed in seeds(300).chain([22_374]) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
         run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
@@ -467,7 +476,73 @@ fn a_read_that_fails_is_tried_again() {
         let read = orders.first().expect("a read");
         run.log.completed(read.ticket, Err(FileError::Failed));
     }
-    assert_eq!(run.log.get(1), Lookup::Damaged);
+    assert_eq!(run.log.get(1), Lookup::Reading);
+    assert!(run.log.is_unreadable(1) && run.log.wants_retry());
+    run.give_orders();
+    assert!(!run.disk.is_busy(), "the log rests");
+    run.log.retry();
+    assert!(run.message(1).is_some() && run.log.damage().is_none());
+}
+
+/// The head of the next file would say that there is none before it.
+#[test]
+fn a_segment_that_was_never_written_stays_open() {
+    let mut run = Run::new(2);
+    run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
+    run.write_wave(&mut [0; 3]);
+    run.skip_far();
+    run.log.flush();
+    run.give_orders();
+    run.disk.failures = 1;
+    while run.one_result() {}
+    run.disk.failures = 0;
+    run.store(Message::random(&mut Rng::from_seed(2), 2, 10));
+    run.write_wave(&mut [0; 3]);
+    run.disk.crash();
+    run.recover_and_compare();
+}
+
+/// Whatever happens to the newest file after a clean stop is reported.
+#[test]
+fn no_sequence_is_given_again_after_a_clean_stop() {
+    for seed in seeds(200) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        for _ in 0..=run.rng.below(60) {
+            run.change(3);
+            if run.rng.below(5) == 0 {
+                run.write_wave(&mut [0; 3]);
+            }
+        }
+        run.store_any();
+        run.log.mark_end();
+        run.write_wave(&mut [0; 3]);
+        run.disk.kill();
+        let newest = run.log.segments.back().expect("a segment");
+        let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
+        match run.rng.below(2) {
+            0 => run.disk.cut(file, run.rng.below(length) as usize),
+            _ => run.disk.flip_at(file, run.rng.below(length) as usize),
+        }
+        for round in 0..3 {
+            let missing = run.recover_what_is_there();
+            let report = &run.report;
+            assert!(round > 0 || !report.damaged.is_empty(), "{report:?}");
+            for sequence in missing {
+                let is_told = report.lost.iter().any(|range| range.contains(&sequence));
+                assert!(is_told, "{sequence}: {report:?}");
+            }
+            assert!(run.model.last >= last);
+            if run.rng.below(2) == 0 {
+                run.store_any();
+            }
+            if run.rng.below(2) == 0 {
+                run.log.mark_end();
+            }
+            run.write_wave(&mut [0; 3]);
+            run.disk.kill();
+        }
+    }
 }
 
 /// A deleted stream leaves nothing behind, whatever was on its way.

@@ -171,6 +171,12 @@ impl Disk {
         if let Work::Replace { by } = order.work {
             return self.replace(order.file, by);
         }
+        if matches!(order.work, Work::Remove) {
+            if let Some(file) = self.files.get_mut(&order.file) {
+                file.is_there = false;
+            }
+            return Ok(Default::default());
+        }
         let file = match order.work {
             Work::Make => self.files.entry(order.file).or_default(),
             _ => self.files.get_mut(&order.file).ok_or(FileError::Failed)?,
@@ -197,7 +203,7 @@ impl Disk {
                 let end = rest.len().min(*bytes as usize);
                 return Ok(rest[..end].to_vec().into());
             }
-            Work::Remove => file.is_there = false,
+            Work::Remove => {}
             Work::Quarantine => {
                 file.is_there = false;
                 self.quarantine.push(order.file);
@@ -371,6 +377,15 @@ impl Disk {
         file.content[HEAD - 4..HEAD].copy_from_slice(&checksum.to_le_bytes());
         seal_all(&mut file.content);
         file.durable.clone_from(&file.content);
+    }
+
+    /// Changes a bit of this byte.
+    #[allow(dead_code, reason = "the simulator of the server has no use for it")]
+    pub(super) fn flip_at(&mut self, file: FileNumber, at: usize) {
+        if let Some(file) = self.files.get_mut(&file) {
+            file.content[at] ^= 1 << self.rng.below(8);
+            file.durable.clone_from(&file.content);
+        }
     }
 
     /// A file ends here from now on.

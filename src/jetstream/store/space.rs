@@ -1,0 +1,51 @@
+//! The space that the disk has left for new messages. *Hot path*, but seldom written.
+//!
+//! The threads that work on files say what is free. Homes say what they have taken in and not
+//! written yet. A message is refused unless the difference has room for it, so a wave does not meet
+//! a full disk, and no publisher waits for space.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Shared by all homes and the threads that work on files.
+#[derive(Debug)]
+pub struct DiskSpace {
+    free: AtomicU64,
+    /// Bytes of all logs that wait to be written.
+    waiting: AtomicU64,
+}
+
+impl Default for DiskSpace {
+    fn default() -> DiskSpace {
+        DiskSpace {
+            free: AtomicU64::new(u64::MAX),
+            waiting: AtomicU64::new(0),
+        }
+    }
+}
+
+impl DiskSpace {
+    /// Says what new messages may take. 0: the disk is full, and what is left of it is for changes
+    /// that free space.
+    pub fn set_free(&self, bytes: u64) {
+        // Shards read it for each message.
+        if self.free.load(Relaxed) != bytes {
+            self.free.store(bytes, Relaxed);
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.free.load(Relaxed) == 0
+    }
+
+    /// What is left when all that waits is written.
+    #[inline]
+    pub fn room(&self) -> u64 {
+        let waiting = self.waiting.load(Relaxed);
+        self.free.load(Relaxed).saturating_sub(waiting)
+    }
+
+    /// A log in which `before` bytes waited has `now` bytes waiting.
+    pub fn recount_waiting(&self, before: u64, now: u64) {
+        self.waiting.fetch_add(now.wrapping_sub(before), Relaxed);
+    }
+}

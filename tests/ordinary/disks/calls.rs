@@ -1,0 +1,206 @@
+//! Watches the system calls that a server makes on the files of its store, and lets some fail.
+//!
+//! A thread of the test gets a seccomp filter, which the servers that it starts inherit. The kernel
+//! stops each such call until the test has decided. So the real binary runs, without a hook.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+
+/// A call on a file or directory of a store.
+#[derive(Clone, Debug)]
+pub(super) struct Call {
+    pub(super) kind: Kind,
+    pub(super) path: PathBuf,
+    /// The flags of an open, or the offset of a read or write.
+    pub(super) detail: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Open,
+    Read,
+    Write,
+    Flush,
+    Resize,
+    Rename,
+    Remove,
+    MakeDirectory,
+    List,
+}
+
+/// How the first arguments of a call name its file.
+#[derive(Clone, Copy)]
+enum Naming {
+    Descriptor,
+    Path,
+    /// A directory's descriptor, and a path.
+    PathAt,
+}
+
+const WATCHED: &[(i64, Kind, Naming)] = &[
+    (libc::SYS_openat, Kind::Open, Naming::PathAt),
+    (libc::SYS_pread64, Kind::Read, Naming::Descriptor),
+    (libc::SYS_pwrite64, Kind::Write, Naming::Descriptor),
+    (libc::SYS_fsync, Kind::Flush, Naming::Descriptor),
+    (libc::SYS_fdatasync, Kind::Flush, Naming::Descriptor),
+    (libc::SYS_syncfs, Kind::Flush, Naming::Descriptor),
+    (libc::SYS_fallocate, Kind::Resize, Naming::Descriptor),
+    (libc::SYS_ftruncate, Kind::Resize, Naming::Descriptor),
+    (libc::SYS_renameat2, Kind::Rename, Naming::PathAt),
+    (libc::SYS_unlinkat, Kind::Remove, Naming::PathAt),
+    (libc::SYS_mkdirat, Kind::MakeDirectory, Naming::PathAt),
+    (libc::SYS_getdents64, Kind::List, Naming::Descriptor),
+    (libc::SYS_statx, Kind::List, Naming::PathAt),
+    (libc::SYS_statfs, Kind::List, Naming::Path),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_renameat, Kind::Rename, Naming::PathAt),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_rename, Kind::Rename, Naming::Path),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_unlink, Kind::Remove, Naming::Path),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_rmdir, Kind::Remove, Naming::Path),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_mkdir, Kind::MakeDirectory, Naming::Path),
+];
+
+/// The requests to a listener: `SECCOMP_IOCTL_NOTIF_RECV` and `SECCOMP_IOCTL_NOTIF_SEND`.
+const RECEIVE: libc::Ioctl = 0xc050_2100;
+const SEND: libc::Ioctl = 0xc018_2101;
+/// `SECCOMP_USER_NOTIF_FLAG_CONTINUE`: the kernel executes the call.
+const CONTINUE: u32 = 1;
+
+impl Call {
+    pub(super) fn is_on_segment(&self) -> bool {
+        self.path.extension().is_some_and(|end| end == "seg")
+    }
+
+    pub(super) fn opens_to_write(&self) -> bool {
+        self.kind == Kind::Open && self.detail & libc::O_ACCMODE as u64 != 0
+    }
+}
+
+/// Runs `test`. For each call of the servers that it starts, `decide` says with which error the
+/// call fails, if any.
+pub(super) fn watch<T: Send>(
+    mut decide: impl FnMut(&Call) -> Option<i32>,
+    test: impl FnOnce() -> T + Send,
+) -> T {
+    thread::scope(|scope| {
+        let (sender, receiver) = mpsc::channel();
+        let test = scope.spawn(move || {
+            sender.send(install_filter()).expect("the watcher waits");
+            test()
+        });
+        let listener = receiver.recv().expect("a filter");
+        while !test.is_finished() {
+            answer_next(&listener, &mut decide);
+        }
+        let result = test.join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Filters the calls of this thread and of its children. Returns where the kernel tells of them.
+fn install_filter() -> OwnedFd {
+    let step = |code: u32, skipped: u8, k: u32| libc::sock_filter {
+        code: u16::try_from(code).expect("an instruction"),
+        jt: 0,
+        jf: skipped,
+        k,
+    };
+    // The number of the call is the first word of what the filter sees.
+    let mut steps = vec![step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
+    for (number, ..) in WATCHED {
+        let number = u32::try_from(*number).expect("a system call");
+        steps.push(step(libc::BPF_JMP | libc::BPF_JEQ, 1, number));
+        steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_USER_NOTIF));
+    }
+    steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW));
+    let program = libc::sock_fprog {
+        len: u16::try_from(steps.len()).expect("few steps"),
+        filter: steps.as_mut_ptr(),
+    };
+    rustix::thread::set_no_new_privs(true).expect("any thread may ask for it");
+    let (mode, flags) = (
+        libc::SECCOMP_SET_MODE_FILTER,
+        libc::SECCOMP_FILTER_FLAG_NEW_LISTENER,
+    );
+    // SAFETY: the kernel copies the program, whose steps outlive the call.
+    let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
+    assert!(listener >= 0, "seccomp: {}", io::Error::last_os_error());
+    let listener = i32::try_from(listener).expect("a descriptor");
+    // SAFETY: the descriptor is new, and has no other owner.
+    unsafe { OwnedFd::from_raw_fd(listener) }
+}
+
+/// Answers the next call, if one comes soon.
+fn answer_next(listener: &OwnedFd, decide: &mut impl FnMut(&Call) -> Option<i32>) {
+    let mut wanted = libc::pollfd {
+        fd: listener.as_raw_fd(),
+        events: libc::POLLIN,
+        revents: 0,
+    };
+    // SAFETY: the pointer is to one entry.
+    unsafe { libc::poll(&raw mut wanted, 1, 20) };
+    if wanted.revents & libc::POLLIN == 0 {
+        return;
+    }
+    // SAFETY: it has numbers only, and the kernel wants them to be zero.
+    let mut stopped: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: the request writes one value of this type.
+    if unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut stopped) } != 0 {
+        // The caller was killed or interrupted meanwhile.
+        return;
+    }
+    let error = call_on_store(&stopped).and_then(|call| decide(&call));
+    let mut answer = libc::seccomp_notif_resp {
+        id: stopped.id,
+        val: 0,
+        error: -error.unwrap_or(0),
+        flags: if error.is_some() { 0 } else { CONTINUE },
+    };
+    // SAFETY: the request reads one value of this type.
+    unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw mut answer) };
+}
+
+/// `None` for calls of the test itself, and for other files.
+fn call_on_store(stopped: &libc::seccomp_notif) -> Option<Call> {
+    let (thread, arguments) = (stopped.pid, stopped.data.args);
+    if Path::new(&format!("/proc/self/task/{thread}")).exists() {
+        return None;
+    }
+    let mut watched = WATCHED.iter();
+    let (_, kind, naming) = watched.find(|(number, ..)| *number == i64::from(stopped.data.nr))?;
+    let opened = || fs::read_link(format!("/proc/{thread}/fd/{}", arguments[0])).ok();
+    let path = match naming {
+        Naming::Descriptor => opened()?,
+        Naming::Path => path_at(thread, arguments[0])?,
+        Naming::PathAt => match path_at(thread, arguments[1])? {
+            path if path.is_absolute() => path,
+            path => opened()?.join(path),
+        },
+    };
+    let is_in_store = path.iter().any(|part| part == "jetstream");
+    is_in_store.then_some(Call {
+        kind: *kind,
+        path,
+        detail: arguments[if *kind == Kind::Open { 2 } else { 3 }],
+    })
+}
+
+/// The path at this address of a thread's memory.
+fn path_at(thread: u32, address: u64) -> Option<PathBuf> {
+    let memory = File::open(format!("/proc/{thread}/mem")).ok()?;
+    let mut bytes = [0; 1024];
+    let count = memory.read_at(&mut bytes, address).ok()?;
+    let text = bytes[..count].split(|byte| *byte == 0).next()?;
+    Some(OsStr::from_bytes(text).into())
+}

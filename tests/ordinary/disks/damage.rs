@@ -1,0 +1,125 @@
+//! Damage at the end of a stream is reported, and no sequence is given twice.
+
+use super::tools::{PATIENCE, segments, store_check};
+use crate::support::Launch;
+use crate::support::jetstream::StoringServer;
+use serde_json::json;
+use std::fs;
+use std::path::Path;
+
+/// A stopped server whose stream has 200 messages of 1,000 bytes, each with its number.
+fn stopped(signals: &[&str]) -> StoringServer {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"],"duplicate_window":100000000"#);
+    for number in 1..=200 {
+        let body = format!("{:<1000}", format!("message {number}."));
+        assert_eq!(client.store("s", body.as_bytes())["seq"], number);
+    }
+    let (last, earlier) = signals.split_last().expect("a signal");
+    earlier.iter().for_each(|signal| server.restart(signal));
+    server.stop(last);
+    server
+}
+
+fn change(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).expect("a segment");
+    change(&mut bytes);
+    fs::write(file, bytes).expect("a segment");
+}
+
+fn place_of(bytes: &[u8], number: u64) -> usize {
+    let text = format!("message {number}.");
+    memchr::memmem::find(bytes, text.as_bytes()).expect("the message is in the file")
+}
+
+/// Damages the newest segment, which costs the messages from `first_lost` on.
+fn is_reported(signals: &[&str], first_lost: u64, damage: impl FnOnce(&mut Vec<u8>)) {
+    let mut server = stopped(signals);
+    assert_eq!(store_check(server.store()).0, Some(0));
+    let newest = segments(server.store(), "S").pop().expect("a segment");
+    change(&newest, damage);
+    let (code, report) = store_check(server.store());
+    assert!(code == Some(1) && report.contains("DAMAGED"), "{report}");
+    let lost = json!((first_lost..=200).collect::<Vec<u64>>());
+    for (signal, next) in [("KILL", 201), ("INT", 202), ("INT", 203)] {
+        server.start_again();
+        let mut client = server.client();
+        let state = client.state("S");
+        assert_eq!(state["lost"]["msgs"], lost, "{state}");
+        assert_eq!(state["messages"], first_lost - 1 + next - 201, "{state}");
+        assert_eq!(client.store("s", b"new")["seq"], next);
+        assert!(server.server().logs_within("damaged", PATIENCE));
+        server.stop(signal);
+    }
+}
+
+#[test]
+fn a_cut_segment_is_reported() {
+    is_reported(&["INT"], 90, |bytes| bytes.truncate(place_of(bytes, 90)));
+}
+
+#[test]
+fn a_cut_between_two_waves_is_reported() {
+    // The head of the record, and the subject.
+    is_reported(&["INT"], 90, |bytes| {
+        bytes.truncate(place_of(bytes, 90) - 33)
+    });
+}
+
+fn flip_in_last_message(bytes: &mut Vec<u8>) {
+    let place = place_of(bytes, 200);
+    bytes[place] ^= 1;
+}
+
+#[test]
+fn a_flipped_bit_in_the_last_message_is_reported() {
+    is_reported(&["INT"], 200, flip_in_last_message);
+}
+
+/// The stream is not read at the start, and has not changed before the clean stop.
+#[test]
+fn a_flipped_bit_in_a_resting_stream_is_reported() {
+    is_reported(&["KILL", "INT"], 200, flip_in_last_message);
+}
+
+#[test]
+fn a_missing_newest_segment_is_reported() {
+    // With this limit, segments have 1 MB.
+    let mut server = StoringServer::start_with(Launch::trunkline(1), "max_file_store: 10MB");
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    for _ in 0..3 {
+        client.store("s", &vec![b'x'; 400_000]);
+    }
+    server.stop("INT");
+    let found = segments(server.store(), "S");
+    assert_eq!(found.len(), 2);
+    fs::remove_file(&found[1]).expect("a segment");
+    assert_eq!(store_check(server.store()).0, Some(1));
+    server.start_again();
+    let mut client = server.client();
+    assert_eq!(client.state("S")["lost"]["msgs"], json!([3]));
+    assert_eq!(client.store("s", b"new")["seq"], 4);
+}
+
+#[test]
+fn damage_that_a_read_finds_is_reported() {
+    let mut server = stopped(&["INT"]);
+    std::thread::sleep(std::time::Duration::from_millis(150));
+    server.start_again();
+    let mut client = server.client();
+    assert!(client.state("S")["lost"].is_null());
+    change(&segments(server.store(), "S")[0], |bytes| {
+        let place = place_of(bytes, 7);
+        bytes[place] ^= 1;
+    });
+    let answer = client.api("STREAM.MSG.GET.S", r#"{"seq":7}"#);
+    assert_eq!(answer["error"]["code"], 500, "{answer}");
+    assert_eq!(client.state("S")["lost"]["msgs"], json!([7]));
+    assert!(
+        server
+            .server()
+            .logs_within("has damaged messages", PATIENCE)
+    );
+}
