@@ -6,4 +6,6 @@ mod failed_flushes;
 mod failed_reads;
 mod full_disk;
 mod interrupted;
+mod rig;
 mod tools;
+mod workload;
