@@ -54,7 +54,7 @@ fn a_server_starts_and_warns() {
             "leafnodes mqtt",
         ),
         (
-            "ocsp { mode: never }, ocsp_cache: true, feature_flags {}",
+            "ocsp { mode: never }, ocsp_cache: true, feature_flags { js_raft_delete_range: true }",
             "ocsp ocsp_cache feature_flags",
         ),
         (
@@ -102,6 +102,7 @@ fn a_wish_for_a_missing_feature_is_still_refused() {
         "mqtt { listen: '127.0.0.1:1883' }",
         "gateway { name: A }",
         "ocsp { mode: always }",
+        "feature_flags { js_ack_fc_v2: true }",
     ] {
         let (is_valid, text) = check(config.as_bytes(), &[]);
         assert!(
