@@ -62,6 +62,8 @@ pub struct Registry<W> {
     ready: Vec<(W, Outcome)>,
     /// What has waited until all shards have the new accounts of the last changes.
     held_back: Changes<W>,
+    /// What was left out of each account, until it is logged.
+    unreported: BTreeMap<String, Vec<String>>,
     log: Vec<Record>,
 }
 
@@ -110,6 +112,7 @@ impl<W> Registry<W> {
             stand_in: None,
             ready: Vec::new(),
             held_back: Changes::default(),
+            unreported: BTreeMap::new(),
             log: Vec::new(),
         }
     }
@@ -235,9 +238,8 @@ impl<W> Registry<W> {
         let mut changes = std::mem::take(&mut self.held_back);
         for (id, before, account) in self.loaded.make(options, self.now) {
             if account.omissions != before.omissions {
-                let lines = account.omissions.iter().cloned();
-                self.log
-                    .extend(lines.map(|line| Record::new(Level::Error, line)));
+                self.unreported
+                    .insert(account.name.clone(), account.omissions.clone());
             }
             match before.token {
                 Some(_) => changes.logins.push(id),
@@ -245,6 +247,7 @@ impl<W> Registry<W> {
             }
             changes.accounts.push((id, account));
         }
+        self.report_omissions();
         match self.held_back.logins.is_empty() {
             true => changes.waiters.append(&mut self.ready),
             false => self.held_back.waiters.append(&mut self.ready),
@@ -254,6 +257,19 @@ impl<W> Registry<W> {
 
     pub fn take_log(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.log)
+    }
+
+    /// Logs what was left out of accounts. That waits for an account's exporters that are being
+    /// fetched, because its imports are missing only until then.
+    fn report_omissions(&mut self) {
+        self.unreported.retain(|key, lines| {
+            let is_loading = self.loads.contains_key(key);
+            if !is_loading {
+                self.log
+                    .extend(lines.drain(..).map(|line| Record::new(Level::Error, line)));
+            }
+            is_loading
+        });
     }
 
     fn replace_stand_in(&mut self) {

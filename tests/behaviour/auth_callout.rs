@@ -352,6 +352,8 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
     let mut silent = server.connect();
     silent.line().expect("the server greets");
     silent.send(b"PING\r\n").expect("the server reads");
+    service.read();
+    service.send("");
     refused(&mut silent);
 
     let mut login = |account: &str, bytes: usize| {

@@ -1,6 +1,6 @@
 //! What a pushed token does, and what the server says about accounts and users of an operator.
 
-use super::realm::{FOR_EVER, Realm, UPDATE, admitted, knock, member_of, unix_now};
+use super::realm::{FOR_EVER, Realm, UPDATE, WITHIN, admitted, knock, member_of, unix_now};
 use crate::support::tokens::{free, token};
 use crate::support::{Launch, http};
 use nkeys::KeyPair;
@@ -164,4 +164,23 @@ fn accstatz_shows_the_name_of_an_account(launch: Launch) {
     let mut all = page["account_statz"].as_array().expect("a list").iter();
     let own = all.find(|one| one["acc"] == account.public_key());
     assert_eq!(own.expect("the account")["name"], "shop");
+}
+
+#[test]
+fn an_import_is_reported_only_if_its_exporter_is_missing() {
+    let realm = Realm::new();
+    let bank = realm.account(json!({"exports": [{"subject": "rates", "type": "stream"}]}));
+    let (shop, missing) = (realm.account(json!({})), KeyPair::new_account());
+    let server = realm.start(Launch::trunkline(1));
+    let _client = member_of(&server, &shop);
+    let imports = [&bank, &missing]
+        .map(|from| json!({"account": from.public_key(), "subject": "rates", "type": "stream"}));
+    let text = realm.token(&shop, json!({ "imports": imports }));
+    assert_eq!(
+        member_of(&server, &realm.system).ask(UPDATE, &text)["data"]["code"],
+        200
+    );
+    let about = |exporter: &KeyPair| format!("\"rates\" from [{}]", exporter.public_key());
+    assert!(server.logs_within(&about(&missing), WITHIN));
+    assert!(!server.log().contains(&about(&bank)), "{}", server.log());
 }
