@@ -6,7 +6,7 @@
 use super::config_file::ProcessSurroundings;
 use crate::claims::{TOKEN_PREFIX, report, token_in};
 use crate::config::Identity;
-use crate::config::language::Surroundings;
+use crate::config::language::{Surroundings, as_utf8};
 use crate::runtime::clock::unix_seconds;
 
 /// Shows the tokens that the words are, or the first one of each file that they name. Returns the
@@ -37,17 +37,6 @@ pub(super) fn text(word: &str) -> Result<String, String> {
         return Ok(word.to_owned());
     }
     let bytes = ProcessSurroundings.read(word)?;
-    decoded(bytes).ok_or_else(|| format!("{word} is no text"))
-}
-
-/// The text of a file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell writes it.
-fn decoded(bytes: Vec<u8>) -> Option<String> {
-    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).ok(),
-    };
-    let (pairs, rest) = bytes.as_chunks();
-    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    let bytes = as_utf8(bytes).map_err(|why| format!("{word}: {why}"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{word} is no text"))
 }
