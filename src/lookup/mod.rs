@@ -12,6 +12,7 @@
 //! | `resolver` | tokens from memory, a directory or a URL |
 //! | `requests` | the server's requests to services of its clients |
 
+mod https;
 mod requests;
 mod resolver;
 

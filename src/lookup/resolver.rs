@@ -1,16 +1,11 @@
 //! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
 
+use super::https;
 use crate::claims::{TOKEN_BYTES_MAX, token_in};
-use crate::model::{Resolver, ResolverTls, Trust, TrustedAccount};
-use crate::runtime::files::tls_files::ThisMachine;
+use crate::model::{Resolver, Trust, TrustedAccount};
 use crate::runtime::files::token_files;
-use crate::wire::tls::acceptor::World;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use std::path::Path;
 use std::sync::Arc;
 use ureq::Agent;
-use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 /// A URL without its user and password, and these as the value of the header `Authorization`.
 fn split_login(url: &str) -> (String, Option<String>) {
@@ -40,19 +35,21 @@ impl TokenSource {
     /// # Errors
     /// If a file of `resolver_tls` cannot be used.
     pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
-        let mut config = Agent::config_builder()
+        let config = Agent::config_builder()
             .timeout_global(Some(Resolver::TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
-            .proxy(None);
-        if let Resolver::Url { base, tls } = &trust.resolver
-            && base.to_ascii_lowercase().starts_with("https:")
-        {
-            config = config.tls_config(https(tls).map_err(|why| format!("resolver_tls: {why}"))?);
-        }
+            .proxy(None)
+            .build();
+        let agent = match &trust.resolver {
+            Resolver::Url { base, tls } if base.to_ascii_lowercase().starts_with("https:") => {
+                https::agent(config, tls).map_err(|why| format!("resolver_tls: {why}"))?
+            }
+            _ => config.new_agent(),
+        };
         Ok(TokenSource {
             trust: Arc::clone(trust),
-            agent: config.build().new_agent(),
+            agent,
         })
     }
 
@@ -171,40 +168,4 @@ impl TokenSource {
             .limit(TOKEN_BYTES_MAX as u64 + 1);
         body.read_to_string().map_err(|error| failed(&error))
     }
-}
-
-fn https(tls: &ResolverTls) -> Result<TlsConfig, String> {
-    let authorities = match &tls.ca_file {
-        Some(path) => certificates(path)?,
-        None if tls.insecure => Vec::new(),
-        None => ThisMachine
-            .system_authorities()?
-            .iter()
-            .map(for_agent)
-            .collect(),
-    };
-    let identity = tls.identity.as_ref().map(|(chain, path)| {
-        let key = PrivateKey::from_pem(&ThisMachine.read(path)?);
-        let key = key.map_err(|_| format!("{} has no private key", path.display()))?;
-        Ok::<_, String>(ClientCert::new_with_certs(&certificates(chain)?, key))
-    });
-    Ok(TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .disable_verification(tls.insecure)
-        .root_certs(RootCerts::Specific(Arc::new(authorities)))
-        .client_cert(identity.transpose()?)
-        .build())
-}
-
-fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
-    let text = ThisMachine.read(path)?;
-    let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
-    match all.is_empty() {
-        true => Err(format!("{} has no certificate", path.display())),
-        false => Ok(all.iter().map(for_agent).collect()),
-    }
-}
-
-fn for_agent(der: &CertificateDer<'_>) -> Certificate<'static> {
-    Certificate::from_der(der).to_owned()
 }

@@ -6,6 +6,7 @@ use super::regular_file;
 use crate::base::go_text::go_error;
 use crate::config::Tls;
 use crate::config::cluster::RouteUrl;
+use crate::config::language::as_utf8;
 use crate::wire::tls::Acceptor;
 use crate::wire::tls::Connector;
 use crate::wire::tls::acceptor::World;
@@ -74,7 +75,7 @@ impl World for ThisMachine {
                 path.display()
             ));
         }
-        Ok(bytes)
+        as_utf8(bytes).map_err(|why| format!("{}: {why}", path.display()))
     }
 
     fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -15,6 +15,7 @@ use super::own::{self, Own};
 use super::peer::PeerCertificate;
 use super::rate::Rate;
 use super::resumption::{Memory, Resumption};
+use super::trust::{Authorities, ClientVerifier};
 use crate::base::clock::Now;
 use crate::config::Tls;
 use crate::config::tls::{HandshakeFirst, TlsVersion};
@@ -22,13 +23,12 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use rustls::time_provider::TimeProvider;
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
     SignatureScheme, SupportedProtocolVersion,
 };
 use std::collections::BTreeSet;
@@ -284,9 +284,9 @@ fn client_verifier(
     warnings: &mut Vec<String>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
     let (roots, from) = authorities(tls, world, warnings)?;
-    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
-        .build()
-        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))
+    let verifier = ClientVerifier::new(roots, provider)
+        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))?;
+    Ok(Arc::new(verifier))
 }
 
 /// The authorities that a block trusts, and where they come from.
@@ -294,8 +294,8 @@ pub(super) fn authorities(
     tls: &Tls,
     world: &dyn World,
     warnings: &mut Vec<String>,
-) -> Result<(RootCertStore, String), String> {
-    let mut roots = RootCertStore::empty();
+) -> Result<(Authorities, String), String> {
+    let mut roots = Authorities::none();
     let from = if let Some(path) = &tls.ca_file {
         let text = world.read(path)?;
         for certificate in own::certificates((path, &text))? {
@@ -315,7 +315,7 @@ pub(super) fn authorities(
         path.display().to_string()
     } else {
         // As in Go, without a `ca_file` the authorities of the system count.
-        roots.add_parsable_certificates(world.system_authorities()?);
+        roots = Authorities::of_readable(world.system_authorities()?);
         "the system".to_owned()
     };
     Ok((roots, from))

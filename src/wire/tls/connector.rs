@@ -4,12 +4,12 @@
 //! same authorities.
 
 use super::acceptor::{Acceptor, World, authorities};
+use super::trust::ServerVerifier;
 use crate::config::Tls;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use std::sync::Arc;
 
 /// Begins handshakes as a client.
@@ -34,16 +34,13 @@ impl Connector {
     ) -> Result<Connector, String> {
         let parts = &acceptor.parts;
         let (roots, from) = authorities(tls, world, &mut Vec::new())?;
-        let provider = Arc::clone(&parts.provider);
-        let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
-            .build()
-            .map_err(|error| format!("servers cannot be verified with {from}: {error}"))?;
-        let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
-        let verifier = Verifier {
-            inner,
-            names: names.filter(|name| !is_address(name)).collect(),
-            accepts_all: tls.insecure,
+        let mut verifier = match tls.insecure {
+            true => ServerVerifier::insecure(&parts.provider),
+            false => ServerVerifier::new(roots, &parts.provider)
+                .map_err(|error| format!("servers cannot be verified with {from}: {error}"))?,
         };
+        let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
+        verifier.other_names = names.filter(|name| !is_address(name)).collect();
         let own = parts.own.first().ok_or("a tls block needs a certificate")?;
         let (provider, clock) = (Arc::clone(&parts.provider), Arc::clone(&parts.clock));
         let mut config = ClientConfig::builder_with_details(provider, clock)
@@ -63,58 +60,4 @@ impl Connector {
 
 fn is_address(name: &ServerName<'_>) -> bool {
     matches!(name, ServerName::IpAddress(_))
-}
-
-/// Verifies as its inner verifier does, but takes further names for a server at an address.
-#[derive(Debug)]
-struct Verifier {
-    inner: Arc<WebPkiServerVerifier>,
-    names: Vec<ServerName<'static>>,
-    /// `insecure`: the chain is not looked at. The server must still own its key.
-    accepts_all: bool,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        dialled: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        if self.accepts_all {
-            return Ok(ServerCertVerified::assertion());
-        }
-        let verify = |name: &ServerName<'_>| {
-            self.inner
-                .verify_server_cert(leaf, intermediates, name, ocsp, now)
-        };
-        verify(dialled).or_else(|error| {
-            let mut others = self.names.iter().filter(|_| is_address(dialled));
-            others.find_map(|name| verify(name).ok()).ok_or(error)
-        })
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, leaf, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, leaf, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
 }

@@ -12,6 +12,7 @@
 //! | [`stream`] | an established connection: alerts, key updates, records that come in pieces |
 //! | `record` | encrypts and decrypts one record; the only hot file |
 //! | [`peer`] | what a client's certificate says |
+//! | [`trust`] | which certificates of peers are trusted |
 //! | `resumption` | sessions that clients may resume |
 //! | `fault` | why a handshake has failed, in nats-server's words |
 
@@ -28,6 +29,7 @@ mod record;
 mod resumption;
 mod side;
 pub mod stream;
+pub mod trust;
 
 #[cfg(test)]
 pub(super) mod pair;

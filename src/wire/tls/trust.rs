@@ -1,0 +1,241 @@
+//! Which certificates of peers are trusted, in both roles of a handshake.
+//!
+//! webpki verifies a chain up to an authority. As in Go, a certificate that is itself among the
+//! authorities needs no chain: `openssl req -x509` makes one that is both, and webpki refuses that.
+//!
+//! Invariant: such a certificate must still be valid now, be meant for its role, and name the
+//! server. The handshake still proves its key.
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use x509_parser::extensions::ExtendedKeyUsage;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Certificates that are trusted, with all that they have signed.
+#[derive(Debug)]
+pub struct Authorities {
+    roots: RootCertStore,
+    certificates: Vec<CertificateDer<'static>>,
+}
+
+/// Verifies the certificates of servers.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    /// `None`: no certificate is looked at. The server must still own its key.
+    chains: Option<Arc<WebPkiServerVerifier>>,
+    listed: Vec<CertificateDer<'static>>,
+    provider: Arc<CryptoProvider>,
+    /// A server that is dialled by its address may have one of these names instead.
+    pub(super) other_names: Vec<ServerName<'static>>,
+}
+
+/// Verifies the certificates of clients.
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    chains: Arc<dyn ClientCertVerifier>,
+    listed: Vec<CertificateDer<'static>>,
+}
+
+impl Authorities {
+    pub fn none() -> Authorities {
+        Authorities {
+            roots: RootCertStore::empty(),
+            certificates: Vec::new(),
+        }
+    }
+
+    /// Leaves out the certificates that cannot be read.
+    pub fn of_readable(certificates: Vec<CertificateDer<'static>>) -> Authorities {
+        let mut authorities = Authorities::none();
+        for certificate in certificates {
+            let _ = authorities.add(certificate);
+        }
+        authorities
+    }
+
+    /// # Errors
+    /// If the certificate cannot be read.
+    pub fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), Error> {
+        self.roots.add(certificate.clone())?;
+        self.certificates.push(certificate);
+        Ok(())
+    }
+}
+
+impl ServerVerifier {
+    /// # Errors
+    /// If there is no authority.
+    pub fn new(
+        authorities: Authorities,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<ServerVerifier, VerifierBuilderError> {
+        let roots = Arc::new(authorities.roots);
+        let chains = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider));
+        Ok(ServerVerifier {
+            chains: Some(chains.build()?),
+            listed: authorities.certificates,
+            ..ServerVerifier::insecure(provider)
+        })
+    }
+
+    /// Accepts any certificate.
+    pub fn insecure(provider: &Arc<CryptoProvider>) -> ServerVerifier {
+        ServerVerifier {
+            chains: None,
+            listed: Vec::new(),
+            provider: Arc::clone(provider),
+            other_names: Vec::new(),
+        }
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        dialled: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(chains) = &self.chains else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let verify = |name: &ServerName<'_>| {
+            if !is_listed(leaf, &self.listed) {
+                return chains.verify_server_cert(leaf, intermediates, name, ocsp, now);
+            }
+            let parsed = check_listed(leaf, now, |usage| usage.server_auth)?;
+            verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
+        };
+        verify(dialled).or_else(|error| {
+            let is_address = matches!(dialled, ServerName::IpAddress(_));
+            let mut others = self.other_names.iter().filter(|_| is_address);
+            others.find_map(|name| verify(name).ok()).ok_or(error)
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls12_signature(message, leaf, signature, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, leaf, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let algorithms = &self.provider.signature_verification_algorithms;
+        algorithms.supported_schemes()
+    }
+}
+
+impl ClientVerifier {
+    /// # Errors
+    /// If there is no authority.
+    pub(super) fn new(
+        authorities: Authorities,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<ClientVerifier, VerifierBuilderError> {
+        let roots = Arc::new(authorities.roots);
+        let chains = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
+        Ok(ClientVerifier {
+            chains: chains.build()?,
+            listed: authorities.certificates,
+        })
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.chains.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if !is_listed(leaf, &self.listed) {
+            return self.chains.verify_client_cert(leaf, intermediates, now);
+        }
+        check_listed(leaf, now, |usage| usage.client_auth)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls12_signature(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls13_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}
+
+fn is_listed(leaf: &CertificateDer<'_>, listed: &[CertificateDer<'static>]) -> bool {
+    listed.iter().any(|one| **one == **leaf)
+}
+
+/// Checks a certificate that is among the authorities, apart from its names.
+fn check_listed<'a>(
+    leaf: &'a CertificateDer<'a>,
+    time: UnixTime,
+    has_role: impl Fn(&ExtendedKeyUsage<'_>) -> bool,
+) -> Result<ParsedCertificate<'a>, Error> {
+    // This refuses critical extensions that are not understood.
+    let parsed = ParsedCertificate::try_from(leaf)?;
+    let (_, read) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    let validity = read.validity();
+    let [not_before, not_after] = [validity.not_before, validity.not_after].map(|end| {
+        let seconds = u64::try_from(end.timestamp()).unwrap_or(0);
+        UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+    });
+    if time < not_before {
+        return Err(CertificateError::NotValidYetContext { time, not_before }.into());
+    }
+    if time > not_after {
+        return Err(CertificateError::ExpiredContext { time, not_after }.into());
+    }
+    let usage = read.extended_key_usage();
+    let usage = usage.map_err(|_| CertificateError::BadEncoding)?;
+    if usage.is_some_and(|usage| !usage.value.any && !has_role(usage.value)) {
+        return Err(CertificateError::InvalidPurpose.into());
+    }
+    Ok(parsed)
+}
