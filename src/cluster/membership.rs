@@ -445,13 +445,22 @@ impl Membership {
         }
     }
 
+    /// # Errors
+    /// If another server has the name of this one.
+    pub fn check_name(&self, info: &RouteInfo) -> Result<(), Refusal> {
+        let own = &self.setup.own;
+        match info.server_name == own.server_name && info.server_id != own.server_id {
+            true => Err(Refusal::DuplicateName(info.server_name.clone())),
+            false => Ok(()),
+        }
+    }
+
     /// What holds for every link, whichever server has dialled.
     fn check(&self, info: &RouteInfo) -> Result<(), Refusal> {
         let violation = |text: &str| Err(Refusal::Violation(text.to_owned()));
+        self.check_name(info)?;
         if info.server_id.is_empty() {
             violation("INFO has no server_id")
-        } else if info.server_name == self.setup.own.server_name {
-            Err(Refusal::DuplicateName(info.server_name.clone()))
         } else if info.route_pool_size > i64::from(POOL_SIZE_MAX) {
             violation(&format!("Route pool size is above {POOL_SIZE_MAX}"))
         } else if self.remotes.len() >= REMOTES_MAX && !self.remotes.contains_key(&info.server_id) {

@@ -28,11 +28,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// For looking up a name, and for connecting to one of its addresses.
+/// For connecting to one address.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// For all that follows TLS on a dialled connection, and the login on an accepted one.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
@@ -80,6 +80,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
         let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
+        shared.membership.borrow().check_name(&info)?;
         let compression = agreed_compression(shared, &info, round_trip)?;
         if let Some(s2) = stage_for(compression) {
             connection.compress(s2)?;
@@ -148,7 +149,11 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
         format!("Trying to connect to route on {}", dial.url),
     );
     let mut failure = DialFailure::Broken(format!("lookup {}: no such host", dial.url.host));
-    for address in addresses(&shared, &dial).await {
+    let addresses = addresses(&shared, &dial).await.unwrap_or_else(|why| {
+        failure = DialFailure::Broken(why);
+        Vec::new()
+    });
+    for address in addresses {
         failure = match dial_address(&shared, &dial, address).await {
             Ok((connection, facts)) => return hand_over(&shared, connection, facts),
             Err(failure) => failure,
@@ -163,20 +168,16 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
 
 /// The addresses to try. A name is looked up anew each time, and the first of its addresses
 /// changes.
-async fn addresses(shared: &Shared, dial: &Dial) -> Vec<SocketAddr> {
+async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, String> {
     if let Some(address) = dial.address {
-        return vec![address];
+        return Ok(vec![address]);
     }
-    let found = timeout(
-        CONNECT_WITHIN,
-        lookup_host((&*dial.url.host, dial.url.port)),
-    )
-    .await;
-    let mut found: Vec<_> = found.into_iter().flatten().flatten().collect();
+    let (host, port) = (&dial.url.host, dial.url.port);
+    let mut found = shared.names.resolve(host, port, shared.clock).await?;
     let first = shared.clock.now().nanos().checked_rem(found.len() as u64);
     found.rotate_left(usize::try_from(first.unwrap_or(0)).unwrap_or(0));
     found.truncate(ADDRESSES_MAX);
-    found
+    Ok(found)
 }
 
 async fn dial_address(
@@ -211,7 +212,16 @@ async fn join(
     if info.proto < ROUTE_PROTOCOL_MIN {
         return Err(DialFailure::Refused("this is no route port".to_owned()));
     }
-    shared.change(|membership, now| membership.greeted(dial.id, &info, now))?;
+    let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));
+    if matches!(greeted, Err(DialFailure::Refused(_))) {
+        // The dial has failed, whatever the other server does.
+        let _ = timeout(
+            CONNECT_WITHIN,
+            show_conflict(shared, dial, &info, connection),
+        )
+        .await;
+    }
+    greeted?;
     let compression = agreed_compression(shared, &info, round_trip)?;
     let own = own_info(shared, compression);
     connection.send(&login(&own, dial).line()).await?;
@@ -235,6 +245,24 @@ async fn join(
         round_trip,
     };
     shared.change(|membership, now| membership.dialled(dial.id, met, now))
+}
+
+/// Says as much as a dialled server needs to find a conflict of names itself, and to log it.
+async fn show_conflict(
+    shared: &Shared,
+    dial: &Dial,
+    theirs: &RouteInfo,
+    connection: &mut Connection,
+) -> Result<(), Broken> {
+    let own = shared.membership.borrow().own_info();
+    let mut lines = login(&own, dial).line();
+    if theirs.server_name == own.server_name {
+        lines.extend_from_slice(&own.line());
+    } else if theirs.cluster == own.cluster || theirs.cluster_dynamic {
+        return Ok(());
+    }
+    connection.send(&lines).await?;
+    connection.expect_consent().await
 }
 
 fn login(own: &RouteInfo, dial: &Dial) -> RouteConnect {

@@ -8,6 +8,7 @@
 //! | file | what |
 //! |---|---|
 //! | `handshakes` | what is said on a new connection, in both roles |
+//! | `names` | look-ups of host names |
 //! | `connection` | lines over a socket, through TLS and S2 |
 //!
 //! Invariants
@@ -16,6 +17,7 @@
 
 mod connection;
 mod handshakes;
+mod names;
 
 use crate::base::clock::Now;
 use crate::base::ids::{ClientNumber, ShardId};
@@ -29,6 +31,7 @@ use crate::runtime::doorbell::Doorbells;
 use crate::runtime::tasks;
 use crate::wire::tls::Connector;
 use futures_lite::future::or;
+use names::Names;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
@@ -109,6 +112,7 @@ impl Peering {
                 membership: RefCell::new(Membership::new(setup.cluster, seed, clock.now())),
                 tls: RefCell::new(setup.tls),
                 mail,
+                names: Names::default(),
                 has_changed: [Notify::new(), Notify::new()],
                 passwords: Arc::new(Semaphore::new(1)),
                 stranger_logged_at: Cell::new(None),
@@ -142,6 +146,7 @@ struct Shared {
     membership: RefCell<Membership>,
     tls: RefCell<Option<Arc<Connector>>>,
     mail: UnboundedSender<(ShardId, Directive)>,
+    names: Names,
     /// For the task that dials, and for the one that reports.
     has_changed: [Notify; 2],
     /// One password is compared at a time, so guesses take one core at most.
