@@ -9,6 +9,7 @@
 
 use super::error::AccountError;
 use super::export::{ExportId, Exports};
+use super::jetstream_api;
 use super::links::relink;
 use super::service::{ServiceImport, ServiceImports};
 use super::stream::StreamImport;
@@ -29,21 +30,23 @@ impl Accounts {
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
-        Accounts::compile_in(None, accounts, system)
+        Accounts::compile_in(None, false, accounts, system)
     }
 
-    /// The same for a server in the cluster with this name.
+    /// The same for a server in the cluster with this name. `has_routes` if it has a port for them.
     ///
     /// # Errors
     /// If an account is invalid.
     pub fn compile_in(
         cluster: Option<&str>,
+        has_routes: bool,
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
         let empty = Accounts {
             system,
             cluster: cluster.map(Arc::from),
+            has_routes,
             ..Accounts::default()
         };
         empty.with(&empty.changes(accounts))
@@ -89,6 +92,10 @@ impl Accounts {
             if has_other_exports && let Some(importers) = self.importers.get(id.index()) {
                 to_link.extend(importers.accounts());
             }
+            if has_other_exports && *id == self.system && self.has_routes {
+                // Any account may import JetStream from it.
+                to_link.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
+            }
         }
         for id in to_link {
             let Some(account) = next.get(id) else {
@@ -128,8 +135,11 @@ impl Accounts {
             None => {
                 let mut exports = Exports::new(model, self.version);
                 if id == self.system && self.system_services.is_some() {
-                    let services = SystemServices::new(id, &mut exports, self.cluster.is_some());
+                    let services = SystemServices::new(id, &mut exports, self.has_routes);
                     self.system_services = Some(Arc::new(services));
+                }
+                if id == self.system && self.has_routes {
+                    jetstream_api::export(&mut exports);
                 }
                 Arc::new(exports)
             }
@@ -188,6 +198,9 @@ impl Accounts {
                 Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
                 None => added?,
             }
+        }
+        if let Some(import) = self.import_of_jetstream(importer, account, &services) {
+            services.add(import);
         }
         Ok((streams, services))
     }

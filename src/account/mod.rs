@@ -22,6 +22,7 @@ mod compile;
 mod connections;
 mod error;
 mod export;
+mod jetstream_api;
 mod links;
 mod pages;
 mod service;
@@ -61,6 +62,8 @@ pub struct Accounts {
     by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
     /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
+    /// The server has a port for routes.
+    has_routes: bool,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,

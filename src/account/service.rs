@@ -132,6 +132,15 @@ impl ServiceImport {
         }
     }
 
+    /// An import of the server's, with the same pattern in both accounts. The exporting account
+    /// learns which client asks.
+    pub(super) fn of_pattern(pattern: &str, export: ExportId) -> ServiceImport {
+        ServiceImport {
+            names: Names::Same,
+            ..ServiceImport::of_all(pattern, pattern, true, export)
+        }
+    }
+
     /// The pattern in the importing account.
     pub fn here(&self) -> &[u8] {
         &self.here

@@ -125,7 +125,7 @@ impl Accounts {
             self.system_services = Some(Arc::new(SystemServices::new(
                 system,
                 exports,
-                self.cluster.is_some(),
+                self.has_routes,
             )));
         }
         self

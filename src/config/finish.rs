@@ -85,6 +85,7 @@ impl Draft {
             jetstream.store_dir = store_dir;
         }
         options.jetstream = jetstream_on.then_some(jetstream);
+        options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port, jetstream_on)?;
         give_jetstream_to_global_account(&mut options);
         map_domain(&mut options);

@@ -61,6 +61,8 @@ options! {
         pub auth: Auth,
         /// The address for monitoring. If it is empty, that for clients.
         pub monitor_host: String,
+        /// The name of a cluster that has no port for routes. Clients see it, and mappings use it.
+        pub cluster_name_without_port: Option<String>,
     }
 
     Server {

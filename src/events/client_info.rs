@@ -37,6 +37,8 @@ pub struct ClientInfo {
     pub round_trip_nanos: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub server: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cluster: String,
     /// When the client disconnected; RFC 3339.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop: String,

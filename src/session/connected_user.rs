@@ -350,6 +350,7 @@ impl ConnectedUser {
             lang: options.lang.clone(),
             version: options.version.clone(),
             server: settings.info.server_name.clone(),
+            cluster: settings.info.topology.cluster.clone(),
             jwt: self.profile.shown_token().to_owned(),
             issuer_key,
             name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),

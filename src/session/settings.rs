@@ -112,8 +112,13 @@ impl Settings {
         info: ServerInfo,
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
-        let cluster = options.cluster_name();
-        let accounts = Accounts::compile_in(cluster, &options.accounts, options.system_account)?;
+        let without_port = options.cluster_name_without_port.as_deref();
+        let accounts = Accounts::compile_in(
+            options.cluster_name().or(without_port),
+            options.cluster.is_some(),
+            &options.accounts,
+            options.system_account,
+        )?;
         let new = |access: Access<'_>| Directory::new(&access, key);
         let others = options
             .other_accesses()

@@ -67,7 +67,13 @@ impl RoutePort {
 /// The cluster as clients see it before there is another server.
 pub(super) fn first_topology(options: &Options) -> Result<Topology, String> {
     let Some(cluster) = &options.cluster else {
-        return Ok(Topology::default());
+        return Ok(Topology {
+            cluster: options
+                .cluster_name_without_port
+                .clone()
+                .unwrap_or_default(),
+            ..Topology::default()
+        });
     };
     let generated = process::secrets()?.name();
     Ok(Topology {

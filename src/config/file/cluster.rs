@@ -31,7 +31,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "advertise" => cluster.advertise = advertise(reader, &part),
             "no_advertise" => cluster.no_advertise = part.switch(),
             "routes" => cluster.routes = routes(reader, &part),
-            "connect_retries" => cluster.connect_retries = number(reader, &part, COUNT),
+            "connect_retries" => cluster.connect_retries = connect_retries(reader, &part),
             "connect_backoff" => cluster.connect_backoff = part.switch(),
             "authorization" => authorization(reader, &part, &mut cluster),
             "permissions" => cluster.permissions = Some(import_and_export(reader, &part)),
@@ -102,8 +102,23 @@ fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     field.text() == "synced"
 }
 
+/// A negative number counts as 0.
+fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> u32 {
+    match is_negative(field) {
+        true => 0,
+        false => number(reader, field, COUNT),
+    }
+}
+
+fn is_negative(field: &Field<'_>) -> bool {
+    matches!(field.value(), Value::Integer(..0))
+}
+
 /// 0 means the default, and a negative number no pool.
 fn pool_size<'a>(reader: &mut Reader<'a>, field: &Field<'a>, default: u16) -> u16 {
+    if is_negative(field) {
+        return 0;
+    }
     match number::<i64>(reader, field, -1..=i64::from(POOL_SIZE_MAX)) {
         0 => default,
         size => u16::try_from(size).unwrap_or(0),

@@ -359,7 +359,9 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
 /// Everything else may change.
 pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
     let refuse = |what: &str| Err(format!("config reload not supported for Cluster{what}"));
+    let keeps_name = old.cluster_name_without_port == new.cluster_name_without_port;
     let (old, new) = match (&old.cluster, &new.cluster) {
+        (None, None) if !keeps_name => return refuse(" name"),
         (None, None) => return Ok(Vec::new()),
         (Some(old), Some(new)) => (old, new),
         _ => return refuse(": it cannot be turned on or off"),

@@ -76,7 +76,7 @@ impl ConnectedUser {
         let accounts = &context.settings.accounts;
         let has_streams = accounts
             .get(account)
-            .is_some_and(|account| account.jetstream.is_some());
+            .is_some_and(|account| account.jetstream.is_some() || account.imports_jetstream());
         if call.is_of_asset() || has_streams || context.settings.options.jetstream.is_none() {
             return false;
         }
