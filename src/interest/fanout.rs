@@ -68,6 +68,8 @@ pub struct Fanout {
     pub links: Vec<Slot>,
     /// Whether a link of this shard has plain subscriptions or members of a group behind it.
     pub has_links: bool,
+    /// The subject is hidden from a member of a queue group on this shard, or may be.
+    pub hides_from_members: bool,
     /// Ways into other accounts. Few subjects have any.
     pub hops: Option<Arc<[Hop]>>,
     pub(super) heads: Vec<u8>,

@@ -34,6 +34,8 @@ pub struct Usage {
     pub widest: usize,
     /// How many all remembered answers name.
     pub named: usize,
+    /// Patterns and queue groups that other servers have announced on the links of this shard.
+    pub remote: usize,
 }
 
 impl Interest {
@@ -60,6 +62,13 @@ impl Interest {
     /// How many subscriptions the clients of an account have.
     pub fn subscriptions_of(&self, account: AccountId) -> usize {
         self.by_account.get(account).copied().unwrap_or_default()
+    }
+
+    /// How many patterns and queue groups of an account other servers have announced on the links
+    /// of this shard.
+    pub fn remote_subscriptions_of(&self, account: AccountId) -> usize {
+        let count = self.remote.by_account.get(account);
+        count.copied().unwrap_or_default()
     }
 
     pub(super) fn count_subscribed(&mut self, account: AccountId) {
@@ -111,6 +120,7 @@ impl Interest {
         Usage {
             widest: self.cache.widest(),
             named: self.cache.named(),
+            remote: self.remote.announced,
             ..self.usage
         }
     }

@@ -14,6 +14,7 @@ use super::groups::{Group, GroupId};
 use super::patterns::Key;
 use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
 use crate::base::ids::{AccountId, Slot};
+use crate::base::key_map::KeyMap;
 use crate::base::key_table::KeyTable;
 use crate::base::keyed::Keyed;
 use crate::base::slab::Slab;
@@ -29,6 +30,10 @@ pub(super) struct Remote {
     pub(super) digest: Digest,
     /// How many patterns the layer of links has, with those of the digest.
     pub(super) patterns: usize,
+    /// How many patterns and queue groups the links of this shard have announced, in each account
+    /// and in all.
+    pub(super) by_account: KeyMap<AccountId, usize>,
+    pub(super) announced: usize,
 }
 
 /// The patterns and queue groups that one link has announced.
@@ -54,6 +59,22 @@ impl Remote {
             entries: Slab::new(),
             digest: Digest::new(hasher),
             patterns: 0,
+            by_account: KeyMap::new(),
+            announced: 0,
+        }
+    }
+
+    fn count_begun(&mut self, account: AccountId) {
+        self.announced += 1;
+        *self.by_account.get_or_default(account) += 1;
+    }
+
+    fn count_ended(&mut self, account: AccountId) {
+        self.announced -= 1;
+        let count = self.by_account.get_or_default(account);
+        *count -= 1;
+        if *count == 0 {
+            self.by_account.remove(account);
         }
     }
 
@@ -140,8 +161,14 @@ impl LinkInterest {
         };
         let was_listed = has(table, interest, id);
         match (was_listed, weight > 0) {
-            (false, true) => table.insert(hash(interest, id), id),
-            (true, false) => _ = table.remove(hash(interest, id), id),
+            (false, true) => {
+                table.insert(hash(interest, id), id);
+                interest.remote.count_begun(wish.account);
+            }
+            (true, false) => {
+                table.remove(hash(interest, id), id);
+                interest.remote.count_ended(wish.account);
+            }
             (false, false) | (true, true) => {}
         }
         if !wish.queue.is_empty() {
@@ -158,9 +185,16 @@ impl LinkInterest {
         interest: &mut Interest,
         announce: &mut impl FnMut(&Wants<'_>),
     ) -> bool {
+        let count = |interest: &mut Interest, pattern: PatternId| {
+            let account = interest.patterns[pattern].layer().account();
+            interest.remote.count_ended(account);
+        };
         if let Some(pattern) = self.plain.pop() {
+            count(interest, pattern);
             self.list(interest, pattern, false, announce);
         } else if let Some(group) = self.groups.pop() {
+            let pattern = interest.own.groups.get(group).pattern;
+            count(interest, pattern);
             self.weigh_group(interest, group, 0, announce);
         } else {
             return false;

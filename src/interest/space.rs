@@ -40,6 +40,8 @@ pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 pub(super) const LAYERS: usize = 3;
 const IMPORTERS: u8 = 1;
 const LINKS: u8 = 2;
+/// Has no patterns, and so is not among the [`LAYERS`].
+const PULLS: u8 = 3;
 
 impl Layer {
     pub const fn own(account: AccountId) -> Layer {
@@ -52,6 +54,17 @@ impl Layer {
 
     pub const fn links(account: AccountId) -> Layer {
         Layer(account.0 | (LINKS as u32) << ACCOUNT_BITS)
+    }
+
+    /// For announcements of the pulls that an account has sent through service imports. The router
+    /// keeps them itself.
+    pub const fn pulls(account: AccountId) -> Layer {
+        Layer(account.0 | (PULLS as u32) << ACCOUNT_BITS)
+    }
+
+    #[inline]
+    pub fn is_pulls(self) -> bool {
+        self.kind() == usize::from(PULLS)
     }
 
     #[inline]

@@ -228,8 +228,11 @@ impl Subscribers {
         let mut groups = std::mem::take(&mut fanout.groups);
         for group in &mut groups {
             if group.here as usize <= GROUP_MEMBERS_LISTED {
+                let all = group.here;
                 self.list_members(&mut fanout, group, subject);
+                fanout.hides_from_members |= group.here < all;
             } else {
+                fanout.hides_from_members |= self.hides_some();
                 fanout.unlisted = fanout.unlisted.saturating_add(group.here);
             }
             group.linked = sum(&group.links);

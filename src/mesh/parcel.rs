@@ -55,11 +55,12 @@ pub enum Item<'a> {
         weight: u32,
     },
     Messages(Carried<'a>),
-    /// Who publishes the next item, the response to a measured request.
+    /// Who publishes the next item, the response to a measured request. Or that the home of the
+    /// account does not respond to a request.
     Responder {
         account: AccountId,
         subject: &'a [u8],
-        /// As JSON.
+        /// The responder as JSON, or the headers of "no responders".
         info: &'a [u8],
     },
     Pause(ConnectionId, Pause),

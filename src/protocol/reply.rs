@@ -164,8 +164,18 @@ fn is_printable(character: char) -> bool {
 
 /// The headers of the answer to a request without responders, as since nats-server 2.12.
 pub fn no_responders_headers(subject: &[u8]) -> Vec<u8> {
-    [b"NATS/1.0 503\r\nNats-Subject: ", subject, b"\r\n\r\n"].concat()
+    [NO_RESPONDERS, subject, b"\r\n\r\n"].concat()
 }
+
+/// The subject in [`no_responders_headers`]. `None` for any other headers.
+#[inline]
+pub fn unanswered_subject(headers: &[u8]) -> Option<&[u8]> {
+    headers
+        .strip_prefix(NO_RESPONDERS)?
+        .strip_suffix(b"\r\n\r\n")
+}
+
+const NO_RESPONDERS: &[u8] = b"NATS/1.0 503\r\nNats-Subject: ";
 
 #[cfg(test)]
 mod tests {

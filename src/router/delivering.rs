@@ -16,7 +16,7 @@ use crate::base::ids::{ShardId, ShardSet, Slot};
 use crate::base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use crate::base::rng::Rng;
 use crate::interest::{
-    Answer, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
+    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
 };
 use crate::mesh::{Mesh, Routing};
 use crate::protocol::dialect::{Dialect, client};
@@ -30,6 +30,14 @@ pub struct Copy<'a> {
     /// The tail as a shared buffer, if it is in one. The run has one message then.
     pub shared: Option<&'a Bytes>,
     pub routing: Routing,
+}
+
+impl Copy<'_> {
+    /// Whether the messages have come from another server, and no link is among their recipients.
+    #[inline]
+    pub(super) fn is_routed(&self) -> bool {
+        self.routing.scope.audience() == Audience::ROUTED
+    }
 }
 
 /// The parts of a router that deliveries need, beside the answer.
@@ -78,6 +86,8 @@ pub(super) struct Scratch {
     picks: Vec<(ShardId, usize)>,
     /// The same for the links of this shard.
     pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The queue groups in which no member has taken a message of another server.
+    pub(super) unserved: Vec<usize>,
     /// The beginning of a line for a link.
     pub(super) link_head: Vec<u8>,
     /// A head that the answer does not hold.
@@ -377,6 +387,8 @@ impl<W: Watch> Delivering<'_, W> {
             } else if let Some(shard) = pick_shard(group, self.rng) {
                 shards.insert(shard);
                 self.scratch.picks.push((shard, index));
+            } else if copy.is_routed() {
+                self.scratch.unserved.push(index);
             } else {
                 self.counters.refused_by_group += 1;
             }

@@ -4,26 +4,35 @@
 //! - A link gets one line for a message, with the names of all queue groups that were picked behind
 //!   it. The other server gives every line to its plain subscriptions, so a second line would be a
 //!   second copy.
-//! - A message of another server goes to no link. The exception is a message for a queue group that
-//!   has no member left here: it goes on to a server with members. A Trunkline is told that it is
-//!   for the group only ([`Groups::repeats_first`]). A nats-server cannot be told, so it is left
+//! - A message of another server goes to no link. The exception is a message for a queue group in
+//!   which no member here takes it: it goes on to a server with members. A Trunkline is told that
+//!   it is for the group only ([`Groups::repetitions`]). A nats-server cannot be told, so it is left
 //!   out if it is known to want the subject for plain subscriptions, too.
+//! - No message circles. Trunklines count its hops over all servers, up to [`QUEUE_HOPS_MAX`]. A
+//!   nats-server does not pass the count on. So it gets a message only from a server that is about
+//!   to take its interest back, and not from one whose members are denied the subject.
 //! - A link that is full loses messages, which are counted. It is not closed for them.
 
 use super::delivering::{Copy, Delivering, delivering};
 use super::outbox::Delivered;
-use super::watch::{Onward, Unwatched, Watch};
+use super::watch::{Onward, Shown, Unwatched, Watch};
 use super::{Publisher, Router};
 use crate::base::budget::{Budget, price};
 use crate::base::ids::Slot;
+use crate::base::limits::QUEUE_HOPS_MAX;
 use crate::interest::{Answer, Fanout, GroupFanout, Known, Memo, Recipients, Scope};
 use crate::mesh::{Carried, Routing};
 use crate::protocol::message::{Message, Run};
-use crate::protocol::route::{Groups, LINE_BYTES_MAX, writer};
+use crate::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
 use bytes::Bytes;
 
 /// [`Routing::hops`] of a message whose first copy has been to all links with plain subscriptions.
 const HANDED_ON: u8 = 2;
+/// The hops that count for each server that hands a message on. It uses them for its own shards,
+/// before it considers the members on other servers too.
+pub(super) const HOPS_PER_SERVER: u8 = 4;
+/// [`Routing::hops`] from which on a message goes to no nats-server.
+const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
 /// The marker and the blanks of a line with queue groups, beside their names.
 const GROUPS_FRAME_BYTES: usize = 2;
 
@@ -71,7 +80,7 @@ impl Router {
             publisher: publisher.sender,
             plain,
             echo: true,
-            hops: u8::from(!plain),
+            hops: if plain { 0 } else { hops_before(groups) },
         };
         let copy = Copy {
             run,
@@ -82,7 +91,7 @@ impl Router {
         for name in groups.names() {
             budget.charge(price::PICK);
             match subscribers.index_of_group_in(answer, name) {
-                Some(index) => named.push(index),
+                Some(index) => named.push((index, name)),
                 None => gone.push(name),
             }
         }
@@ -90,7 +99,7 @@ impl Router {
         named.dedup();
         let mut delivering = delivering!(self, tallies, subscribers, None, &mut watch);
         let deliver = |delivering: &mut Delivering<'_, _>, copy: &Copy<'_>, answer: &Answer| {
-            let named = named.iter().copied();
+            let named = named.iter().map(|(index, _)| *index);
             if plain {
                 return delivering.deliver_with_groups(copy, answer, |_| named);
             }
@@ -105,37 +114,75 @@ impl Router {
             delivering.route_by(&copy, answer, budget, Fanout::price, deliver);
         routed.is_response = plain && answer.hops().is_some();
         watch.conclude(&self.interest, subject);
-        if !gone.is_empty() && watch.delivers() {
+        while let Some(unserved) = self.scratch.unserved.pop() {
+            let place = named.binary_search_by_key(&unserved, |(index, _)| *index);
+            gone.extend(place.map(|place| named[place].1));
+        }
+        if !gone.is_empty() {
             gone.sort_unstable();
             gone.dedup();
-            self.hand_to_other_servers(copy, &gone);
+            self.hand_to_other_servers(copy, &gone, &watch);
         } else if !routed.is_response {
             self.counters.dropped_interest_gone += (routed.count - reached) as u64;
         }
         routed
     }
 
-    /// Gives a message to other servers, for queue groups whose last member here has just left.
-    ///
-    /// It cannot circle: this server takes its interest back, and each server that sends it on has
-    /// done the same.
+    /// Gives a message of another server to members anywhere in the cluster. In these queue groups
+    /// no member here has taken it: each has left, has had its last delivery, is about to be
+    /// closed, or is denied the subject.
     #[cold]
-    pub(super) fn hand_to_other_servers(&mut self, copy: Copy<'_>, names: &[&[u8]]) {
-        let routing = Routing {
-            scope: Scope::published(copy.routing.scope.account()),
-            plain: false,
-            hops: HANDED_ON,
-            ..copy.routing
-        };
-        let (copy, mut memo) = (Copy { routing, ..copy }, Memo::default());
-        let subject = copy.run.first.subject;
-        if let Some(known) = self.interest.answer(routing.scope, subject, &mut memo) {
-            let mut watch = Unwatched;
-            let mut delivering =
-                delivering!(self, known.tallies, known.subscribers, None, &mut watch);
-            delivering.deliver_picks(&copy, known.answer, names.iter().copied(), false);
+    pub(super) fn hand_to_other_servers(
+        &mut self,
+        copy: Copy<'_>,
+        names: &[&[u8]],
+        watch: &impl Watch,
+    ) {
+        if !watch.delivers() {
+            return;
+        }
+        if copy.routing.hops > QUEUE_HOPS_MAX {
+            self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+            return;
+        }
+        match watch.shown() {
+            Some(shown) => self.pick_in_cluster(copy, names, Shown(shown)),
+            None => self.pick_in_cluster(copy, names, Unwatched),
         }
     }
+
+    fn pick_in_cluster(&mut self, copy: Copy<'_>, names: &[&[u8]], mut watch: impl Watch) {
+        let scope = Scope::published(copy.routing.scope.account());
+        let subject = copy.run.first.subject;
+        let Some(known) = self.interest.answer(scope, subject, &mut Memo::default()) else {
+            return;
+        };
+        let hops_min = match known.answer.recipients() {
+            Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
+            _ => HANDED_ON,
+        };
+        let routing = Routing {
+            scope,
+            plain: false,
+            hops: copy.routing.hops.max(hops_min),
+            ..copy.routing
+        };
+        let copy = Copy { routing, ..copy };
+        known.budget.charge(names.len() * price::PICK);
+        let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
+        delivering.deliver_picks(&copy, known.answer, names.iter().copied(), false);
+    }
+}
+
+/// [`Routing::hops`] of a message that other servers have handed on.
+fn hops_before(groups: Groups<'_>) -> u8 {
+    let servers = u8::try_from(groups.repetitions()).unwrap_or(u8::MAX);
+    servers.clamp(1, QUEUE_HOPS_MAX / HOPS_PER_SERVER + 1) * HOPS_PER_SERVER
+}
+
+/// How often the name of the first group is repeated for a Trunkline ([`Groups::repetitions`]).
+fn repetitions(hops: u8) -> usize {
+    usize::from(hops / HOPS_PER_SERVER) + 1
 }
 
 impl<W: Watch> Delivering<'_, W> {
@@ -176,8 +223,10 @@ impl<W: Watch> Delivering<'_, W> {
             };
             let group = &fanout.groups[index];
             let number = self.rng.below(group.served_here().max(1));
-            if !self.pick_here(copy, fanout, index, number) {
-                self.hand_on(copy, fanout, group, 0);
+            let is_served =
+                self.pick_here(copy, fanout, index, number) || self.hand_on(copy, fanout, group, 0);
+            if !is_served && copy.is_routed() {
+                self.scratch.unserved.push(index);
             }
         }
         self.deliver_to_links(copy, fanout, plain)
@@ -227,11 +276,11 @@ impl<W: Watch> Delivering<'_, W> {
             .split_at(group.links.iter().take_while(is_passed).count());
         let message = &copy.run.first;
         let takes = |slot: &Slot| {
-            let has_copy = copy.routing.hops >= HANDED_ON && fanout.links.contains(slot);
-            let link = self
-                .links
-                .get(*slot)
-                .filter(|link| link.is_trunkline || !has_copy);
+            let hops = copy.routing.hops;
+            let has_copy = hops >= HANDED_ON && fanout.links.contains(slot);
+            let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
+            let link = self.links.get(*slot);
+            let link = link.filter(|link| link.is_trunkline || suits_nats_server);
             link.is_some_and(|link| {
                 self.outboxes.pending(*slot) + message.tail.len() <= link.terms.pending_max
                     && link.terms.exports(message.subject, &group.name)
@@ -285,7 +334,18 @@ impl<W: Watch> Delivering<'_, W> {
         };
         let (mut tail, rewritten);
         match self.watch.reach_link(link, first.headers()) {
-            Onward::Unchanged => {}
+            Onward::Unchanged => {
+                let shown = self.watch.shown();
+                let reply = shown.and_then(|shown| delivery::join_reply(first.reply(), shown));
+                if let Some(reply) = reply {
+                    tail = Vec::new();
+                    let (subject, headers, body) =
+                        (first.subject, first.headers(), first.payload());
+                    rewritten =
+                        Run::of_one(Message::write(subject, &reply, headers, body, &mut tail));
+                    (copy.run, copy.shared) = (&rewritten, None);
+                }
+            }
             Onward::With(headers) => {
                 tail = Vec::new();
                 let (subject, reply, payload) = (first.subject, first.reply(), first.payload());
@@ -303,6 +363,14 @@ impl<W: Watch> Delivering<'_, W> {
         // The other server would close the link for a longer line.
         let mut room = LINE_BYTES_MAX.checked_sub(head.len() + message.line_len as usize);
         room = room.filter(|_| writer::are_words([account, message.subject, message.reply()]));
+        let mut repeated = None;
+        if has_groups && link.is_trunkline && copy.routing.hops >= HANDED_ON {
+            // The count of hops must arrive whole.
+            let times = repetitions(copy.routing.hops);
+            repeated = names.clone().next().map(|name| (name, times));
+            let bytes = repeated.map_or(0, |(name, _)| (name.len() + 1) * (times + 1));
+            room = room.filter(|room| *room >= bytes + GROUPS_FRAME_BYTES);
+        }
         let has_headers_too_many = message.header_len.is_some() && !link.has_headers;
         let each = head.len() + message.tail.len();
         let free = link
@@ -319,8 +387,8 @@ impl<W: Watch> Delivering<'_, W> {
         let size = message.size();
         let delivered = if has_groups || has_headers_too_many {
             room = room.and_then(|room| room.checked_sub(GROUPS_FRAME_BYTES));
-            let is_handed_on = link.is_trunkline && copy.routing.hops >= HANDED_ON;
-            let first_again = names.clone().take(usize::from(is_handed_on));
+            let (name, times) = repeated.unwrap_or_default();
+            let first_again = std::iter::repeat_n(name, times);
             let fitting = first_again.chain(names).filter(|name| {
                 room = room.and_then(|room| room.checked_sub(name.len() + 1));
                 self.counters.refused_by_group += u64::from(room.is_none());

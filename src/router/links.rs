@@ -6,6 +6,8 @@
 //!   So a request never overtakes the subscription for its reply.
 //! - Interest that ends on another shard is taken back only after the drain. A connection that
 //!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
+//! - A line of interest is written only if it changes what the other server knows. While a link
+//!   gets the list of all subscriptions, a line may come twice.
 
 use super::{Outboxes, Router, Traffic};
 use crate::account::Accounts;
@@ -15,12 +17,15 @@ use crate::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
 use crate::base::key_map::KeyMap;
 use crate::cluster::Share;
 use crate::interest::{Cursor, Entry, Ledger, LinkInterest, RemoteWish, TooMuch, Wants};
+use crate::model::SubjectRules;
 use crate::protocol::route::{LINE_BYTES_MAX, writer};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Ends of interest that may wait for the end of a drain. Further ones push the oldest out.
+/// Ends of interest that may wait for the end of a drain. Further ones push others out.
 const FADING_MAX: usize = 4096;
+/// For a weight that the links were told: it differs from any other.
+const UNKNOWN: u32 = u32::MAX;
 /// The verb, the blanks, the weight and the end of a line of interest.
 const INTEREST_FRAME_BYTES: usize = 20;
 /// Each server answers these requests to the system account itself.
@@ -35,9 +40,15 @@ const LOCAL_ONLY: [&[u8]; 3] = [
 pub struct Links {
     /// In the order of their slots.
     all: Vec<OpenLink>,
-    /// Changes of this shard's subscriptions that the links have not been told.
-    noted: Vec<Change>,
-    fading: VecDeque<Change>,
+    /// Changes of this shard's subscriptions that the links have not been told, and whether none of
+    /// these subscriptions is left.
+    noted: Vec<(Change, bool)>,
+    /// Interest that has ended on another shard, with the weight that the links were told last.
+    fading: BTreeMap<Change, u32>,
+    /// The links that have got a part of the list of all subscriptions.
+    listing: BTreeSet<Slot>,
+    /// A list may have told a link something else than `fading` says.
+    has_listed: bool,
     /// Since the start. Accounts without any are not here.
     pub(super) traffic: KeyMap<AccountId, LinkTraffic>,
 }
@@ -80,12 +91,11 @@ pub struct LinkTerms {
 }
 
 /// Subscriptions of one shard that have begun or ended.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     account: AccountId,
     pattern: Box<[u8]>,
     queue: Box<[u8]>,
-    has_ended: bool,
 }
 
 impl Links {
@@ -111,6 +121,7 @@ impl Links {
     /// The link gets nothing more. What it has announced still has to end.
     pub fn remove(&mut self, slot: Slot) {
         self.all.retain(|link| link.id.slot != slot);
+        self.listing.remove(&slot);
     }
 
     pub fn traffic_of(&self, account: AccountId) -> LinkTraffic {
@@ -132,9 +143,19 @@ impl Links {
     /// Notes what this shard announces to the other shards.
     #[inline]
     pub(super) fn note(&mut self, wants: &Wants<'_>) {
-        if self.are_concerned_by(wants) {
-            self.noted.push(Change::of(wants));
+        // That there are many plain subscriptions concerns the shards only.
+        if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
+            self.noted.push((Change::of(wants), wants.weight == 0));
         }
+    }
+
+    /// What the links were told of interest whose end waits. It waits no longer.
+    fn take_fading(&mut self, change: &Change) -> Option<u32> {
+        if self.fading.is_empty() {
+            self.has_listed = !self.listing.is_empty();
+        }
+        let told = self.fading.remove(change)?;
+        Some(if self.has_listed { UNKNOWN } else { told })
     }
 
     #[inline]
@@ -183,13 +204,14 @@ impl Linking<'_> {
         wanted.is_empty()
     }
 
-    /// Tells a link of the next pattern of this server. Takes it back if only the permissions
-    /// `before` have imported it. Returns `false` at the end.
+    /// Tells a link of the next pattern of this server, unless `is_skipped`. Takes it back if only
+    /// the permissions `before` have imported it. Returns `false` at the end.
     pub fn tell_next(
         &mut self,
         slot: Slot,
         cursor: &mut Cursor,
         before: Option<&LinkTerms>,
+        mut is_skipped: impl FnMut(Entry<'_>) -> bool,
     ) -> bool {
         let Router {
             interest,
@@ -204,60 +226,89 @@ impl Linking<'_> {
         let has_more = Ledger(interest).step(cursor, |entry, weight| {
             steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
             if link.terms.imports(entry.pattern) {
-                link.tell(entry, weight, interest.accounts(), outboxes);
+                if !is_skipped(entry) {
+                    link.tell(entry, weight, interest.accounts(), outboxes);
+                }
             } else if before.is_some_and(|before| before.imports(entry.pattern)) {
                 link.tell(entry, 0, interest.accounts(), outboxes);
             }
         });
         interest.budget.charge(steps);
+        links.has_listed = true;
+        match has_more {
+            true => links.listing.insert(slot),
+            false => links.listing.remove(&slot),
+        };
         has_more
     }
 
-    /// Takes back the oldest interest that has ended on another shard, unless it has begun again.
+    /// Takes back some interest that has ended on another shard.
     pub fn take_back_one(&mut self) {
-        if let Some(change) = self.0.links.fading.pop_front() {
-            self.tell_change(&change);
+        if let Some((change, _)) = self.0.links.fading.pop_first() {
+            let weight = self.weight_of(change.entry());
+            self.tell_all(change.entry(), weight);
         }
     }
 
     /// Tells the links of the changes that [`Links::note`] has noted.
     #[inline]
     pub(super) fn tell_noted(&mut self) {
-        while let Some(change) = self.0.links.noted.pop() {
-            self.tell_change(&change);
+        while let Some((change, has_ended)) = self.0.links.noted.pop() {
+            self.tell_own(&change, has_ended);
         }
     }
 
-    /// Tells the links what another shard has announced.
+    #[inline(never)]
+    fn tell_own(&mut self, change: &Change, has_ended: bool) {
+        let entry = change.entry();
+        let holders = Ledger(&self.0.interest).weight(entry);
+        self.0.charge(price::SUBSCRIPTION);
+        let weight = on_link(entry, holders);
+        let is_news = match self.0.links.take_fading(change) {
+            Some(told) => told != weight,
+            // Of plain subscriptions, only the first and the last one are news.
+            None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
+        };
+        if is_news {
+            self.tell_all(entry, weight);
+        }
+    }
+
+    /// The weight of the server, before it notes an announcement of another shard. `None` if that
+    /// concerns no link.
     #[inline]
-    pub(super) fn tell_of_peer(&mut self, wants: &Wants<'_>) {
-        if !self.0.links.are_concerned_by(wants) {
+    pub(super) fn weight_before(&mut self, wants: &Wants<'_>) -> Option<u32> {
+        let entry = Entry {
+            account: wants.layer.account(),
+            pattern: wants.pattern,
+            queue: wants.queue,
+        };
+        let is_concerned = self.0.links.are_concerned_by(wants);
+        is_concerned.then(|| self.weight_of(entry))
+    }
+
+    /// Tells the links what another shard has announced. `before` is [`Linking::weight_before`].
+    #[inline(never)]
+    pub(super) fn tell_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
+        let change = Change::of(wants);
+        let weight = self.weight_of(change.entry());
+        let told = self.0.links.take_fading(&change).unwrap_or(before);
+        if told == weight {
             return;
         }
-        let change = Change::of(wants);
-        if !change.has_ended {
-            return self.tell_change(&change);
+        if wants.weight > 0 {
+            return self.tell_all(change.entry(), weight);
         }
         if self.0.links.fading.len() >= FADING_MAX {
             self.take_back_one();
         }
-        self.0.links.fading.push_back(change);
+        self.0.links.fading.insert(change, told);
     }
 
     #[inline(never)]
-    fn tell_change(&mut self, change: &Change) {
-        let entry = Entry {
-            account: change.account,
-            pattern: &change.pattern,
-            queue: &change.queue,
-        };
-        let weight = Ledger(&self.0.interest).weight(entry);
-        self.0.charge(price::SUBSCRIPTION);
-        // Of plain subscriptions, only the first and the last one are news.
-        let is_news = weight == u32::from(!change.has_ended);
-        if is_news || !entry.queue.is_empty() {
-            self.tell_all(entry, weight);
-        }
+    fn weight_of(&mut self, entry: Entry<'_>) -> u32 {
+        self.0.charge(price::SUBSCRIPTION / 2);
+        on_link(entry, Ledger(&self.0.interest).weight(entry))
     }
 
     /// Writes one line of interest to each link that has the account.
@@ -334,6 +385,11 @@ impl LinkTerms {
         permissions.is_none_or(|permissions| permissions.may_publish(pattern))
     }
 
+    /// The subjects that other servers may get. `None` for all.
+    pub fn export(&self) -> Option<&SubjectRules> {
+        Some(&self.permissions.as_ref()?.written().subscribe)
+    }
+
     /// Whether other servers may get the messages of a pattern or a subject.
     #[inline]
     pub fn exports(&self, pattern: &[u8], queue: &[u8]) -> bool {
@@ -348,7 +404,22 @@ impl Change {
             account: wants.layer.account(),
             pattern: wants.pattern.into(),
             queue: wants.queue.into(),
-            has_ended: wants.weight == 0,
         }
+    }
+
+    fn entry(&self) -> Entry<'_> {
+        Entry {
+            account: self.account,
+            pattern: &self.pattern,
+            queue: &self.queue,
+        }
+    }
+}
+
+/// A [`Ledger::weight`] as links are told it: any number of plain subscriptions is 1.
+fn on_link(entry: Entry<'_>, weight: u32) -> u32 {
+    match entry.queue {
+        b"" => weight.min(1),
+        _ => weight,
     }
 }

@@ -11,6 +11,7 @@
 //! | `sharing` | runs of messages for a queue group |
 //! | `links`, `forwarding` | interest and messages between this server and others |
 //! | `outbox`, `batch` | bytes for each connection |
+//! | `receivers` | whether a message of JetStream would reach anybody |
 //! | `budget` | what routing may cost |
 //! | `observed`, `watch` | deliveries that the log, clients or traces observe |
 //!
@@ -35,6 +36,7 @@ mod moving;
 mod observed;
 mod outbox;
 mod publishing;
+mod receivers;
 mod receiving;
 mod sharing;
 mod watch;
@@ -52,9 +54,10 @@ use crate::interest::{
     Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
 };
 use crate::mesh::Mesh;
-use crate::subject::{Pattern, PatternSet, has_white_space};
+use crate::subject::{Pattern, PatternSet};
 use delivering::Scratch;
 use observed::Observed;
+use receivers::Pulls;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -65,6 +68,7 @@ pub use links::{LinkTerms, LinkTraffic, Linking, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};
+pub use receivers::{OtherResponders, PULL_MARK};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 
 /// Routing for one shard.
@@ -81,6 +85,7 @@ pub struct Router {
     /// `None` unless deliveries are logged, or a client may answer what it gets.
     observed: Option<Observed>,
     scratch: Scratch,
+    pulls: Pulls,
     /// How many messages at the end of the last run were not published, because the budget was
     /// spent.
     held_back: usize,
@@ -140,6 +145,7 @@ impl Router {
             spent: Vec::new(),
             observed: Observed::traces(trace),
             scratch: Scratch::default(),
+            pulls: Pulls::new(),
             held_back: 0,
         }
     }
@@ -215,7 +221,15 @@ impl Router {
     /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
     /// `services`, which may await responses for it.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
-        self.change(|interest, mut announce| interest.unsubscribe(id, &mut announce));
+        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        self.interest.unsubscribe(id, &mut |wants| {
+            mesh.announce(wants);
+            // That fewer plain subscriptions are left concerns the shards only.
+            if wants.weight == 0 || !wants.queue.is_empty() {
+                links.note(wants);
+            }
+        });
+        Linking(self).tell_noted();
     }
 
     /// Lets a subscription end with its `max`-th delivery. It has had fewer.
@@ -281,12 +295,6 @@ impl Router {
         self.interest.hide(slot, hidden);
     }
 
-    /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
-    pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        let is_plain = !has_white_space(subject);
-        is_plain && self.is_heard(Scope::published(account), subject, &mut Memo::default())
-    }
-
     /// Whether messages of a subject have a recipient.
     pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
         let answer = self.interest.answer(scope, subject, memo);
@@ -348,15 +356,22 @@ impl Router {
         queue: &[u8],
         weight: u32,
     ) {
-        let checked = Pattern::new(pattern).expect("shards announce patterns they have checked");
-        self.interest
-            .peer_wants(peer, layer, checked, queue, weight);
-        Linking(self).tell_of_peer(&Wants {
+        let wants = Wants {
             layer,
             pattern,
             queue,
             weight,
-        });
+        };
+        if layer.is_pulls() {
+            return self.note_pull(&wants);
+        }
+        let checked = Pattern::new(pattern).expect("shards announce patterns they have checked");
+        let before = Linking(self).weight_before(&wants);
+        self.interest
+            .peer_wants(peer, layer, checked, queue, weight);
+        if let Some(before) = before {
+            Linking(self).tell_of_peer(&wants, before);
+        }
     }
 
     /// The plain subscription of a connection that gets messages of `subject` in its account.

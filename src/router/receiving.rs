@@ -6,7 +6,6 @@ use super::delivering::{Copy, Delivering, delivering};
 use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
 use crate::base::budget::price;
-use crate::interest::Audience;
 use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
 use crate::mesh::{Carried, Routing};
 
@@ -117,17 +116,17 @@ impl Router {
         }
         if !gone.is_empty() {
             let run = &carried.run.beginning(count);
-            self.miss_groups(Copy { run, ..copy }, &gone);
+            self.miss_groups(Copy { run, ..copy }, &gone, &watch);
         }
         watch.conclude(&self.interest, subject);
         Some(Received { count, is_response })
     }
 
-    /// No shard has a member of these groups any more.
+    /// No shard has a member of these groups that takes the messages.
     #[cold]
-    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]]) {
-        if copy.routing.scope.audience() == Audience::ROUTED {
-            self.hand_to_other_servers(copy, names);
+    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
+        if copy.is_routed() {
+            self.hand_to_other_servers(copy, names, watch);
         } else {
             self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
         }
@@ -153,7 +152,8 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     /// Delivers to members of a queue group that another shard has picked here. If the group has no
-    /// member left here, hands the messages on. Returns `false` if there is no such group.
+    /// member left here, hands the messages on. Returns `false` if there is no such group, or if
+    /// other servers are to get the message.
     fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
         let Recipients::Many(fanout) = answer.recipients() else {
             return false;
@@ -161,11 +161,10 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(group) = self.subscribers.group_named(fanout, name) else {
             return false;
         };
-        if group.here > 0 {
-            self.share_out(copy, fanout, group, group.here);
-        } else {
-            self.hand_on(copy, fanout, group, 0);
-        }
-        true
+        let is_served = match group.here {
+            0 => self.hand_on(copy, fanout, group, 0),
+            here => self.share_out(copy, fanout, group, here) > 0,
+        };
+        is_served || !copy.is_routed()
     }
 }

@@ -8,6 +8,7 @@
 //! connection may have several members.
 
 use super::delivering::{Copy, Delivering, pick_shard};
+use super::forwarding::HOPS_PER_SERVER;
 use super::watch::Watch;
 use crate::base::ids::ShardId;
 use crate::base::limits::QUEUE_HOPS_MAX;
@@ -179,6 +180,9 @@ impl<W: Watch> Delivering<'_, W> {
 
     /// No member of this shard takes the messages: gives them to another shard that has members.
     /// Returns whether there is one. `number` is that of the member that was drawn.
+    ///
+    /// Without one, a message of another server is not lost yet: the caller gives it to
+    /// [`Router::hand_to_other_servers`](super::Router::hand_to_other_servers).
     pub(super) fn hand_on(
         &mut self,
         copy: &Copy<'_>,
@@ -199,12 +203,15 @@ impl<W: Watch> Delivering<'_, W> {
             return true;
         }
         // This shard knows all members that were in the group before the message was published.
-        let next = next.filter(|_| copy.routing.hops <= QUEUE_HOPS_MAX);
+        let hops = copy.routing.hops;
+        let has_tried_enough = copy.is_routed() && hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1;
+        let next = next.filter(|_| hops <= QUEUE_HOPS_MAX && !has_tried_enough);
         match next {
             Some(shard) => {
                 self.counters.handed_on += count;
                 self.send_pick(copy, copy.run, group, shard);
             }
+            None if copy.is_routed() => {}
             None => self.counters.dropped_group_gone += count,
         }
         next.is_some()

@@ -19,6 +19,9 @@ pub(super) struct ImportPath<'a> {
     pub(super) is_routed: bool,
     /// It is a response, or a stream says it. So no permission was checked for its subject.
     pub(super) is_answer: bool,
+    /// The ways that it takes from its present account: through imports that lead to a subscriber,
+    /// and one for all subscribers in the account.
+    pub(super) responders: usize,
     /// The subject that subscribers see, if it is not the one by which the message is routed.
     pub(super) shown: Option<&'a [u8]>,
     pub(super) describe: Describe<'a>,
@@ -57,6 +60,7 @@ impl<'a> ImportPath<'a> {
             echo,
             is_routed: false,
             is_answer: false,
+            responders: 0,
             shown: None,
             describe,
             passed: Vec::new(),

@@ -14,6 +14,7 @@
 //! | `responses` | one response back to the account of its requester |
 //! | `import_path` | the accounts that a message has come through |
 //! | `replies` | the responses that a shard awaits |
+//! | `refusals` | "no responders" for requests to JetStream |
 //! | `latency` | measurements of services |
 //! | `remote_latency`, `recent` | measurements whose responder is on another server |
 //! | `server_quota` | how much accounts may ask the server's own services |
@@ -39,6 +40,7 @@
 mod import_path;
 mod latency;
 mod recent;
+mod refusals;
 mod remote_latency;
 mod replies;
 mod requests;
@@ -66,6 +68,8 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use import_path::ImportPath;
 use latency::{Failure, Measured, Outcome};
+use recent::Recent;
+use refusals::Refusals;
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{Awaited, Replies};
@@ -80,6 +84,7 @@ pub struct Services {
     pub counters: ServiceCounters,
     /// The responses that requests of this shard await.
     replies: Replies,
+    refusals: Recent<Refusals>,
     remote: RemoteLatency,
     server_quota: ServerQuota,
     /// The accounts in which the other shards know that responses of this shard go to it.
@@ -107,6 +112,7 @@ impl Services {
         Services {
             counters: ServiceCounters::default(),
             replies: Replies::new(secrets.child()),
+            refusals: Recent::new(),
             remote: RemoteLatency::new(),
             server_quota: ServerQuota::new(),
             announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),
@@ -292,6 +298,7 @@ impl Services {
         for key in awaited {
             self.forget_if_unwanted(router, key);
         }
+        self.end_pulls(router);
     }
 
     /// Stops awaiting the responses whose time is over, as many as the budget allows.
@@ -301,6 +308,15 @@ impl Services {
         {
             router.charge(price::LOOK_UP);
             self.report_failure(router, &awaited, Failure::Timeout);
+            self.end_pulls(router);
+        }
+    }
+
+    /// Tells all shards of the pulls whose responses are awaited no more.
+    #[inline]
+    fn end_pulls(&mut self, router: &mut Router) {
+        while let Some((subject, importer)) = self.replies.next_ended_pull() {
+            router.end_pull(&subject, importer);
         }
     }
 
@@ -333,6 +349,7 @@ impl Services {
         self.nested += 1;
         let reached = self.deliver_and_cross(router, scope, message, shared, import_path);
         self.nested -= 1;
+        self.end_pulls(router);
         reached
     }
 
@@ -377,7 +394,14 @@ impl Services {
             (None, Some(shown)) => router.publish_here(publisher, *message, shared, Shown(shown)),
             (None, None) => router.publish_here(publisher, *message, shared, Unwatched),
         };
+        let imports = match hops.len() {
+            // If the only import leads to no subscriber, nothing is awaited.
+            ..=1 => 1,
+            _ => router.heard_imports(account, &hops),
+        };
+        let responders = usize::from(reached) + imports;
         for hop in &hops {
+            import_path.responders = responders;
             if !self.may_cross(router, message) {
                 break;
             }

@@ -1,4 +1,4 @@
-//! What a shard remembers of measured requests while it waits for another server. *Off the hot
+//! What a shard remembers of requests while it waits for news that may never come. *Off the hot
 //! path.*
 //!
 //! Invariant: there are two generations of at most [`GENERATION_BYTES_MAX`] and one entry. When the

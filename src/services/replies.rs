@@ -12,6 +12,7 @@
 //!   together. At a limit no new response is awaited; the entries that are there stay.
 
 use super::latency::Measured;
+use super::refusals::Asked;
 use crate::account::ExportId;
 use crate::base::clock::Now;
 use crate::base::ids::AccountId;
@@ -24,6 +25,7 @@ use crate::base::limits::{
 use crate::base::secrets::Secrets;
 use crate::base::slab::Slab;
 use crate::model::ResponseKind;
+use crate::router::PULL_MARK;
 use crate::subject::{Pattern, matches};
 use std::hash::BuildHasher;
 use std::time::Duration;
@@ -63,6 +65,8 @@ pub(super) struct Replies {
     bytes_of: Vec<usize>,
     /// Bytes of all entries.
     bytes: usize,
+    /// The subjects and importing accounts of removed pulls, until the shards are told.
+    ended_pulls: Vec<(Vec<u8>, AccountId)>,
 }
 
 /// A response that is awaited.
@@ -79,6 +83,10 @@ pub(super) struct Awaited {
     pub(super) threshold: Duration,
     /// The measurement, if there is one.
     pub(super) measured: Option<Box<Measured>>,
+    /// The request asks a consumer for messages. All shards know whom it is for.
+    pub(super) is_pull: bool,
+    /// For a request to JetStream, which a home may refuse.
+    pub(super) asked: Option<Box<Asked>>,
 }
 
 impl Awaited {
@@ -128,6 +136,7 @@ impl Replies {
             max: RESPONSES_AWAITED_MAX,
             bytes_of: Vec::new(),
             bytes: 0,
+            ended_pulls: Vec::new(),
         }
     }
 
@@ -200,6 +209,9 @@ impl Replies {
         let entry = &self.entries[key];
         write_number(u64::from(key), TOKEN_LEN, &mut subject);
         write_number(entry.tag, TAG_LEN, &mut subject);
+        if entry.awaited.is_pull {
+            subject.push(PULL_MARK);
+        }
         if entry.awaited.measured.is_some() {
             subject.extend_from_slice(&self.measured_suffix);
         }
@@ -212,6 +224,7 @@ impl Replies {
         let digits = digits
             .strip_suffix(&*self.measured_suffix)
             .unwrap_or(digits);
+        let digits = digits.strip_suffix(&[PULL_MARK]).unwrap_or(digits);
         let (slot, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
         let key = u32::try_from(read_number(slot)?).ok()?;
         let tag = read_number(
@@ -238,7 +251,11 @@ impl Replies {
     }
 
     pub(super) fn remove(&mut self, key: u32) -> Option<Awaited> {
-        self.entries.get(key)?;
+        let awaited = self.get(key)?;
+        if awaited.is_pull {
+            let ended = (self.subject(key), awaited.importer);
+            self.ended_pulls.push(ended);
+        }
         self.unlink(key);
         let Entry {
             awaited,
@@ -273,6 +290,23 @@ impl Replies {
     pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<Awaited> {
         let key = self.find(account, subject)?;
         self.remove(key)
+    }
+
+    /// The subject and the importing account of a pull that has been removed.
+    pub(super) fn next_ended_pull(&mut self) -> Option<(Vec<u8>, AccountId)> {
+        self.ended_pulls.pop()
+    }
+
+    /// The account and the reply subject that the responses of an entry go to. In a chain of
+    /// imports, skips the entries that other shards do not know.
+    pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
+        let mut home = self.entries[key].awaited.home();
+        while let Some(earlier) = self.find(home.0, home.1).and_then(|key| self.get(key))
+            && !earlier.is_pull
+        {
+            home = earlier.home();
+        }
+        home
     }
 
     /// When the next entry expires.
@@ -375,7 +409,9 @@ impl Replies {
 
 fn weight(awaited: &Awaited) -> usize {
     let measured = awaited.measured.as_deref().map_or(0, Measured::bytes);
-    RESPONSE_BYTES + awaited.reply.len() + measured
+    let asked = awaited.asked.as_ref();
+    let asked = asked.map_or(0, |asked| size_of::<Asked>() + asked.subject.len());
+    RESPONSE_BYTES + awaited.reply.len() + measured + asked
 }
 
 /// Whether messages to a subject are responses that some shard measures.

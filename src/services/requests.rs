@@ -2,6 +2,7 @@
 
 use super::import_path::ImportPath;
 use super::latency::{self, Failure, Outcome};
+use super::refusals::Asked;
 use super::replies::Awaited;
 use super::{Services, narrow};
 use crate::account::ServiceImport;
@@ -30,23 +31,25 @@ const EVENTS_WITHIN: Duration = Duration::from_secs(10);
 /// The description of a requester up to this length is in the price of each request.
 const USUAL_REQUESTER_BYTES: usize = 1024;
 
+const PULL_CALL: &[u8] = b"CONSUMER.MSG.NEXT.";
+
 /// The beginning of the subjects of the server's own services.
 const SYSTEM_PREFIX: &[u8] = b"$SYS.";
 
 impl Services {
-    /// Takes a request through a service import of `importer`. `subject` is its subject in the
-    /// exporting account. Returns whether a service got it.
+    /// Takes a request through the service import `number` of `importer`. `subject` is its subject
+    /// in the exporting account. Returns whether a service got it.
     pub(super) fn request(
         &mut self,
         router: &mut Router,
         importer: AccountId,
-        import: usize,
+        number: usize,
         subject: &[u8],
         message: &Message<'_>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
         let accounts = Arc::clone(router.interest().accounts());
-        let Some(import) = accounts.service(importer, import) else {
+        let Some(import) = accounts.service(importer, number) else {
             return false;
         };
         let passed = &import_path.passed;
@@ -63,8 +66,14 @@ impl Services {
             self.counters.requests_refused += 1;
             return false;
         }
-        let Ok(awaited) = self.await_response(router, importer, import, message, import_path)
-        else {
+        let subject = self.mapped(router, import.from, subject);
+        let there = subject.as_deref().unwrap_or_default();
+        if import.from == accounts.system() && is_for_asset(there) {
+            // Streams and consumers subscribe to these in their own account.
+            return false;
+        }
+        let awaited = self.await_response(router, (importer, number), there, message, import_path);
+        let Ok(awaited) = awaited else {
             return false;
         };
         let reply = match awaited {
@@ -80,7 +89,6 @@ impl Services {
         if asks_server {
             self.server_quota.take_more(importer, unusual_bytes);
         }
-        let subject = self.mapped(router, import.from, subject);
         let export = accounts.export(import.export);
         let allows_trace = export.is_some_and(|export| export.allow_trace);
         let to = subject.as_deref();
@@ -123,17 +131,20 @@ impl Services {
         reached
     }
 
-    /// Begins to await the response to a request. Returns `None` if the request wants none.
+    /// Begins to await the response to a request, whose subject in the exporting account is
+    /// `there`. Returns `None` if the request wants none.
     fn await_response(
         &mut self,
         router: &mut Router,
-        importer: AccountId,
-        import: &ServiceImport,
+        (importer, number): (AccountId, usize),
+        there: &[u8],
         message: &Message<'_>,
         import_path: &ImportPath<'_>,
     ) -> Result<Option<u32>, TooManyAwaited> {
         let accounts = Arc::clone(router.interest().accounts());
-        let Some(export) = accounts.export(import.export) else {
+        let import = accounts.service(importer, number);
+        let both = import.and_then(|import| Some((import, accounts.export(import.export)?)));
+        let Some((import, export)) = both else {
             return Ok(None);
         };
         let requester = (import_path.describe, import.share);
@@ -158,8 +169,22 @@ impl Services {
             kind: export.responses,
             threshold: export.response_threshold,
             measured: measured.map(Box::new),
+            is_pull: is_pull(there, message.payload()),
+            asked: is_for_jetstream(there).then(|| {
+                Box::new(Asked {
+                    subject: message.subject.into(),
+                    import: number,
+                    responders: import_path.responders,
+                })
+            }),
         };
-        self.wait_for(router, awaited).map(Some)
+        let is_pull = awaited.is_pull;
+        let key = self.wait_for(router, awaited)?;
+        if is_pull {
+            let (account, reply) = self.replies.requester(key);
+            router.begin_pull(&self.replies.subject(key), account, reply);
+        }
+        Ok(Some(key))
     }
 
     /// Begins to await the events that other servers send about a traced request. Returns their
@@ -180,6 +205,8 @@ impl Services {
             kind: ResponseKind::Stream,
             threshold: EVENTS_WITHIN,
             measured: None,
+            is_pull: false,
+            asked: None,
         };
         let key = self.wait_for(router, awaited).ok()?;
         Some(self.replies.subject(key))
@@ -220,6 +247,26 @@ pub fn is_for_jetstream(subject: &[u8]) -> bool {
     })
 }
 
+/// What follows `API.` in a request to JetStream, with or without a domain.
+fn call_of(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.strip_prefix(b"$JS.")?;
+    let after_domain = || rest.get(memchr::memchr(b'.', rest)? + 1..);
+    rest.strip_prefix(b"API.")
+        .or_else(|| after_domain()?.strip_prefix(b"API."))
+}
+
+/// Whether a request asks a consumer for messages.
+fn is_pull(subject: &[u8], payload: &[u8]) -> bool {
+    call_of(subject).is_some_and(|call| call.starts_with(PULL_CALL))
+        || is_ack(subject) && payload.starts_with(b"+NXT")
+}
+
+/// Whether a stream or a consumer itself answers a request to JetStream.
+fn is_for_asset(subject: &[u8]) -> bool {
+    call_of(subject)
+        .is_some_and(|call| call.starts_with(PULL_CALL) || call.starts_with(b"DIRECT.GET."))
+}
+
 /// What a service is told of its requester, as JSON.
 fn introduce(
     router: &Router,
@@ -244,7 +291,8 @@ fn introduce(
         accounts.name(importer).clone_into(&mut requester.service);
     }
     if !shares && (for_system || !is_first && import.share) {
-        requester.server = (import_path.describe)(Detail::Full).server;
+        let full = (import_path.describe)(Detail::Full);
+        (requester.server, requester.cluster) = (full.server, full.cluster);
     }
     import_path.shares_requester = import.share;
     serde_json::to_string(requester).expect("plain data turns into JSON")

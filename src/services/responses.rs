@@ -2,7 +2,7 @@
 
 use super::Services;
 use super::import_path::ImportPath;
-use super::latency::{Measured, Outcome};
+use super::latency::{Failure, Measured, Outcome};
 use super::remote_latency::Responder;
 use super::replies::Awaited;
 use super::requests::is_ack;
@@ -14,6 +14,7 @@ use crate::interest::{Audience, Scope};
 use crate::mesh::Carried;
 use crate::model::ResponseKind;
 use crate::protocol::message::Message;
+use crate::protocol::reply::unanswered_subject;
 use crate::router::{Router, Sender};
 use crate::tracing::Journal;
 use bytes::Bytes;
@@ -36,7 +37,7 @@ impl Services {
         self.spread_responder(router, account, subject, responder);
     }
 
-    /// Notes who publishes a response.
+    /// Notes who publishes a response, or that the home of an account refuses a request.
     pub fn note_responder(
         &mut self,
         router: &mut Router,
@@ -44,7 +45,9 @@ impl Services {
         subject: &[u8],
         info: &[u8],
     ) {
-        if let Ok(responder) = serde_json::from_slice(info) {
+        if let Some(request) = unanswered_subject(info) {
+            self.count_own_refusal(router, account, subject, request);
+        } else if let Ok(responder) = serde_json::from_slice(info) {
             self.take_responder(router, account, subject, responder);
         }
     }
@@ -87,6 +90,24 @@ impl Services {
         self.take_response(router, account, message, shared, &mut import_path);
     }
 
+    /// Takes a response that came from another server, and shows the subject `shown`.
+    #[cold]
+    pub fn respond_shown_from_link(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        sender: Sender,
+        message: &Message<'_>,
+        shown: &[u8],
+    ) {
+        router.charge(price::IMPORT);
+        let describe = member_of(account, router);
+        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        import_path.is_routed = true;
+        import_path.shown = Some(shown);
+        self.take_response(router, account, message, None, &mut import_path);
+    }
+
     /// Gives a response to its requester, or counts why the requester does not get it.
     pub(super) fn take_response(
         &mut self,
@@ -101,6 +122,7 @@ impl Services {
         if !reached && self.counters.responses_congested == congested {
             router.counters.dropped_interest_gone += 1;
         }
+        self.end_pulls(router);
     }
 
     /// Gives a response to its requester, if a request awaits it. Returns whether the requester got
@@ -123,6 +145,16 @@ impl Services {
         if import_path.passed.contains(&export) {
             return false;
         }
+        if unanswered_subject(message.headers()).is_some()
+            && let Some(asked) = awaited.asked.take()
+        {
+            let awaited = self.replies.remove(key).expect("it was found");
+            self.report_failure(router, &awaited, Failure::Unavailable);
+            if self.may_relay(router) {
+                self.count_refusal(router, awaited.home(), &asked.subject, Some(&asked));
+            }
+            return true;
+        }
         let (reply, threshold) = (awaited.reply.clone(), awaited.threshold);
         let measured = awaited.measured.take();
         // A response may want an answer itself. The requester answers in the same way.
@@ -136,6 +168,8 @@ impl Services {
                 kind,
                 threshold,
                 measured: None,
+                is_pull: false,
+                asked: None,
             };
             self.wait_for(router, awaited)
         });

@@ -296,7 +296,9 @@ impl AccountHome {
             self.change_interest(&change, context);
         }
         while let Some(outgoing) = self.home.next_message() {
-            if is_own(outgoing.to) {
+            let (own, to) = ((self.account, self.endpoint.id.slot), outgoing.to);
+            let services = &mut *context.services;
+            if is_own(to) || services.takes_refusal(context.router, own, to, outgoing.headers) {
                 self.home.undelivered();
                 continue;
             }

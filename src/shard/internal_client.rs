@@ -29,9 +29,10 @@ impl Sessions {
         ids.filter_map(|id| self.slots.get(*id))
     }
 
-    /// Subscriptions of clients in an account.
+    /// Subscriptions of clients and of other servers in an account.
     pub(super) fn subscriptions_of(&self, account: AccountId) -> usize {
-        self.router.interest().subscriptions_of(account)
+        let interest = self.router.interest();
+        interest.subscriptions_of(account) + interest.remote_subscriptions_of(account)
             - self.internal_subscriptions(account..=account)
     }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 pub(super) struct Totals {
     pub(super) connections: u64,
     pub(super) connected: u64,
+    /// Of clients and other servers.
     pub(super) subscriptions: u64,
     /// Of clients.
     pub(super) received: Traffic,
@@ -52,7 +53,8 @@ impl Totals {
         let tally = &snapshot.tally;
         self.connections += snapshot.connections as u64;
         self.connected += tally.connected;
-        self.subscriptions += snapshot.subscriptions as u64;
+        let subscriptions = (snapshot.subscriptions + snapshot.usage.remote) as u64;
+        self.subscriptions += subscriptions;
         self.received.add(snapshot.routed.published);
         self.sent.add(snapshot.routed.delivered);
         self.all_received.add(snapshot.routed.published);
@@ -64,7 +66,7 @@ impl Totals {
         self.pauses += tally.pauses;
         self.in_lame_duck |= counts.in_lame_duck;
         let (index, usage) = (&mut self.index, &snapshot.usage);
-        index.subscriptions += snapshot.subscriptions as u64;
+        index.subscriptions += subscriptions;
         index.cached += snapshot.cached_subjects as u64;
         index.named += usage.named as u64;
         index.widest = index.widest.max(usage.widest as u64);

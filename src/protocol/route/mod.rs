@@ -14,8 +14,10 @@
 //! |---|---|
 //! | `parser` | bytes to operations |
 //! | `writer` | interest and messages to bytes |
+//! | `delivery` | the subject that a delivery of JetStream shows |
 //! | `greeting` | the JSON of `INFO` and `CONNECT` |
 
+pub mod delivery;
 pub mod greeting;
 pub mod parser;
 pub mod writer;
@@ -76,13 +78,13 @@ impl<'a> Groups<'a> {
         self.0.is_empty()
     }
 
-    /// Whether the first name stands twice. Between Trunklines that means that the message is for
-    /// the groups only. No client can cause it, and nats-server takes it as one name.
-    pub fn repeats_first(self) -> bool {
+    /// How often the first name is repeated. Between Trunklines that says how often servers have
+    /// handed the message on, and such a message is for the groups only. No client can cause a
+    /// repetition, and nats-server takes all of them as one name.
+    pub fn repetitions(self) -> usize {
         let mut names = self.names();
-        names
-            .next()
-            .is_some_and(|first| names.next() == Some(first))
+        let first = names.next();
+        names.take_while(|name| Some(*name) == first).count()
     }
 
     pub fn names(self) -> impl Iterator<Item = &'a [u8]> {

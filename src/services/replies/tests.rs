@@ -13,6 +13,8 @@ fn awaited(importer: u32, reply: &str, threshold: u64) -> Awaited {
         kind: ResponseKind::Stream,
         threshold: Duration::from_secs(threshold),
         measured: None,
+        is_pull: false,
+        asked: None,
     }
 }
 

@@ -8,6 +8,7 @@
 //!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
+mod listing;
 mod pings;
 mod role;
 mod traces;
@@ -26,15 +27,16 @@ use crate::base::log::Level;
 use crate::base::peer_address::PeerAddress;
 use crate::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use crate::config::cluster::Compression;
-use crate::interest::{Audience, Cursor, Memo, Scope};
-use crate::protocol::message::Run;
+use crate::interest::{Audience, Memo, Scope};
+use crate::protocol::message::{Message, Run};
 use crate::protocol::reply::{self, quoted};
 use crate::protocol::route::greeting::RouteInfo;
 use crate::protocol::route::parser::{self, RouteLimits, RouteStep};
-use crate::protocol::route::{Announced, Groups, RouteOp};
-use crate::router::{LinkTerms, Linking, OpenLink, Publisher, Router, Sender, Traffic, Unwatched};
+use crate::protocol::route::{Announced, Groups, RouteOp, delivery};
+use crate::router::{Linking, OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched};
 use crate::services::is_measured;
 use bytes::Bytes;
+use listing::Listing;
 use pings::Pings;
 use std::time::Duration;
 use wishes::{Ignored, Wishes};
@@ -44,6 +46,8 @@ const INFO_BYTES_MAX: usize = 4 << 20;
 /// While more waits in the outbox, the list of subscriptions is not written further.
 const LISTING_BYTES_MAX: usize = 1 << 20;
 const LISTING_PAUSE: Duration = Duration::from_millis(2);
+/// As in nats-server. A Trunkline is pinged at once: its `PONG` says that the link is synced.
+const FIRST_PING_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Route {
@@ -68,14 +72,6 @@ pub struct Route {
     info_bytes: usize,
     /// How many dropped messages the log has told of.
     drops_logged: u64,
-}
-
-/// The list of this server's subscriptions, while it is being sent.
-#[derive(Debug, Default)]
-struct Listing {
-    cursor: Cursor,
-    /// After a reload: the terms under which the last list was sent.
-    before: Option<LinkTerms>,
 }
 
 /// A link, as the monitor shows it.
@@ -130,7 +126,11 @@ impl Route {
             is_route: true,
             ..Endpoint::new(id, facts.link.number, address, now)
         };
-        let pings = Pings::new(facts.is_dialled, now);
+        let first_ping_after = match facts.is_trunkline {
+            true => Duration::ZERO,
+            false => FIRST_PING_AFTER.min(settings.ping_interval),
+        };
+        let pings = Pings::new(facts.is_dialled, now.after(first_ping_after));
         let route = Route {
             endpoint,
             facts,
@@ -238,6 +238,9 @@ impl Route {
                     .services
                     .take_half(context.router, run.first.payload());
                 1
+            } else if let Some(parts) = delivery::split_reply(run.first.reply()) {
+                self.route_delivery(account, &run.first, parts, groups, context);
+                1
             } else if has_headers && traces::may_ask_for_trace(account, run, context) {
                 self.route_perhaps_traced(account, run, shared, groups, context)
             } else {
@@ -285,10 +288,34 @@ impl Route {
         routed.count
     }
 
+    /// Routes a delivery of JetStream, which gets another reply subject and shows `shown`.
+    #[inline(never)]
+    fn route_delivery(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        (reply, shown): (&[u8], &[u8]),
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let mut tail = Vec::with_capacity(message.tail.len());
+        let (headers, payload) = (message.headers(), message.payload());
+        let message = Message::write(message.subject, reply, headers, payload, &mut tail);
+        router.charge(message.tail.len() / price::COPIED);
+        let (run, plain) = (Run::of_one(message), self.is_plain(groups));
+        let publisher = self.publisher(account, router);
+        let sender = publisher.sender;
+        let routed = router.publish_routed(publisher, &run, None, groups, plain, Shown(shown));
+        if routed.is_response {
+            services.respond_shown_from_link(router, account, sender, &message, shown);
+        }
+    }
+
     /// Whether a message with these groups is for plain subscriptions, too.
     #[inline(always)]
     fn is_plain(&self, groups: Groups<'_>) -> bool {
-        groups.is_empty() || !self.facts.is_trunkline || !groups.repeats_first()
+        groups.is_empty() || !self.facts.is_trunkline || groups.repetitions() == 0
     }
 
     #[inline(always)]
@@ -396,8 +423,9 @@ impl Route {
             self.facts.import.clone_from(&info.import);
             if self.facts.export != info.export {
                 // The other server has ignored what it did not export before.
+                let listing = Listing::of_exports(self.facts.export.as_ref(), info.export.as_ref());
                 self.facts.export.clone_from(&info.export);
-                self.list_again(None, context);
+                self.list_again(listing, context);
             }
         }
         self.report(LinkNews::Info(info), context);
@@ -461,10 +489,15 @@ impl Route {
         self.send(reply::PING, context);
     }
 
-    fn list_again(&mut self, before: Option<LinkTerms>, context: &mut Context<'_>) {
-        let listing = self.listing.get_or_insert_default();
-        listing.cursor = Cursor::default();
-        listing.before = listing.before.take().or(before);
+    fn list_again(&mut self, listing: Listing, context: &mut Context<'_>) {
+        self.listing = Some(match self.listing.take() {
+            Some(unfinished) => unfinished.merged(listing),
+            None => listing,
+        });
+        self.work_soon(context);
+    }
+
+    fn work_soon(&mut self, context: &mut Context<'_>) {
         self.works_at = context.now;
         context.requests.changed.push(self.endpoint.id);
     }
@@ -484,7 +517,7 @@ impl Route {
                 if router.outboxes.pending(slot) > LISTING_BYTES_MAX {
                     break context.now.after(LISTING_PAUSE);
                 }
-                if !Linking(router).tell_next(slot, &mut listing.cursor, listing.before.as_ref()) {
+                if !listing.tell_next(slot, router) {
                     self.listing = None;
                     self.go_on_with_flush(context);
                 }

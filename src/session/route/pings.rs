@@ -24,9 +24,9 @@ pub(super) struct Pings {
 
 impl Pings {
     /// The server that has dialled has sent one in the handshake.
-    pub(super) fn new(is_dialled: bool, now: Now) -> Pings {
+    pub(super) fn new(is_dialled: bool, first_at: Now) -> Pings {
         Pings {
-            next_at: now,
+            next_at: first_at,
             sent_at: None,
             unheard: 0,
             sent: u64::from(is_dialled),

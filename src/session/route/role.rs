@@ -1,6 +1,7 @@
 //! What the shard asks of a link.
 
 use super::Route;
+use super::listing::Listing;
 use crate::base::clock::Now;
 use crate::base::ids::AccountId;
 use crate::base::log::Level;
@@ -87,7 +88,11 @@ impl Role for Route {
             link.terms = settings.terms.clone();
         }
         if settings.import() != before.routes.import() {
-            self.list_again(Some(before.routes.terms.clone()), context);
+            self.list_again(Listing::of_imports(before.routes.terms.clone()), context);
+        }
+        if settings.terms.export() != before.routes.terms.export() {
+            self.wishes.check_again();
+            self.work_soon(context);
         }
         Ok(())
     }

@@ -22,15 +22,21 @@ use std::ops::Bound;
 const ENTRY_BYTES: usize = 128;
 const TOKEN_BYTES: usize = 64;
 
+/// Patterns that one step checks against new exports.
+const CHECKED_AT_ONCE: u32 = 64;
+
 /// Each account may have one part in so many of `max_interest`, even on a link that is full.
 const ASSURED_PART: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct Wishes {
+    link: Slot,
     applied: LinkInterest,
     kept: BTreeMap<Name, Origins>,
     /// For accounts that have come: the last kept name that has been applied.
     to_apply: Vec<Name>,
+    /// After a change of the exports: the number of the next pattern to check against them.
+    to_check: Option<u32>,
     bytes: usize,
     /// What is applied, by account.
     bytes_of: BTreeMap<AccountId, usize>,
@@ -59,7 +65,9 @@ const TOO_MANY_BYTES: Ignored = "the route has more than max_interest allows";
 impl Wishes {
     pub(super) fn new(link: Slot, bytes_max: usize) -> Wishes {
         Wishes {
+            link,
             applied: LinkInterest::new(link),
+            to_check: None,
             kept: BTreeMap::new(),
             to_apply: Vec::new(),
             bytes: 0,
@@ -137,6 +145,8 @@ impl Wishes {
         weight: u32,
         router: &mut Router,
     ) -> Result<(), Ignored> {
+        let is_exported = self.exports(wish.pattern.as_bytes(), wish.queue, router);
+        let weight = if is_exported { weight } else { 0 };
         let tokens = match wish.pattern.is_literal() {
             true => 0,
             false => wish.pattern.token_count(),
@@ -158,6 +168,41 @@ impl Wishes {
         Ok(())
     }
 
+    fn exports(&self, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
+        let link = router.links.get(self.link);
+        link.is_none_or(|link| link.terms.exports(pattern, queue))
+    }
+
+    /// This server exports other subjects now. Interest in those that it does not export will end.
+    /// The other server announces it again if they are exported again.
+    pub(super) fn check_again(&mut self) {
+        self.to_check = Some(0);
+    }
+
+    /// Ends the interest that is not exported among some patterns, from the number `from` on.
+    fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
+        let (mut refused, mut steps) = (Vec::new(), CHECKED_AT_ONCE as usize * price::PICK);
+        let check = |account, pattern: &[u8], queue: &[u8]| {
+            steps += price::PERMISSION;
+            if !self.exports(pattern, queue, router) {
+                refused.push((account, pattern.to_vec(), queue.to_vec()));
+            }
+        };
+        self.to_check = self
+            .applied
+            .describe(router.interest(), from, CHECKED_AT_ONCE, check);
+        router.charge(steps);
+        for (account, pattern, queue) in &refused {
+            let wish = RemoteWish {
+                account: *account,
+                pattern: Pattern::new(pattern).expect("it was checked when it came"),
+                queue,
+            };
+            self.apply(&wish, 0, router)?;
+        }
+        Ok(())
+    }
+
     /// This server has an account with this name now.
     pub(super) fn account_has_come(&mut self, account: &str) {
         let before_all = Name {
@@ -171,11 +216,14 @@ impl Wishes {
 
     /// Whether [`Wishes::apply_next`] has something to do.
     pub(super) fn has_to_apply(&self) -> bool {
-        !self.to_apply.is_empty()
+        !self.to_apply.is_empty() || self.to_check.is_some()
     }
 
-    /// Applies one kept name of an account that has come.
+    /// Applies new exports to some patterns, or one kept name of an account that has come.
     pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
+        if let Some(from) = self.to_check {
+            return self.check_some(from, router);
+        }
         router.charge(price::SUBSCRIPTION);
         let last = self.to_apply.pop();
         let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {

@@ -1,0 +1,40 @@
+//! Deliveries of JetStream between servers.
+//!
+//! A delivery is routed by the subject of its receiver, who sees the subject under which it was
+//! stored. On a link that subject follows the reply subject: `$JS.ACK.….<pending>@<subject>`.
+
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+/// Names of streams and consumers may have an `@`. They end before so many dots have come.
+const DOTS_BEFORE_SUBJECT: usize = 8;
+
+/// The reply subject of a delivery, and the subject that it shows. `None` for any other message.
+#[inline]
+pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+    if !reply.starts_with(ACK_PREFIX) {
+        return None;
+    }
+    let last_dot = memchr::memchr_iter(b'.', reply).nth(DOTS_BEFORE_SUBJECT - 1)?;
+    let at = last_dot + memchr::memchr(b'@', &reply[last_dot..])?;
+    Some((&reply[..at], &reply[at + 1..])).filter(|(_, shown)| !shown.is_empty())
+}
+
+/// The reply subject on a link, for a message that shows a subject. `None` if it is no delivery.
+pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
+    let is_delivery = reply.starts_with(ACK_PREFIX);
+    is_delivery.then(|| [reply, b"@", shown].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_subjects_may_have_the_separator() {
+        let (reply, shown) = (&b"$JS.ACK.s@1.c@2.1.2.3.4.5"[..], &b"to.ann@acme"[..]);
+        let joined = join_reply(reply, shown).unwrap();
+        assert_eq!(split_reply(&joined), Some((reply, shown)));
+        for other in [reply, b"$JS.ACK.s.c.1.2.3.4.5@", b"a.b.c.d.e.f.g.h.i@j"] {
+            assert_eq!(split_reply(other), None);
+        }
+    }
+}
