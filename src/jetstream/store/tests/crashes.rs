@@ -179,8 +179,10 @@ impl Run {
                 Lookup::Ready(stored) => return Some(Message::of(stored)),
                 Lookup::Gone => return None,
                 Lookup::Damaged => panic!("{sequence} is damaged"),
-                Lookup::Reading if self.log.is_unreadable(sequence) => self.log.retry(),
                 Lookup::Reading => {}
+            }
+            if self.log.is_unreadable(sequence) {
+                self.log.retry();
             }
             self.give_orders();
             self.one_result();
