@@ -79,3 +79,27 @@ fn a_pause_may_last_until_the_year_10000(launch: Launch) {
     expect_soon(&mut client, "CONSUMER.INFO.S.C", "/config/pause_until", END);
     assert!(client.fetch("S", "C", 1, SHORT).is_empty());
 }
+
+/// The messages of a deleted consumer go in slices. A crash among them must not leave some behind
+/// for ever.
+#[test]
+fn a_deletion_of_a_consumer_is_whole_or_absent_after_a_crash() {
+    const MESSAGES: u64 = 30_000;
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    for millis in [5, 30, 120] {
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"],"retention":"interest""#);
+        client.add_consumer("S", "C", EXPLICIT);
+        let before = client.state("S")["messages"].as_u64().expect("a number");
+        for _ in before..MESSAGES {
+            client.send("s", "", &[], b"job");
+        }
+        expect_messages(&mut client, MESSAGES);
+        client.send("$JS.API.CONSUMER.DELETE.S.C", "", &[], b"");
+        thread::sleep(Duration::from_millis(millis));
+        server.restart("KILL");
+        let mut client = server.client();
+        let is_there = client.api("CONSUMER.INFO.S.C", "")["error"].is_null();
+        expect_messages(&mut client, if is_there { MESSAGES } else { 0 });
+    }
+}
