@@ -68,6 +68,10 @@ impl Consumer {
             return;
         };
         self.removed_from_pending(&entry, time.now);
+        if !entry.is_due() && !self.config.is_push() {
+            // A client has worked on it until now.
+            self.activity.seen(time.now);
+        }
         if why.is_reported() {
             say(
                 outputs,

@@ -119,7 +119,7 @@ impl Consumer {
                 Side::Push(receiver) => ReplySubject::clone(&receiver.subject),
                 Side::Pull(requests) => {
                     let size = i64::try_from(size).unwrap_or(i64::MAX);
-                    let has = (self.cursor.left(), ack_pending);
+                    let has = (candidate.numbers.pending + 1, ack_pending);
                     let chosen =
                         requests.choose(size, has, time.now, interest, &mut steps, &mut ended);
                     say_ended(&mut ended, outputs);

@@ -58,6 +58,18 @@ fn a_message_is_a_use_until_its_delay_ends() {
 }
 
 #[test]
+fn a_message_is_a_use_until_it_is_removed() {
+    let (_server, mut client) = begin();
+    fill(&mut client, "s", 1);
+    let message = fetch_one(&mut client);
+    client.ack(&message, "-NAK 1h");
+    thread::sleep(THRESHOLD);
+    let end = Instant::now();
+    client.must("STREAM.PURGE.S", "");
+    expect_deletion_not_before(&mut client, end);
+}
+
+#[test]
 fn a_new_threshold_counts_from_the_update() {
     let (_server, mut client) = begin();
     client.add_consumer("S", "C", EXPLICIT);
