@@ -9,7 +9,7 @@ use super::buckets::Key;
 use super::message::{self, Content, Word};
 use super::response::{Failure, JSON, Response, empty, set, whole};
 use super::session::{ReplyOptions, Session};
-use super::{HttpClient, events};
+use super::{HttpClient, events, refusals};
 use crate::config::duration::parse_duration;
 use crate::config::websocket::Origin;
 use hyper::body::Incoming;
@@ -136,7 +136,7 @@ impl Call {
                 })?;
                 let status = match message::header(&reply, "Nats-Service-Error") {
                     Some(_) => StatusCode::BAD_GATEWAY,
-                    None => StatusCode::OK,
+                    None => refusals::of_acknowledgement(&reply.body).unwrap_or(StatusCode::OK),
                 };
                 Ok(message::shown(status, reply))
             }

@@ -5,6 +5,7 @@
 
 use super::api::text;
 use super::message::{self, Content, Word, has_status};
+use super::refusals;
 use super::response::{Failure, JSON, Response, set, whole};
 use super::session::{ReplyOptions, Session};
 use crate::runtime::conversation::ReceivedMessage;
@@ -16,9 +17,7 @@ use serde_json::{Value, json};
 
 /// Errors of JetStream.
 const NO_MESSAGE: u64 = 10037;
-const TOO_LARGE: u64 = 10054;
 const NO_STREAM: u64 = 10059;
-const WRONG_SEQUENCE: u64 = 10071;
 
 pub(super) struct Key {
     stream: String,
@@ -185,10 +184,7 @@ fn answer(reply: Option<ReceivedMessage>) -> Result<Value, Failure> {
     let status = match answer["error"]["err_code"].as_u64() {
         None | Some(NO_MESSAGE) => return Ok(answer),
         Some(NO_STREAM) => return Err(no_bucket()),
-        Some(WRONG_SEQUENCE) => StatusCode::PRECONDITION_FAILED,
-        Some(TOO_LARGE) => StatusCode::PAYLOAD_TOO_LARGE,
-        Some(_) if answer["error"]["code"] == 400 => StatusCode::BAD_REQUEST,
-        Some(_) => StatusCode::SERVICE_UNAVAILABLE,
+        Some(_) => refusals::status_of(&answer["error"]),
     };
     Err(Failure::new(
         status,

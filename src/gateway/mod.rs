@@ -25,6 +25,7 @@ mod connection;
 mod events;
 mod logins;
 mod message;
+mod refusals;
 mod response;
 mod session;
 mod websocket;

@@ -1,0 +1,36 @@
+//! The refusals of JetStream as statuses of HTTP.
+
+use hyper::StatusCode;
+use serde_json::Value;
+
+/// Errors of JetStream.
+const TOO_LARGE: u64 = 10054;
+const WRONG_ID: u64 = 10070;
+const WRONG_SEQUENCE: u64 = 10071;
+const HEADERS_TOO_LARGE: u64 = 10097;
+const WRONG_SEQUENCE_IN_BATCH: u64 = 10164;
+
+/// A refusal is much shorter, unless it quotes a long message id.
+const REFUSAL_BYTES_MAX: usize = 512 << 10;
+
+/// The status for the `error` of an answer.
+pub(super) fn status_of(error: &Value) -> StatusCode {
+    match error["err_code"].as_u64() {
+        Some(WRONG_ID | WRONG_SEQUENCE | WRONG_SEQUENCE_IN_BATCH) => {
+            StatusCode::PRECONDITION_FAILED
+        }
+        Some(TOO_LARGE | HEADERS_TOO_LARGE) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if error["code"] == 400 => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+/// The status for a reply in which a stream refuses a message. `None` for any other reply.
+pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
+    if !reply.starts_with(b"{\"error\":{") || reply.len() > REFUSAL_BYTES_MAX {
+        return None;
+    }
+    let ack: Value = serde_json::from_slice(reply).ok()?;
+    let is_of_stream = ack["stream"].is_string() && ack["error"]["err_code"].is_u64();
+    is_of_stream.then(|| status_of(&ack["error"]))
+}
