@@ -4,7 +4,7 @@
 //! costs.
 
 use super::duration::GoDuration;
-use crate::model::{Account, Destination, JetstreamLimits, Mapping};
+use crate::model::{Destination, Mapping};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -36,6 +36,19 @@ pub struct Jetstream {
     pub duplicate_window: Duration,
     /// Consumers of a stream, if neither the stream nor its account has a limit. -1 means none.
     pub default_max_consumers: i64,
+    pub batch: BatchLimits,
+}
+
+/// The limits of atomic and of fast batches. Zero means the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BatchLimits {
+    /// Open batches of each of the two kinds.
+    pub max_inflight_per_stream: u64,
+    pub max_inflight_total: u64,
+    /// Messages of an atomic batch.
+    pub max_msgs: u64,
+    /// How long a batch waits for its next message.
+    pub timeout: Duration,
 }
 
 /// Bytes that the machine has for streams. Before the server has looked, there is no limit.
@@ -106,20 +119,6 @@ impl Jetstream {
     /// Bytes for the streams and consumers of all accounts, without messages and indexes.
     pub fn asset_memory(&self) -> u64 {
         self.max_asset_memory.unwrap_or(self.found.assets)
-    }
-
-    /// Why the accounts of the options cannot have what their limits promise.
-    pub fn refusal_of(&self, accounts: &[Account]) -> Option<&'static str> {
-        let limits = accounts.iter().filter_map(|account| account.jetstream);
-        let sum = |limit: fn(&JetstreamLimits) -> i64| {
-            let promised = limits.clone().map(|limits| limit(&limits).max(0));
-            promised.fold(0_u64, |sum, bytes| sum.saturating_add(bytes.unsigned_abs()))
-        };
-        if sum(|limits| limits.max_memory) > self.memory_store() {
-            return Some("insufficient memory resources available (10028)");
-        }
-        let has_room = sum(|limits| limits.max_storage) <= self.file_store();
-        (!has_room).then_some("insufficient storage resources available (10047)")
     }
 
     /// What the log says about JetStream at the start.
@@ -205,6 +204,7 @@ impl Default for Jetstream {
             max_request_batch: 0,
             duplicate_window: Duration::ZERO,
             default_max_consumers: DEFAULT_MAX_CONSUMERS,
+            batch: BatchLimits::default(),
         }
     }
 }
@@ -259,37 +259,5 @@ mod tests {
         ] {
             assert!(lines.contains(part), "{lines}");
         }
-    }
-
-    #[test]
-    fn accounts_cannot_promise_more_than_there_is() {
-        let jetstream = Jetstream {
-            max_memory_store: Some(10),
-            max_file_store: Some(100),
-            ..Jetstream::default()
-        };
-        let account = |max_memory, max_storage| Account {
-            jetstream: Some(JetstreamLimits {
-                max_memory,
-                max_storage,
-                ..JetstreamLimits::default()
-            }),
-            ..Account::default()
-        };
-        let refusal = |accounts: &[Account]| jetstream.refusal_of(accounts);
-        assert_eq!(
-            refusal(&[account(6, 60), account(4, 40), account(-1, -1)]),
-            None
-        );
-        let memory = refusal(&[account(6, -1), account(5, -1)]);
-        assert!(
-            memory.is_some_and(|text| text.contains("memory")),
-            "{memory:?}"
-        );
-        let files = refusal(&[account(-1, 60), account(-1, 41)]);
-        assert!(
-            files.is_some_and(|text| text.contains("storage")),
-            "{files:?}"
-        );
     }
 }

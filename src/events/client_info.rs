@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The header that tells a service which client asks.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
 
+/// How the reply subject of a message of a fast batch ends.
+pub const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
+
 /// What the receiver may know of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -58,6 +61,9 @@ pub struct ClientInfo {
     pub kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_type: String,
+    /// For a message of a fast batch: its own reply subject, which tells the stream what it is.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reply: String,
 }
 
 /// Describes the client that publishes.

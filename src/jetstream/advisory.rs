@@ -27,6 +27,12 @@ pub enum Advisory<'a> {
         /// The consumer's own; the zero time without a pause.
         pause_until: Time,
     },
+    /// An atomic batch is given up.
+    BatchAbandoned {
+        stream: &'a str,
+        batch: &'a str,
+        reason: Abandonment,
+    },
     /// A request to the API and its answer.
     Request {
         server: &'a str,
@@ -45,6 +51,17 @@ pub enum Action {
     #[serde(rename = "modify")]
     Update,
     Delete,
+}
+
+/// Why an atomic batch is given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Abandonment {
+    Timeout,
+    Large,
+    Incomplete,
+    /// It requires a higher level of the API.
+    Unsupported,
 }
 
 /// What all advisories have in common.
@@ -102,6 +119,10 @@ enum Details<'a> {
         #[serde(skip_serializing_if = "is_default")]
         reason: &'a str,
     },
+    Batch {
+        batch: &'a str,
+        reason: Abandonment,
+    },
     Pause {
         paused: bool,
         pause_until: Time,
@@ -146,6 +167,9 @@ impl Advisory<'_> {
                 };
                 format!("$JS.EVENT.{what}.{stream}.{name}")
             }
+            Advisory::BatchAbandoned { stream, .. } => {
+                format!("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.{stream}")
+            }
             Advisory::Request { .. } => AUDIT_SUBJECT.to_owned(),
         }
     }
@@ -171,6 +195,15 @@ impl Advisory<'_> {
             } => {
                 (payload.stream, payload.consumer) = (Some(stream), Some(name));
                 (payload.kind, payload.details) = details(event, pause_until);
+            }
+            Advisory::BatchAbandoned {
+                stream,
+                batch,
+                reason,
+            } => {
+                payload.kind = "io.nats.jetstream.advisory.v1.stream_batch_abandoned";
+                payload.stream = Some(stream);
+                payload.details = Details::Batch { batch, reason };
             }
             Advisory::Request {
                 server,

@@ -28,6 +28,31 @@ pub struct Capacity {
     pub index: Arc<FairPool>,
     /// The memory for streams and consumers themselves, which NATS calls assets.
     pub assets: Arc<FairPool>,
+    pub atomic_batches: OpenBatches,
+    pub fast_batches: OpenBatches,
+}
+
+/// Counts the open batches of all streams.
+#[derive(Debug, Default)]
+pub struct OpenBatches(Arc<AtomicU64>);
+
+/// One of the [`OpenBatches`], until it is dropped.
+#[derive(Debug)]
+pub struct BatchPermit(Arc<AtomicU64>);
+
+impl OpenBatches {
+    /// Counts one more, unless there are `max`.
+    pub fn open(&self, max: u64) -> Option<BatchPermit> {
+        let add = |open| (open < max).then_some(open + 1);
+        self.0.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(BatchPermit(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for BatchPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
 }
 
 /// Memory of which no account can take all.
@@ -102,6 +127,8 @@ impl Capacity {
             cache: FairPool::unlimited(),
             index: FairPool::unlimited(),
             assets: FairPool::unlimited(),
+            atomic_batches: OpenBatches::default(),
+            fast_batches: OpenBatches::default(),
         }
     }
 

@@ -284,6 +284,9 @@ impl<W: Watch> Delivering<'_, W> {
             self.watch.saw(slot, id, Some(Miss::Spent));
             return false;
         }
+        if self.watch.is_traced() && self.outboxes.is_read_here(slot) {
+            return self.deliver_to_streams(copy, slot, id, head);
+        }
         if !self.watch.delivers() {
             self.watch.saw(slot, id, None);
             return true;
@@ -309,6 +312,39 @@ impl<W: Watch> Delivering<'_, W> {
             self.spent.push(id);
         }
         self.counters.delivered.count(size);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// Gives a traced message to the streams of an account, also one that is only traced. They
+    /// report what becomes of it.
+    #[cold]
+    #[inline(never)]
+    fn deliver_to_streams(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let message = &copy.run.first;
+        let (outboxes, size) = (&mut *self.outboxes, message.size());
+        let mut delivered = Delivered::No;
+        let mut up_to_sid = head.strip_suffix(b" ").unwrap_or(head).to_vec();
+        self.watch.reach_streams(&mut up_to_sid, &mut |head| {
+            head.push(b' ');
+            let head = client::head_for(head, message);
+            delivered = outboxes.deliver(slot, head, message.tail, copy.shared, size);
+            delivered != Delivered::No
+        });
+        if delivered == Delivered::No {
+            return self.refused(copy, slot, id, head);
+        }
+        if self.watch.delivers() {
+            self.counters.delivered.count(size);
+        }
         if delivered == Delivered::OverShare {
             self.outboxes.over_share(slot, copy.routing.publisher);
         }

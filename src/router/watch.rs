@@ -27,6 +27,18 @@ pub trait Watch {
         picks: impl Iterator<Item = &'p [u8]>,
     );
 
+    /// Whether streams must report on the message.
+    #[inline(always)]
+    fn is_traced(&self) -> bool {
+        false
+    }
+
+    /// Streams want a traced message. Writes what they need for their report behind the id of their
+    /// subscription, and calls `deliver`, which says whether the outbox has taken the message.
+    fn reach_streams(&mut self, sid: &mut Vec<u8>, deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool) {
+        deliver(sid);
+    }
+
     /// A link wants a message with these headers. Decides what the link gets.
     #[inline(always)]
     fn reach_link(&mut self, _link: &OpenLink, _headers: &[u8]) -> Onward {

@@ -9,7 +9,7 @@ use crate::account::ServiceImport;
 use crate::base::budget::price;
 use crate::base::ids::AccountId;
 use crate::base::limits::{IMPORT_CHAIN_MAX, SHARED_TAIL_BYTES};
-use crate::events::client_info::{Detail, REQUEST_INFO};
+use crate::events::client_info::{Detail, FAST_BATCH_SUFFIX, REQUEST_INFO};
 use crate::interest::Scope;
 use crate::model::ResponseKind;
 use crate::protocol::headers;
@@ -82,7 +82,7 @@ impl Services {
             None => Vec::new(),
         };
         let before = (import_path.requester.clone(), import_path.shares_requester);
-        let requester = introduce(router, importer, import, import_path);
+        let requester = introduce(router, importer, import, message.reply(), import_path);
         // A client chooses its name and other texts in it.
         let unusual_bytes = requester.len().saturating_sub(USUAL_REQUESTER_BYTES);
         router.charge(unusual_bytes * price::JSON_BYTE);
@@ -272,6 +272,7 @@ fn introduce(
     router: &Router,
     importer: AccountId,
     import: &ServiceImport,
+    reply: &[u8],
     import_path: &mut ImportPath<'_>,
 ) -> String {
     let accounts = router.interest().accounts();
@@ -286,6 +287,9 @@ fn introduce(
         import_path.requester = Some((import_path.describe)(detail));
     }
     let requester = import_path.requester.get_or_insert_default();
+    if reply.ends_with(FAST_BATCH_SUFFIX) {
+        requester.reply = String::from_utf8_lossy(reply).into_owned();
+    }
     if !is_first {
         // A further step is taken in the name of the account that took the first one.
         accounts.name(importer).clone_into(&mut requester.service);

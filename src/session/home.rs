@@ -14,6 +14,8 @@
 //! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
 //! what the request has caused.
 
+mod traced;
+
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
@@ -39,6 +41,7 @@ use crate::protocol::message::Message;
 use crate::router::{Batch, Published, Publisher, Router, Sender};
 use crate::services::is_for_jetstream;
 use crate::subject::Subject;
+use crate::tracing::StreamTicket;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -228,6 +231,9 @@ impl AccountHome {
         };
         let size = message.headers.len() + message.payload.len();
         context.router.charge(price + size / price::COPIED);
+        if StreamTicket::is_behind(message.sid) {
+            return self.read_traced(message, time, context);
+        }
         let digits = message.sid.iter();
         let id = digits.fold(0, |id, digit| id * 10 + u64::from(digit.wrapping_sub(b'0')));
         let Some(subject) = Subject::new(message.subject) else {

@@ -353,6 +353,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
             max_ack_pending: options.max_ack_pending,
             max_request_batch: options.max_request_batch,
             default_max_consumers: options.default_max_consumers,
+            batch: options.batch,
         },
         max_payload: settings.payload_max,
         capacity: Arc::clone(&settings.capacity),

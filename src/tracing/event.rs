@@ -46,6 +46,18 @@ pub(super) enum TraceStep<'a> {
         from: &'a str,
         to: &'a str,
     },
+    /// The message went to a stream.
+    #[serde(rename = "js")]
+    Stream {
+        ts: &'a str,
+        stream: &'a str,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        subject: &'a str,
+        #[serde(rename = "nointerest", skip_serializing_if = "std::ops::Not::not")]
+        has_no_interest: bool,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        error: &'a str,
+    },
     /// The message went to a subscription; `error` says why it did not.
     #[serde(rename = "eg")]
     Egress {

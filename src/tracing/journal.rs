@@ -9,6 +9,7 @@
 
 use super::event::{ConnectionKind, TraceStep};
 use super::request::with_hop;
+use super::stream_step::{StreamStep, StreamTicket};
 use crate::account::Accounts;
 use crate::base::ids::{AccountId, ShardId, Slot};
 use crate::base::limits::TRACE_PART_BYTES_MAX;
@@ -98,6 +99,7 @@ enum Entry {
         queue: String,
         miss: Option<Miss>,
     },
+    Stream(Box<StreamStep>),
     /// The number of the link is its hop: the shards cannot count links together.
     Link {
         slot: Slot,
@@ -149,6 +151,22 @@ impl Watch for &mut Journal {
                 mesh.send(to, copy.run, copy.shared, copy.routing, picks);
             }
             None => {}
+        }
+    }
+
+    fn is_traced(&self) -> bool {
+        true
+    }
+
+    fn reach_streams(&mut self, sid: &mut Vec<u8>, deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool) {
+        let ticket = self.share().unwrap_or(Ticket {
+            weight: 0,
+            ..self.ticket
+        });
+        let home = self.home;
+        StreamTicket { home, ticket }.write(sid);
+        if !deliver(sid) {
+            self.ticket.weight += ticket.weight;
         }
     }
 
@@ -273,6 +291,13 @@ impl Journal {
         self.entries.push(Entry::StreamExport { account, to });
     }
 
+    /// Notes what a stream has done with the message.
+    pub(super) fn reach_stream(&mut self, step: StreamStep) {
+        if self.has_room(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
+            self.entries.push(Entry::Stream(Box::new(step)));
+        }
+    }
+
     /// Takes a share of the weight, for a copy of the message. `None` if too little weight is left.
     pub(super) fn share(&mut self) -> Option<Ticket> {
         let weight = match self.ticket.weight {
@@ -359,6 +384,16 @@ impl Journal {
                     pattern,
                     queue,
                     error: miss.map_or("", reason),
+                };
+                step.write(steps);
+            }
+            Entry::Stream(step) => {
+                let step = TraceStep::Stream {
+                    ts,
+                    stream: &step.stream,
+                    subject: &step.subject,
+                    has_no_interest: step.has_no_interest,
+                    error: &step.error,
                 };
                 step.write(steps);
             }

@@ -17,6 +17,7 @@
 //! | this one | the traces of a shard |
 //! | [`request`] | what the headers of a message ask for |
 //! | `journal` | the steps of one message on one shard |
+//! | `stream_step` | how a trace follows its message into a stream |
 //! | `event` | the JSON of the event |
 //!
 //! In a cluster, each server makes an event of its own. For a message of another server, the shard
@@ -37,6 +38,7 @@
 mod event;
 mod journal;
 pub mod request;
+mod stream_step;
 #[cfg(test)]
 mod tests;
 
@@ -59,6 +61,7 @@ use event::TraceStep;
 pub use journal::{Connection, Journal};
 use std::collections::BTreeMap;
 use std::time::Duration;
+pub use stream_step::{StreamStep, StreamTicket};
 
 /// A message that is to be traced, and who published it.
 #[derive(Debug)]
@@ -212,6 +215,23 @@ impl Traces {
     pub fn keep(&mut self, journal: Journal, router: &mut Router) {
         router.charge(price::TRACE + price::TRACE_STEP * journal.steps());
         self.journals.push(journal);
+    }
+
+    /// Reports what the streams of an account have done with a traced message. `None`: it was for
+    /// no stream.
+    pub fn report_stream(
+        &mut self,
+        StreamTicket { home, ticket }: StreamTicket,
+        step: Option<StreamStep>,
+        router: &mut Router,
+    ) {
+        if ticket.weight > 0 {
+            let mut journal = self.journal_for(home, ticket, router.now());
+            if let Some(step) = step {
+                journal.reach_stream(step);
+            }
+            self.keep(journal, router);
+        }
     }
 
     /// How many traces wait for reports.

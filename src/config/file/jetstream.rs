@@ -4,7 +4,7 @@
 
 use super::values::shown;
 use super::{Field, Reader};
-use crate::config::jetstream::{DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
+use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
 use crate::config::language::{Map, Value};
 use crate::model::JetstreamLimits;
 use std::time::Duration;
@@ -94,9 +94,25 @@ fn server_limits<'a>(reader: &mut Reader<'a>, map: &'a Map, settings: &mut Jetst
                 settings.default_max_consumers = max.unwrap_or(DEFAULT_MAX_CONSUMERS);
             }
             "duplicate_window" => settings.duplicate_window = reader.part_span(&part),
+            "batch" => settings.batch = batch_limits(reader, part.map()),
             _ => part.misshapen(),
         }
     }
+}
+
+fn batch_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> BatchLimits {
+    let count = |part: &Field<'_>| u64::try_from(integer(part)).unwrap_or(0);
+    let mut limits = BatchLimits::default();
+    for part in reader.parts("jetstream_batch", map) {
+        match part.name() {
+            "max_inflight_per_stream" => limits.max_inflight_per_stream = count(&part),
+            "max_inflight_total" => limits.max_inflight_total = count(&part),
+            "max_msgs" => limits.max_msgs = count(&part),
+            "timeout" => limits.timeout = reader.part_span(&part),
+            _ => part.misshapen(),
+        }
+    }
+    limits
 }
 
 fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> JetstreamLimits {

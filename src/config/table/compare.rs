@@ -113,7 +113,12 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     }
     let limits = |of: &Jetstream| {
         let of_consumers = (of.max_ack_pending, of.max_request_batch);
-        (of_consumers, of.duplicate_window, of.default_max_consumers)
+        (
+            of_consumers,
+            of.duplicate_window,
+            of.default_max_consumers,
+            of.batch,
+        )
     };
     if limits(old) != limits(new) {
         lines.push("Reloaded: JetStream limits".to_owned());

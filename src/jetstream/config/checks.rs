@@ -98,10 +98,6 @@ const ABOUT_SUBJECTS: &[Rule] = &[
         "counter stream can only use limits retention",
     ),
     (
-        |config| config.allow_msg_counter && (config.allow_atomic || config.allow_batched),
-        "batches of message counters are not supported by this server",
-    ),
-    (
         |config| config.discard_new_per_subject && config.discard != Discard::New,
         "discard new per subject requires discard new policy to be set",
     ),

@@ -1,6 +1,7 @@
 //! What an account and the server allow for streams.
 
 use super::{Storage, StreamConfig};
+use crate::config::jetstream::BatchLimits;
 use crate::jetstream::errors::{
     ApiError, MEMORY_RESOURCES_EXCEEDED, STORAGE_RESOURCES_EXCEEDED, STREAM_MAX_BYTES_REQUIRED,
     STREAM_MAX_STREAM_BYTES_EXCEEDED,
@@ -19,6 +20,37 @@ pub struct ServerLimits {
     pub max_request_batch: i64,
     /// Consumers of a stream, if neither the stream nor its account has a limit; -1 or zero: none.
     pub default_max_consumers: i64,
+    pub batch: BatchLimits,
+}
+
+impl ServerLimits {
+    /// The open batches of one kind that a stream may have, and all streams. Without a configured
+    /// total there is none: one account could use it up for all others.
+    pub fn open_batches(&self, per_stream_default: u64) -> (u64, u64) {
+        (
+            or_default(self.batch.max_inflight_per_stream, per_stream_default),
+            or_default(self.batch.max_inflight_total, u64::MAX),
+        )
+    }
+
+    /// The messages that an atomic batch may have.
+    pub fn batch_messages(&self) -> u64 {
+        or_default(self.batch.max_msgs, BATCH_MESSAGES)
+    }
+
+    /// When a batch is given up that has got a message at `now`, if no other one comes.
+    pub fn batch_end(&self, now: u64) -> u64 {
+        let nanos = u64::try_from(self.batch.timeout.as_nanos()).unwrap_or(u64::MAX);
+        now.saturating_add(or_default(nanos, BATCH_TIMEOUT_NANOS))
+    }
+}
+
+/// nats-server's defaults.
+const BATCH_MESSAGES: u64 = 1000;
+const BATCH_TIMEOUT_NANOS: u64 = 10_000_000_000;
+
+fn or_default(configured: u64, default: u64) -> u64 {
+    if configured == 0 { default } else { configured }
 }
 
 impl AccountLimits {

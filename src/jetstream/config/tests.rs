@@ -11,6 +11,12 @@ const SERVER: ServerLimits = ServerLimits {
     max_ack_pending: 0,
     max_request_batch: 0,
     default_max_consumers: 0,
+    batch: crate::config::jetstream::BatchLimits {
+        max_inflight_per_stream: 0,
+        max_inflight_total: 0,
+        max_msgs: 0,
+        timeout: std::time::Duration::ZERO,
+    },
 };
 
 fn checked(fields: &str, account: &AccountLimits) -> Result<StreamConfig, ApiError> {
@@ -25,10 +31,6 @@ fn features_that_are_not_there_are_refused_by_name() {
     for (fields, word) in [
         (r#","mirror":{"name":"T"}"#, "mirrors"),
         (r#","sources":[{"name":"T"}]"#, "sources"),
-        (
-            r#","allow_msg_counter":true,"allow_atomic":true"#,
-            "counters",
-        ),
         (r#","compression":"s2""#, "compression"),
     ] {
         let refusal = checked(fields, &AccountLimits::default()).expect_err(fields);

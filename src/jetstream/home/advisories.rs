@@ -25,8 +25,24 @@ impl Home {
         self.answer(advisory.subject().as_bytes(), b"", &payload);
     }
 
-    /// Tells what has happened to the consumers of a stream.
+    /// Tells of the atomic batches that a stream has given up.
+    fn tell_of_batches(&mut self, key: u32, clients: &mut dyn Interest) {
+        while let Some(held) = self.streams.get_mut(key)
+            && let Some((batch, reason)) = held.stream.next_abandoned_batch()
+        {
+            let stream = held.stream.config().name.clone();
+            let advisory = Advisory::BatchAbandoned {
+                stream: &stream,
+                batch: &batch,
+                reason,
+            };
+            self.tell(&advisory, clients);
+        }
+    }
+
+    /// Tells what has happened to the consumers of a stream, and to its batches.
     pub(super) fn tell_of_consumers(&mut self, key: u32, clients: &mut dyn Interest) {
+        self.tell_of_batches(key, clients);
         while let Some(held) = self.streams.get_mut(key)
             && let Some((name, event)) = held.stream.next_event()
         {

@@ -294,13 +294,10 @@ impl Usage {
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
-        let server = match self.index.allowance() {
-            0 => 0,
-            _ => leased.saturating_add(beyond_lease),
-        };
         Room {
             account: used.max.saturating_sub(used.bytes),
-            server,
+            server: leased.saturating_add(beyond_lease),
+            has_index: self.index.allowance() > 0,
             batches: BATCHES_BYTES_MAX.saturating_sub(self.in_batches - held.in_batches),
         }
     }

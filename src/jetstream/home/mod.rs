@@ -41,6 +41,7 @@ mod purge;
 mod requests;
 mod restore;
 mod survey;
+mod traced;
 
 use super::answers::{Answer, Answers};
 use super::api::{ApiCounts, Server};

@@ -367,6 +367,16 @@ impl Log {
         segment.entry(sequence).map(Entry::subject)
     }
 
+    /// The messages from `from` on, without reading them: sequence, subject and counted bytes.
+    pub fn sizes(&self, from: Sequence) -> impl Iterator<Item = (Sequence, SubjectId, u64)> {
+        let storage = self.storage();
+        self.segments.after(from).map(move |(sequence, entry)| {
+            let content = entry.record_bytes() - record::MESSAGE_EXTRA_BYTES;
+            let bytes = storage.counted_bytes(content, entry.has_headers());
+            (sequence, entry.subject(), bytes)
+        })
+    }
+
     /// When a message was stored, without reading it.
     pub fn time_of(&self, sequence: Sequence) -> Option<u64> {
         let segment = &self.segments[self.segments.index_of(sequence)?];

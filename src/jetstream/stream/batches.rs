@@ -2,21 +2,25 @@
 //! all.
 //!
 //! They wait in memory, so a restart ends the batches that are open. A client may end a batch in
-//! silence: after some time without a message it is forgotten.
+//! silence: after some time without a message it is given up, and an advisory says so.
 
 use super::checked::Checked;
-use super::checks::Examination;
-use super::checks::SEARCH_STEPS;
-use super::headers::{Name, Wishes};
+use super::checks::{Examination, Origin, Rollup, SEARCH_STEPS};
+use super::counters;
+use super::displaced::Arrival;
+use super::headers::{Name, Wishes, without_level};
 use super::publish::{Accepted, HEADERS_BYTES_MAX, Room};
 use super::view::View;
 use super::{Publication, Stream};
+use crate::jetstream::advisory::Abandonment;
 use crate::jetstream::api::needs_higher_level;
+use crate::jetstream::capacity::BatchPermit;
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::store::Storage;
 use crate::protocol::headers;
 use crate::subject::Subject;
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The batches of a stream that are open, by their ids.
 #[derive(Debug, Default)]
@@ -24,10 +28,15 @@ pub(super) struct Batches {
     open: BTreeMap<Box<[u8]>, Batch>,
     /// Bytes of all messages that wait.
     bytes: usize,
+    /// No batch is given up before.
+    next_end: u64,
+    /// Batches that are given up, until their advisories are sent.
+    abandoned: VecDeque<(String, Abandonment)>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Batch {
+    _permit: BatchPermit,
     letters: Vec<Letter>,
     bytes: usize,
     /// When it is forgotten, if no message comes before.
@@ -42,11 +51,12 @@ struct Letter {
     payload: Box<[u8]>,
 }
 
-/// The limits are nats-server's.
-const MESSAGES_MAX: u64 = 1000;
-const OPEN_MAX: usize = 50;
+/// The limits are nats-server's. The configuration may have another one for open batches.
+const OPEN_MAX: u64 = 50;
 const ID_BYTES_MAX: usize = 64;
-const IDLE_NANOS_MAX: u64 = 10_000_000_000;
+
+/// Advisories that wait. The home takes them each time that it runs the stream.
+const ABANDONED_MAX: usize = 1024;
 
 /// What a message costs beside its content.
 const LETTER_BYTES: usize = 100;
@@ -59,21 +69,36 @@ impl Batches {
     }
 
     fn put(&mut self, id: &[u8], batch: Batch) {
+        self.next_end = self.next_time().unwrap_or(u64::MAX).min(batch.ends);
         self.bytes += batch.bytes;
         self.open.insert(id.into(), batch);
     }
 
-    /// Forgets batches without new messages.
-    pub(super) fn forget_old(&mut self, now: u64) {
-        if !self.open.is_empty() {
-            self.open.retain(|_, batch| batch.ends > now);
-            self.bytes = self.open.values().map(|batch| batch.bytes).sum();
+    /// Notes a batch for an advisory.
+    fn abandon(&mut self, id: &[u8], reason: Abandonment) {
+        if self.abandoned.len() < ABANDONED_MAX {
+            let id = String::from_utf8_lossy(id).into_owned();
+            self.abandoned.push_back((id, reason));
         }
     }
 
-    /// When the next one is forgotten.
+    /// Gives up batches without new messages.
+    pub(super) fn forget_old(&mut self, now: u64) {
+        if self.next_time().is_none_or(|next| next > now) {
+            return;
+        }
+        let old = self.open.iter().filter(|(_, batch)| batch.ends <= now);
+        for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.take(&id);
+            self.abandon(&id, Abandonment::Timeout);
+        }
+        let ends = self.open.values().map(|batch| batch.ends);
+        self.next_end = ends.min().unwrap_or(0);
+    }
+
+    /// When a batch may have to be given up.
     pub(super) fn next_time(&self) -> Option<u64> {
-        self.open.values().map(|batch| batch.ends).min()
+        (!self.open.is_empty()).then_some(self.next_end)
     }
 }
 
@@ -81,7 +106,7 @@ impl Batch {
     fn add(&mut self, message: &Publication<'_>) {
         let letter = Letter {
             subject: message.subject.as_bytes().into(),
-            headers: message.headers.to_vec(),
+            headers: without_level(message.headers).into_owned(),
             payload: message.payload.into(),
         };
         self.bytes +=
@@ -133,46 +158,45 @@ impl Stream {
         self.batches.bytes
     }
 
+    /// The next batch that was given up: its id, and why.
+    pub fn next_abandoned_batch(&mut self) -> Option<(String, Abandonment)> {
+        let next = self.batches.abandoned.pop_front();
+        if next.is_none() {
+            self.batches.abandoned.shrink_to_fit();
+        }
+        next
+    }
+
     /// Takes a message of a batch. An error ends the batch.
     pub(super) fn take_batched(
         &mut self,
         message: &Publication<'_>,
-        id: &[u8],
+        wishes: &Wishes<'_>,
         room: &Room,
+        origin: Origin,
     ) -> Result<Accepted, ApiError> {
-        self.check_batched(message, room)?;
+        let id = wishes.get(Name::BatchId).unwrap_or_default();
+        let place = Place::read(message.headers);
+        let is_stored = !place.as_ref().is_ok_and(|place| place.end == End::Empty);
+        self.check_batched(message, wishes, is_stored, room)?;
         if !self.config.allow_atomic {
             return Err(errors::ATOMIC_PUBLISH_DISABLED);
         }
         if id.len() > ID_BYTES_MAX {
             return Err(errors::ATOMIC_PUBLISH_INVALID_ID);
         }
-        let Place { sequence, end } = Place::read(message.headers)?;
-        let known = self.batches.take(id);
-        let size = sequence.saturating_sub(u64::from(end == End::Empty));
-        let is_too_large = size > MESSAGES_MAX;
-        let too_large = || Err(errors::ATOMIC_PUBLISH_TOO_LARGE.with(MESSAGES_MAX));
-        let Some(mut batch) = known.or_else(|| (sequence == 1).then(Batch::default)) else {
-            return match is_too_large {
-                true => too_large(),
-                false => Err(errors::ATOMIC_PUBLISH_INCOMPLETE),
-            };
-        };
-        if batch.letters.is_empty() && self.batches.open.len() >= OPEN_MAX {
-            return Err(errors::ATOMIC_PUBLISH_TOO_MANY);
+        let place = place?;
+        if origin == Origin::Trace {
+            return Ok(Accepted::Told);
         }
-        if end == End::Invalid {
-            return Err(errors::ATOMIC_PUBLISH_INVALID_COMMIT);
-        }
-        if needs_higher_level(message.headers) {
-            return Err(errors::REQUIRED_API_LEVEL);
-        }
-        let is_next = batch.letters.len() as u64 + 1 == sequence;
-        if !is_next || (sequence == 1 && end == End::Empty) {
-            return Err(errors::ATOMIC_PUBLISH_INCOMPLETE);
-        }
-        if is_too_large {
-            return too_large();
+        let (mut batch, end) = (self.batch_for(message, id, &place)?, place.end);
+        if end != End::No && self.config.allow_msg_counter {
+            let subjects = batch.letters.iter().map(|letter| &*letter.subject);
+            if !self.load_values(subjects)? {
+                batch.ends = self.server.limits.batch_end(self.time.wall);
+                self.batches.put(id, batch);
+                return Ok(Accepted::Unread);
+            }
         }
         if end != End::Empty {
             batch.add(message);
@@ -185,15 +209,64 @@ impl Stream {
         if self.batches.bytes + batch.bytes > room.batches {
             return Err(errors::ATOMIC_PUBLISH_TOO_MANY);
         }
-        batch.ends = self.time.wall + IDLE_NANOS_MAX;
+        batch.ends = self.server.limits.batch_end(self.time.wall);
         self.batches.put(id, batch);
         Ok(Accepted::Waiting)
     }
 
-    /// What is checked of a message before its place in the batch.
+    /// Takes out the batch that a message goes on with, or begins one.
+    fn batch_for(
+        &mut self,
+        message: &Publication<'_>,
+        id: &[u8],
+        &Place { sequence, end }: &Place,
+    ) -> Result<Batch, ApiError> {
+        let messages_max = self.server.limits.batch_messages();
+        let is_too_large = sequence.saturating_sub(u64::from(end == End::Empty)) > messages_max;
+        let too_large = || errors::ATOMIC_PUBLISH_TOO_LARGE.with(messages_max);
+        let batch = match self.batches.take(id) {
+            Some(batch) => batch,
+            None if sequence == 1 => self.new_batch().ok_or(errors::ATOMIC_PUBLISH_TOO_MANY)?,
+            None if is_too_large => return Err(too_large()),
+            None => return Err(errors::ATOMIC_PUBLISH_INCOMPLETE),
+        };
+        let is_next = batch.letters.len() as u64 + 1 == sequence;
+        let (reason, error) = if end == End::Invalid {
+            return Err(errors::ATOMIC_PUBLISH_INVALID_COMMIT);
+        } else if needs_higher_level(message.headers) {
+            (Abandonment::Unsupported, errors::REQUIRED_API_LEVEL)
+        } else if !is_next || (sequence == 1 && end == End::Empty) {
+            (Abandonment::Incomplete, errors::ATOMIC_PUBLISH_INCOMPLETE)
+        } else if is_too_large {
+            (Abandonment::Large, too_large())
+        } else {
+            return Ok(batch);
+        };
+        self.batches.abandon(id, reason);
+        Err(error)
+    }
+
+    /// `None` if too many are open.
+    fn new_batch(&self) -> Option<Batch> {
+        let (per_stream, total) = self.server.limits.open_batches(OPEN_MAX);
+        if self.batches.open.len() as u64 >= per_stream {
+            return None;
+        }
+        Some(Batch {
+            _permit: self.server.capacity.atomic_batches.open(total)?,
+            letters: Vec::new(),
+            bytes: 0,
+            ends: 0,
+        })
+    }
+
+    /// What is checked of a message before its place in the batch. One that only steers its batch
+    /// is not stored.
     pub(super) fn check_batched(
         &self,
         message: &Publication<'_>,
+        wishes: &Wishes<'_>,
+        is_stored: bool,
         room: &Room,
     ) -> Result<(), ApiError> {
         if self.config.sealed {
@@ -203,14 +276,22 @@ impl Stream {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM);
         }
         let bytes = message.headers.len() + message.payload.len();
-        self.check_server(bytes as u64, room)?;
-        if bytes as u64 > room.account {
-            return Err(errors::ACCOUNT_RESOURCES_EXCEEDED);
-        }
-        match usize::try_from(self.config.max_msg_size) {
-            Ok(max) if bytes > max => Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM),
-            _ => Ok(()),
-        }
+        // The later checks refuse a rollup that is not valid.
+        let rollup =
+            wishes
+                .get(Name::Rollup)
+                .map(|value| match value.eq_ignore_ascii_case(b"all") {
+                    true => Rollup::All,
+                    false => Rollup::Subject,
+                });
+        let arrival = is_stored.then(|| Arrival {
+            subject: message.subject.as_bytes(),
+            bytes: message.payload.len() as u64,
+            rollup: rollup.or(wishes.has(Name::Schedule).then_some(Rollup::Subject)),
+            ends: wishes.ended_schedule(),
+        });
+        self.admit(arrival.as_slice(), room)?;
+        self.check_size(bytes)
     }
 
     /// Checks a message beside those of `view`, and adds it to them.
@@ -234,9 +315,15 @@ impl Stream {
         let (id, window) = (wishes.get(Name::Id), self.config.duplicate_window);
         let first = id.and_then(|id| self.ids.find(id, window, self.time.wall));
         let (rollup, has_schedule) = view.check(&examination, first.is_some())?;
-        let checked = self.checked(message, wishes, rollup, has_schedule);
+        let subject = message.subject.as_bytes();
+        let value = self.counted(subject, wishes, view.value(subject))?;
+        let mut checked = self.checked(message, wishes, rollup, has_schedule);
+        if let Some(value) = &value {
+            checked.payload = Cow::Owned(counters::payload(&value.text(), &self.log.meter));
+            self.check_stored_size(&checked.message(time))?;
+        }
         let storage = Storage::from(self.config.storage);
-        view.add(&checked.message(time), storage, has_schedule);
+        view.add(&checked.message(time), storage, has_schedule, value);
         view.check_room(&examination, rollup.is_some())?;
         Ok(checked)
     }
@@ -263,11 +350,13 @@ impl Stream {
                 return Err(errors::ATOMIC_PUBLISH_UNSUPPORTED_HEADER.with(header));
             }
             all.push(self.examine_batched(&message, wishes, &mut view, time)?);
+            if view.bytes > (batch.bytes + counters::BATCH_BYTES_MAX) as u64 {
+                return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
+            }
         }
-        self.check_server(view.bytes, room)?;
-        if view.bytes > room.account {
-            return Err(errors::ACCOUNT_RESOURCES_EXCEEDED);
-        }
+        let storage = Storage::from(self.config.storage);
+        let arrivals = all.iter().filter_map(|checked| checked.arrival(storage));
+        self.admit(&arrivals.collect::<Vec<_>>(), room)?;
         let mut sequence = 0;
         for checked in &all {
             sequence = self.store(checked, &checked.message(time));
@@ -276,6 +365,7 @@ impl Stream {
             sequence,
             id: String::from_utf8_lossy(id).into_owned(),
             count: all.len() as u64,
+            is_duplicate: false,
         })
     }
 }

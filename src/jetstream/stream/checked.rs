@@ -1,13 +1,14 @@
 //! Messages that have passed all checks, and how they are stored. *Hot path.*
 
 use super::checks::Rollup;
+use super::displaced::Arrival;
 use super::headers::{self, Name, Wishes};
 use super::job::Job;
 use super::lifetimes::Lifetime;
 use super::purge::Purge;
 use super::{Publication, Stream};
 use crate::jetstream::json::Nanos;
-use crate::jetstream::store::{Filter, NewMessage, Sequence};
+use crate::jetstream::store::{Filter, NewMessage, Sequence, Storage};
 use crate::protocol::headers as block;
 use crate::subject::Subject;
 use std::borrow::Cow;
@@ -17,7 +18,7 @@ use std::borrow::Cow;
 pub(super) struct Checked<'a> {
     subject: Subject<'a>,
     headers: Cow<'a, [u8]>,
-    payload: &'a [u8],
+    pub(super) payload: Cow<'a, [u8]>,
     wishes: &'a Wishes<'a>,
     /// `None`: its header cannot be read.
     pub(super) lifetime: Option<Lifetime>,
@@ -32,9 +33,20 @@ impl Checked<'_> {
         NewMessage {
             subject: self.subject,
             headers: &self.headers,
-            payload: self.payload,
+            payload: &self.payload,
             time,
         }
+    }
+
+    /// What it adds to the stream. `None` if it is not stored.
+    #[inline]
+    pub(super) fn arrival(&self, storage: Storage) -> Option<Arrival<'_>> {
+        self.is_wanted.then(|| Arrival {
+            subject: self.subject.as_bytes(),
+            bytes: storage.message_bytes(&self.message(0)),
+            rollup: self.rollup,
+            ends: self.wishes.ended_schedule(),
+        })
     }
 }
 
@@ -69,7 +81,7 @@ impl Stream {
         Checked {
             subject: message.subject,
             headers,
-            payload: message.payload,
+            payload: Cow::Borrowed(message.payload),
             wishes,
             lifetime,
             rollup,

@@ -6,6 +6,7 @@ use super::counters::Number;
 use super::headers::{Name, Wishes};
 use super::lifetimes::Lifetime;
 use super::schedules::{self, Schedules};
+use super::subject_walk::still_matches;
 use crate::base::budget::{Mark, price};
 use crate::base::go_text::go_quote;
 use crate::jetstream::config::StreamConfig;
@@ -29,10 +30,19 @@ pub(super) struct Examination<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     Client,
+    /// A client that only traces its message: it is checked, and not stored.
+    Trace,
     /// A scheduled message that is due.
     Schedule,
     /// A delete marker. Its subject is that of a stored message, so it is transformed already.
     Marker,
+}
+
+impl Origin {
+    #[inline]
+    pub(super) fn is_client(self) -> bool {
+        matches!(self, Origin::Client | Origin::Trace)
+    }
 }
 
 /// Which older messages a message replaces.
@@ -128,13 +138,31 @@ impl Examination<'_> {
             return Ok(0);
         };
         let (filter, mut at, mut subjects) = (Filter::new([pattern]), 0, Vec::new());
+        let mut is_first_slice = true;
         while !self.log.meter.has_reached(self.search_end) {
             if self.log.subjects(&filter, &mut at, &mut subjects) {
                 let states = subjects.iter().filter_map(|id| self.log.subject_state(*id));
                 return Ok(states.map(|state| state.last).max().unwrap_or(0));
             }
+            if std::mem::take(&mut is_first_slice)
+                && let Some(last) = self.last_among_recent(&filter)
+            {
+                return Ok(last);
+            }
         }
         Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_NOT_READY)
+    }
+
+    /// The same, if the newest messages tell it. They often do when many subjects match.
+    fn last_among_recent(&self, filter: &Filter) -> Option<Sequence> {
+        let mut last = self.log.state().last + 1;
+        self.log.go_back(&mut last, &mut 1, filter).then(|| {
+            let subject = self.log.subject_of(last);
+            match subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
+                true => last,
+                false => 0,
+            }
+        })
     }
 
     /// Which older messages it replaces.
@@ -143,7 +171,7 @@ impl Examination<'_> {
             return Ok(None);
         };
         let refuse = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
-        if origin == Origin::Client && !self.config.rollup_is_allowed() {
+        if origin.is_client() && !self.config.rollup_is_allowed() {
             return refuse("rollup not permitted");
         }
         let value = String::from_utf8_lossy(value).to_lowercase();

@@ -7,19 +7,25 @@ use super::headers::{Name, Wishes};
 use super::job::Rest;
 use super::publish::Room;
 use super::{Publication, Stream};
+use crate::base::budget::{Meter, price};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{self, UnknownFields};
-use crate::jetstream::store::Lookup;
+use crate::jetstream::store::{Lookup, Sequence};
 use crate::subject::Subject;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Messages that wait for the last value of a subject.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     pub(super) letters: VecDeque<Letter>,
     bytes: usize,
+    /// The values that were read for the present message, or for its batch. They are kept here,
+    /// because the cache may free one while the next is read. `None`: the counter is broken.
+    values: BTreeMap<Sequence, Option<Number>>,
+    /// The bytes of the payloads of these.
+    values_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -53,6 +59,27 @@ const LETTER_BYTES: usize = 100;
 
 /// Waiting messages that one slice publishes.
 const PUBLISHED_AT_ONCE: usize = 64;
+
+/// The counters of one atomic batch may have so many bytes, before it and in it. A batch cannot be
+/// interrupted, and this takes some 10 ms.
+pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
+
+impl Waiting {
+    /// The present message is done.
+    #[inline]
+    pub(super) fn forget_values(&mut self) {
+        if !self.values.is_empty() {
+            self.values.clear();
+            self.values_bytes = 0;
+        }
+    }
+}
+
+/// What is stored for the value of a counter.
+pub(super) fn payload(value: &str, meter: &Meter) -> Vec<u8> {
+    meter.count(value.len() * price::JSON_BYTE);
+    format!("{{\"val\":\"{value}\"}}").into_bytes()
+}
 
 impl Number {
     pub(super) fn read(text: &[u8]) -> Option<Number> {
@@ -89,7 +116,7 @@ impl Number {
         }
     }
 
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let mut text = String::from(if self.is_negative { "-" } else { "" });
         let digits = self.digits.iter().rev();
         text.extend(digits.map(|digit| char::from(b'0' + digit)));
@@ -128,11 +155,10 @@ fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
 }
 
 impl Stream {
-    /// Lets a message for a counter wait, if the last value has to be read first. Returns whether
-    /// it waits.
-    pub(super) fn wait_for_value(&mut self, message: &Publication<'_>) -> bool {
-        if self.waiting.letters.is_empty() && !self.is_reading_value(message.subject) {
-            return false;
+    /// Lets a message wait until a value is read, or behind others that do.
+    pub(super) fn wait_for_value(&mut self, message: &Publication<'_>) {
+        if self.waiting.bytes > BYTES_MAX {
+            return self.refuse_busy(message);
         }
         let letter = Letter {
             subject: message.subject.as_bytes().into(),
@@ -140,20 +166,45 @@ impl Stream {
             headers: message.headers.into(),
             payload: message.payload.into(),
         };
-        if self.waiting.bytes > BYTES_MAX {
-            self.refuse_busy(message);
-            return true;
-        }
         self.waiting.bytes += letter.bytes();
         self.waiting.letters.push_back(letter);
+    }
+
+    /// Reads the value of a counter for [`Stream::counted`]. Returns `false` if that takes time.
+    pub(super) fn load_value(&mut self, subject: &[u8]) -> bool {
+        let last = self.log.subject(subject).map(|(_, state)| state.last);
+        let Some(last) = last.filter(|last| !self.waiting.values.contains_key(last)) else {
+            return true;
+        };
+        let (value, bytes) = match self.log.get(last) {
+            Lookup::Reading => return false,
+            Lookup::Ready(stored) => {
+                let counter = json::read::<Counter>(stored.payload(), UnknownFields::Ignore).ok();
+                let value = counter.and_then(|counter| Number::read(counter.val.as_bytes()));
+                (value, stored.payload().len())
+            }
+            Lookup::Damaged | Lookup::Gone => (None, 0),
+        };
+        self.log.meter.count(bytes * price::JSON_BYTE);
+        self.waiting.values.insert(last, value);
+        self.waiting.values_bytes += bytes;
         true
     }
 
-    fn is_reading_value(&mut self, subject: Subject<'_>) -> bool {
-        let stored = self.rewrites.stored(subject, &mut self.names);
-        let subject = stored.as_deref().unwrap_or(subject.as_bytes());
-        let last = self.log.subject(subject).map(|(_, state)| state.last);
-        last.is_some_and(|last| self.log.get(last) == Lookup::Reading)
+    /// The same for all subjects of a batch.
+    pub(super) fn load_values<'a>(
+        &mut self,
+        subjects: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<bool, ApiError> {
+        let mut are_all_there = true;
+        for subject in subjects {
+            self.log.meter.count(price::LOOK_UP);
+            are_all_there &= self.load_value(subject);
+            if self.waiting.values_bytes > BATCH_BYTES_MAX {
+                return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
+            }
+        }
+        Ok(are_all_there)
     }
 
     /// Publishes what has waited for a value.
@@ -166,46 +217,46 @@ impl Stream {
             let Some(subject) = Subject::new(&letter.subject) else {
                 continue;
             };
-            if self.is_reading_value(subject) {
-                self.waiting.letters.push_front(letter);
-                return Rest::Reading;
-            }
-            self.waiting.bytes -= letter.bytes();
             let message = Publication {
                 subject,
                 reply: &letter.reply,
                 headers: &letter.headers,
                 payload: &letter.payload,
             };
-            self.publish_now(&message, &room.after(bytes, self.log.bytes()));
+            if !self.publish_now(&message, &room.after(bytes, self.log.bytes())) {
+                self.waiting.letters.push_front(letter);
+                return Rest::Reading;
+            }
+            self.waiting.bytes -= letter.bytes();
         }
         Rest::More
     }
 
-    /// The new value of a counter. `None` if the stream has no counters.
+    /// The new value of a counter. `None` if the stream has no counters. `in_batch` is the value
+    /// after the earlier messages of a batch, if one of them has this subject.
+    #[inline]
     pub(super) fn counted(
-        &mut self,
+        &self,
         subject: &[u8],
         wishes: &Wishes<'_>,
-    ) -> Result<Option<String>, ApiError> {
+        in_batch: Option<&Number>,
+    ) -> Result<Option<Number>, ApiError> {
         if !self.config.allow_msg_counter {
             return Ok(None);
         }
         let increment = wishes.get(Name::Increment).and_then(Number::read);
         let increment = increment.ok_or(errors::MESSAGE_INCR_MISSING)?;
-        let last = self.log.subject(subject).map(|(_, state)| state.last);
-        let value = match last.map(|last| self.log.get(last)) {
-            None => return Ok(Some(increment.text())),
-            Some(Lookup::Ready(stored)) => {
-                let counter = json::read::<Counter>(stored.payload(), UnknownFields::Ignore);
-                counter
-                    .ok()
-                    .and_then(|counter| Number::read(counter.val.as_bytes()))
+        let value = match (in_batch, self.log.subject(subject)) {
+            (Some(value), _) => value,
+            (None, None) => return Ok(Some(increment)),
+            (None, Some((_, state))) => {
+                let loaded = self.waiting.values.get(&state.last);
+                debug_assert!(loaded.is_some(), "a value is loaded before it is used");
+                let value = loaded.and_then(Option::as_ref);
+                value.ok_or(errors::MESSAGE_COUNTER_BROKEN)?
             }
-            Some(_) => None,
         };
-        let value = value.ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
-        Ok(Some(value.add(&increment).text()))
+        Ok(Some(value.add(&increment)))
     }
 }
 

@@ -4,16 +4,22 @@
 //! Each message is stored at once, and the reply subject says what it is:
 //! `<prefix>.<batch>.<messages between answers>.<ok or fail>.<number>.<operation>.$FI`. If messages
 //! are missing, a batch goes on with `ok`, and ends with `fail`.
+//!
+//! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
 
-use super::headers::{Name, Wishes};
+use super::checks::Origin;
+use super::headers::{Name, Wishes, without_level};
 use super::publish::{Accepted, Room};
 use super::view::View;
 use super::{Publication, Stream};
+use crate::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
 use crate::jetstream::api::needs_higher_level;
+use crate::jetstream::capacity::BatchPermit;
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json;
-use crate::jetstream::store::Sequence;
+use crate::jetstream::store::{Sequence, Storage};
 use serde::Serialize;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// The batches of a stream that are open, by their ids.
@@ -26,6 +32,7 @@ pub(super) struct FastBatches {
 
 #[derive(Debug)]
 struct FastBatch {
+    _permit: BatchPermit,
     /// The number of the last message that came.
     last: u64,
     /// The sequence of the last one that was stored.
@@ -68,7 +75,7 @@ enum Notice<'a> {
         seq: u64,
         msgs: u64,
     },
-    /// The numbers from `last_seq` to `seq` are missing.
+    /// The number `seq` has come, and `last_seq` was expected.
     Gap {
         last_seq: u64,
         seq: u64,
@@ -83,25 +90,42 @@ enum Notice<'a> {
 enum Next {
     Open,
     Over,
+    /// Its only message was stored before, with this sequence.
+    Duplicate(Sequence),
 }
 
-/// nats-server's limits.
-const OPEN_MAX: usize = 1000;
+/// nats-server's limits. The configuration may have another one for open batches.
+const OPEN_MAX: u64 = 1000;
 const ID_BYTES_MAX: usize = 64;
-const IDLE_NANOS_MAX: u64 = 10_000_000_000;
 const EVERY_MAX: u64 = 500;
 
 /// What a client gets that asks for no number.
 const EVERY: u64 = 10;
 
-/// The end of such a reply subject.
-pub(super) const SUFFIX: &[u8] = b".$FI";
+/// The reply subject that says what a message of a fast batch is. `None` for other messages.
+#[inline]
+pub(super) fn reply_of<'a>(
+    message: &Publication<'a>,
+    wishes: &Wishes<'_>,
+) -> Option<Cow<'a, [u8]>> {
+    if message.reply.ends_with(SUFFIX) {
+        return Some(Cow::Borrowed(message.reply));
+    }
+    original_reply(wishes.requester?, message.reply).map(Cow::Owned)
+}
+
+/// The same for a message that has come through a service import.
+fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
+    if !reply.starts_with(b"_R_.") || memchr::memmem::find(requester, SUFFIX).is_none() {
+        return None;
+    }
+    let requester: ClientInfo = serde_json::from_slice(requester).ok()?;
+    Some(requester.reply.into_bytes()).filter(|reply| reply.ends_with(SUFFIX))
+}
 
 impl FastBatches {
     fn put(&mut self, id: &[u8], batch: FastBatch) {
-        if self.open.is_empty() {
-            self.next_end = batch.ends;
-        }
+        self.next_end = self.next_time().unwrap_or(u64::MAX).min(batch.ends);
         self.open.insert(id.into(), batch);
     }
 
@@ -154,57 +178,76 @@ impl<'a> Tag<'a> {
 }
 
 impl Stream {
-    /// Takes a message of a batch.
+    /// Takes a message of a batch. `reply` is from [`reply_of`].
     pub(super) fn take_fast(
         &mut self,
         message: &Publication<'_>,
+        reply: &[u8],
         wishes: &Wishes<'_>,
         room: &Room,
+        origin: Origin,
     ) -> Result<Accepted, ApiError> {
-        self.check_batched(message, room)?;
+        let tag = Tag::read(reply);
+        let steers = |tag: &Tag<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
+        self.check_batched(message, wishes, !tag.as_ref().is_some_and(steers), room)?;
         if !self.config.allow_batched {
             return Err(errors::BATCH_PUBLISH_DISABLED);
         }
-        let tag = Tag::read(message.reply).ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
+        let tag = tag.ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
         if tag.batch.len() > ID_BYTES_MAX {
             return Err(errors::BATCH_PUBLISH_INVALID_ID);
         }
-        let known = self.fast_batches.open.remove(tag.batch);
-        let mut batch = match known {
+        if origin == Origin::Trace {
+            return Ok(Accepted::Told);
+        }
+        let mut batch = match self.fast_batches.open.remove(tag.batch) {
             Some(batch) => batch,
-            None if tag.number != 1 => return Err(errors::BATCH_PUBLISH_UNKNOWN_ID),
-            None if self.fast_batches.open.len() >= OPEN_MAX => {
-                return Err(errors::BATCH_PUBLISH_TOO_MANY);
+            None if tag.number != 1 || tag.operation == Operation::Ping => {
+                return Err(errors::BATCH_PUBLISH_UNKNOWN_ID);
             }
-            None => FastBatch {
-                last: 0,
-                stored: 0,
-                told: 0,
-                // Beside others, a new batch begins slowly.
-                every: match self.fast_batches.open.is_empty() {
-                    true => tag.every.min(EVERY_MAX),
-                    false => 1,
-                },
-                every_max: tag.every,
-                gaps_are_fine: tag.gaps_are_fine,
-                ends: 0,
-            },
+            None => self.new_fast(&tag).ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
         };
         if needs_higher_level(message.headers) {
             return Err(errors::REQUIRED_API_LEVEL);
         }
-        match self.advance(&mut batch, &tag, message, wishes, room)? {
-            Next::Open => {
-                batch.ends = self.time.wall + IDLE_NANOS_MAX;
-                self.fast_batches.put(tag.batch, batch);
-                Ok(Accepted::Told)
-            }
-            Next::Over => Ok(Accepted::Batch {
-                sequence: batch.stored,
-                id: String::from_utf8_lossy(tag.batch).into_owned(),
-                count: batch.last,
-            }),
+        let (sequence, is_duplicate) =
+            match self.advance(&mut batch, &tag, message, wishes, room)? {
+                Next::Open => {
+                    batch.ends = self.server.limits.batch_end(self.time.wall);
+                    self.fast_batches.put(tag.batch, batch);
+                    return Ok(Accepted::Told);
+                }
+                Next::Over => (batch.stored, false),
+                Next::Duplicate(first) => (first, true),
+            };
+        Ok(Accepted::Batch {
+            sequence,
+            id: String::from_utf8_lossy(tag.batch).into_owned(),
+            count: batch.last,
+            is_duplicate,
+        })
+    }
+
+    /// `None` if too many are open.
+    fn new_fast(&self, tag: &Tag<'_>) -> Option<FastBatch> {
+        let (per_stream, total) = self.server.limits.open_batches(OPEN_MAX);
+        if self.fast_batches.open.len() as u64 >= per_stream {
+            return None;
         }
+        Some(FastBatch {
+            _permit: self.server.capacity.fast_batches.open(total)?,
+            last: 0,
+            stored: 0,
+            told: 0,
+            // Beside others, a new batch begins slowly.
+            every: match self.fast_batches.open.is_empty() {
+                true => tag.every.min(EVERY_MAX),
+                false => 1,
+            },
+            every_max: tag.every,
+            gaps_are_fine: tag.gaps_are_fine,
+            ends: 0,
+        })
     }
 
     fn advance(
@@ -236,7 +279,7 @@ impl Stream {
             self.acknowledge_fast(batch, reply);
             return Ok(Next::Open);
         }
-        if tag.number > next {
+        if tag.number != next {
             self.notify(
                 reply,
                 &Notice::Gap {
@@ -259,7 +302,16 @@ impl Stream {
         }
         match self.store_fast(message, wishes, room) {
             Ok(sequence) => batch.stored = sequence,
-            Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {}
+            Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {
+                let (id, window) = (wishes.get(Name::Id), self.config.duplicate_window);
+                if is_commit
+                    && batch.last == 1
+                    && !batch.gaps_are_fine
+                    && let Some(first) = id.and_then(|id| self.ids.find(id, window, self.time.wall))
+                {
+                    return Ok(Next::Duplicate(first));
+                }
+            }
             Err(error) if batch.last == 1 && !batch.gaps_are_fine => return Err(error),
             Err(error) => {
                 let seq = tag.number;
@@ -285,8 +337,14 @@ impl Stream {
     ) -> Result<Sequence, ApiError> {
         let mut view = View::default();
         let time = self.time.wall.max(self.state().last_time);
-        let checked = self.examine_batched(message, wishes, &mut view, time)?;
-        self.check_server(view.bytes, room)?;
+        let headers = without_level(message.headers);
+        let message = Publication {
+            headers: &headers,
+            ..*message
+        };
+        let checked = self.examine_batched(&message, wishes, &mut view, time)?;
+        let arrival = checked.arrival(Storage::from(self.config.storage));
+        self.admit(arrival.as_slice(), room)?;
         if wishes
             .get(Name::ExpectedLastId)
             .is_some_and(|last| last != self.last_id)

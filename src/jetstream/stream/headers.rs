@@ -45,12 +45,15 @@ const NAMES: [&[u8]; 14] = [
 /// What the server itself adds to the messages for a service.
 const OWN: &[u8] = b"Nats-Request-Info";
 
+const REQUIRED_LEVEL: &[u8] = b"Nats-Required-Api-Level";
+const VERSION: &[u8] = b"NATS/1.0";
+
 /// The values of the headers that a message has.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Wishes<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
-    /// Whether there are lines that are not stored.
-    has_own: bool,
+    /// What the server has said of a publisher in another account. It is not stored.
+    pub(super) requester: Option<&'a [u8]>,
 }
 
 impl<'a> Wishes<'a> {
@@ -66,7 +69,8 @@ impl<'a> Wishes<'a> {
             let (name, value) = (&line[..colon], without_blanks(&line[colon + 1..]));
             match NAMES.iter().position(|known| *known == name) {
                 Some(index) => _ = wishes.values[index].get_or_insert(value),
-                None => wishes.has_own |= name == OWN,
+                None if name == OWN => wishes.requester = Some(value),
+                None => {}
             }
         }
         wishes
@@ -79,6 +83,13 @@ impl<'a> Wishes<'a> {
 
     pub(super) fn has(&self, name: Name) -> bool {
         self.get(name).is_some()
+    }
+
+    /// The subject of the schedule that the message removes.
+    #[inline]
+    pub(super) fn ended_schedule(&self) -> Option<&'a [u8]> {
+        let ends = self.get(Name::ScheduleNext) == Some(b"purge");
+        self.get(Name::Scheduler).filter(|_| ends)
     }
 
     /// A number. One that cannot be read matches no sequence.
@@ -98,27 +109,56 @@ impl<'a> Wishes<'a> {
 /// The headers as they are stored: without a status, and without what the server itself has added
 /// for services.
 pub(super) fn stored<'a>(block: &'a [u8], wishes: &Wishes<'_>) -> Cow<'a, [u8]> {
-    const VERSION: &[u8] = b"NATS/1.0";
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
-    if !has_status && !wishes.has_own {
-        return Cow::Borrowed(block);
+    match has_status || wishes.requester.is_some() {
+        true => Cow::Owned(without(block, OWN)),
+        false => Cow::Borrowed(block),
     }
+}
+
+/// The headers of a message of a batch, without the level of the API that the batch requires.
+pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
+    match lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
+        true => Cow::Owned(without(block, REQUIRED_LEVEL)),
+        false => Cow::Borrowed(block),
+    }
+}
+
+/// A block with further headers at its end. Those of the same names stay.
+pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
+    let own = block.strip_suffix(b"\r\n").filter(|own| !own.is_empty());
+    let mut whole = own.unwrap_or(VERSION).to_vec();
+    if !whole.ends_with(b"\n") {
+        whole.extend_from_slice(b"\r\n");
+    }
+    for (name, value) in headers {
+        for part in [name.as_bytes(), b": ", value, b"\r\n"] {
+            whole.extend_from_slice(part);
+        }
+    }
+    whole.extend_from_slice(b"\r\n");
+    whole
+}
+
+fn is_named(line: &[u8], name: &[u8]) -> bool {
+    line.strip_prefix(name)
+        .is_some_and(|rest| rest.starts_with(b":"))
+}
+
+/// A block without a status, and without the headers of one name. Empty if no header is left.
+fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(block.len());
     kept.extend_from_slice(VERSION);
     kept.extend_from_slice(b"\r\n");
     let empty = kept.len() + 2;
-    let is_own = |line: &[u8]| {
-        line.strip_prefix(OWN)
-            .is_some_and(|rest| rest.starts_with(b":"))
-    };
-    for line in lines(block).skip(1).filter(|line| !is_own(line)) {
+    for line in lines(block).skip(1).filter(|line| !is_named(line, name)) {
         kept.extend_from_slice(line);
         kept.extend_from_slice(b"\r\n");
     }
     if kept.len() <= empty {
         kept.clear();
     }
-    Cow::Owned(kept)
+    kept
 }
 
 /// The lines of a block, without their ends. After the last line end there is none.

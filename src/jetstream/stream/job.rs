@@ -65,7 +65,7 @@ impl Job {
     fn run(&mut self, stream: &mut Stream) -> Rest {
         match self {
             Job::Purge(job) => job.run(stream),
-            Job::Trim => stream.remove_beyond_limits(),
+            Job::Trim => stream.apply_limits(),
             Job::TrimSubjects(job) => job.run(stream),
             Job::Release(job) => job.run(stream),
             Job::Get(job) => job.run(stream),

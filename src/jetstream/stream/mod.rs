@@ -25,6 +25,7 @@ mod consumers;
 mod counters;
 mod direct;
 mod disk;
+mod displaced;
 mod fast;
 mod get;
 mod headers;
@@ -44,16 +45,18 @@ mod saved;
 mod schedules;
 mod subject_walk;
 mod timetable;
+mod traced;
+mod update;
 mod view;
 
 use super::answers::{Answer, Answers};
 use super::api::Server;
 use super::capacity::{Shortage, Shortages};
-use super::config::{AccountLimits, Discard, Retention, StreamConfig, memory_of};
+use super::config::{AccountLimits, Retention, StreamConfig, memory_of};
 use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::{self, Time};
-use super::store::{Filter, Log, LogState, Position, Removal, Sequence};
+use super::store::{Log, LogState, Position, Removal, Sequence};
 use crate::base::budget::price;
 use crate::base::clock::Now;
 use crate::base::secrets::Secrets;
@@ -67,7 +70,6 @@ use info::Show;
 use job::Job;
 use lifetimes::Lifetimes;
 use outgoing::Draft;
-use purge::{Release, TrimSubjects};
 use rewrites::Rewrites;
 use schedules::Schedules;
 use std::collections::VecDeque;
@@ -296,20 +298,8 @@ impl Stream {
         self.check_growth(self.config_bytes, config_bytes)?;
         self.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.config, config);
-        self.rewrites = Rewrites::new(&self.config);
         self.save(saved::STREAM);
-        if self.config.max_msgs_per_subject != old.max_msgs_per_subject {
-            let trim = TrimSubjects::default();
-            self.jobs.push_back(Job::TrimSubjects(trim));
-        }
-        if self.config.discard == Discard::New {
-            self.jobs.push_back(Job::Trim);
-        }
-        if self.config.retention != old.retention {
-            let state = self.state();
-            let release = Release::new(Filter::all(), state.first, state.last);
-            self.jobs.push_back(Job::Release(release));
-        }
+        self.follow_update(&old);
         Ok(())
     }
 

@@ -4,18 +4,21 @@
 
 use super::checks::SEARCH_STEPS;
 use super::checks::{Examination, Origin};
-use super::fast;
-use super::headers::{Name, Wishes};
+use super::headers::{self, Name, Wishes};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Stream};
-use crate::base::budget::price;
+use super::{counters, fast};
+use crate::jetstream::capacity::Shortage;
 use crate::jetstream::config;
 use crate::jetstream::consumer::Moment;
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json;
-use crate::jetstream::store::{FileError, MESSAGE_BYTES_MAX, Position, Sequence, Storage};
+use crate::jetstream::store::{
+    FileError, MESSAGE_BYTES_MAX, NewMessage, Position, Sequence, Storage,
+};
 use crate::subject::Subject;
 use serde::Serialize;
+use std::borrow::Cow;
 
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;
@@ -28,6 +31,8 @@ const STORED_TOKENS_MAX: usize = 256;
 pub struct Room {
     pub account: u64,
     pub server: u64,
+    /// Whether the index may grow. Displaced messages give no room there: their ids stay.
+    pub has_index: bool,
     /// For the messages of this stream's open batches.
     pub batches: usize,
 }
@@ -36,6 +41,7 @@ impl Room {
     pub const UNLIMITED: Room = Room {
         account: u64::MAX,
         server: u64::MAX,
+        has_index: true,
         batches: BATCHES_BYTES_MAX,
     };
 
@@ -45,6 +51,17 @@ impl Room {
         Room {
             account: self.account.saturating_sub(grown),
             server: self.server.saturating_sub(grown),
+            ..*self
+        }
+    }
+}
+
+impl<'a> Publication<'a> {
+    /// The message with the result of a transform, if there is one and it is a subject.
+    #[inline]
+    pub(super) fn stored_as(&self, subject: Option<&'a [u8]>) -> Publication<'a> {
+        Publication {
+            subject: subject.and_then(Subject::new).unwrap_or(self.subject),
             ..*self
         }
     }
@@ -60,13 +77,17 @@ pub(super) enum Accepted {
     Counted(Sequence, String),
     /// It waits for the rest of its batch.
     Waiting,
-    /// The client has had its answers.
+    /// The client has had its answers, or gets none.
     Told,
+    /// Nothing has happened yet: the value of a counter is on its way into memory.
+    Unread,
     /// It was the last one of a batch, which is stored.
     Batch {
         sequence: Sequence,
         id: String,
         count: u64,
+        /// Its only message was stored before.
+        is_duplicate: bool,
     },
 }
 
@@ -95,8 +116,8 @@ impl Stream {
         if self.is_disk_behind() {
             return self.refuse_busy(message);
         }
-        if !self.config.allow_msg_counter || !self.wait_for_value(message) {
-            self.publish_now(message, room);
+        if !self.waiting.letters.is_empty() || !self.publish_now(message, room) {
+            self.wait_for_value(message);
         }
     }
 
@@ -105,9 +126,20 @@ impl Stream {
         self.log.waiting_bytes() > WAITING_BYTES_MAX
     }
 
-    pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Room) {
+    /// Returns `false` if the message must wait for the value of a counter.
+    pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Room) -> bool {
         let result = self.accept(message, room, Origin::Client);
-        if message.reply.is_empty() || self.config.no_ack || matches!(result, Ok(Accepted::Told)) {
+        if matches!(result, Ok(Accepted::Unread)) {
+            return false;
+        }
+        self.acknowledge(message.reply, result);
+        true
+    }
+
+    /// Ends a publish, and tells the client what has become of its message.
+    pub(super) fn acknowledge(&mut self, reply: &[u8], result: Result<Accepted, ApiError>) {
+        self.waiting.forget_values();
+        if reply.is_empty() || self.config.no_ack || matches!(result, Ok(Accepted::Told)) {
             return;
         }
         let is_stored = match &result {
@@ -124,7 +156,7 @@ impl Stream {
             write_number(sequence, bytes);
             bytes.extend_from_slice(end);
         };
-        answers.write(rests_on, message.reply, b"", |bytes| match result {
+        answers.write(rests_on, reply, b"", |bytes| match result {
             Ok(Accepted::Stored(sequence)) => acknowledge(bytes, sequence, b"}"),
             Ok(Accepted::Duplicate(sequence)) => {
                 acknowledge(bytes, sequence, b",\"duplicate\": true}");
@@ -136,14 +168,20 @@ impl Stream {
                     format!(",\"val\":\"{value}\"}}").as_bytes(),
                 );
             }
-            Ok(Accepted::Waiting | Accepted::Told) => {}
+            Ok(Accepted::Waiting | Accepted::Told | Accepted::Unread) => {}
             Ok(Accepted::Batch {
                 sequence,
                 id,
                 count,
+                is_duplicate,
             }) => {
+                let duplicate = if is_duplicate {
+                    ",\"duplicate\": true"
+                } else {
+                    ""
+                };
                 let id = String::from_utf8_lossy(&json::write(&id)).into_owned();
-                let end = format!(",\"batch\":{id},\"count\":{count}}}");
+                let end = format!("{duplicate},\"batch\":{id},\"count\":{count}}}");
                 acknowledge(bytes, sequence, end.as_bytes());
             }
             Err(error) => bytes.extend_from_slice(&json::write(&Refusal {
@@ -175,32 +213,45 @@ impl Stream {
         room: &Room,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
-        self.log.meter.count(self.rewrites.price(message.subject));
         let stored = match origin {
             Origin::Marker => None,
-            _ => self.rewrites.stored(message.subject, &mut self.names),
+            _ => self.transformed(message.subject),
         };
-        let mut message = *message;
-        if let Some(subject) = stored.as_deref().and_then(Subject::new) {
-            message.subject = subject;
-        }
-        let message = &message;
+        self.accept_transformed(&message.stored_as(stored.as_deref()), room, origin)
+    }
+
+    /// The subject that a message is stored under, if it is another one.
+    #[inline]
+    pub(super) fn transformed(&mut self, subject: Subject<'_>) -> Option<Vec<u8>> {
+        self.log.meter.count(self.rewrites.price(subject));
+        self.rewrites.stored(subject, &mut self.names)
+    }
+
+    /// [`Stream::accept`] for a message that has the subject that it is stored under.
+    pub(super) fn accept_transformed(
+        &mut self,
+        message: &Publication<'_>,
+        room: &Room,
+        origin: Origin,
+    ) -> Result<Accepted, ApiError> {
         let is_long = message.subject.as_bytes().len() > STORED_TOKENS_MAX;
         if is_long && message.subject.tokens().nth(STORED_TOKENS_MAX).is_some() {
             let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
             return Err(errors::STREAM_STORE_FAILED.with(text));
         }
+        if self.config.allow_msg_counter && !self.load_value(message.subject.as_bytes()) {
+            return Ok(Accepted::Unread);
+        }
         // Batches have checks of their own, of which this is the first.
         let wishes = Wishes::of(message.headers);
         let now = self.time.wall;
-        if message.reply.ends_with(fast::SUFFIX) && origin == Origin::Client {
-            return self.take_fast(message, &wishes, room);
-        }
-        if let Some(id) = wishes
-            .get(Name::BatchId)
-            .filter(|_| origin == Origin::Client)
-        {
-            return self.take_batched(message, id, room);
+        if origin.is_client() {
+            if let Some(reply) = fast::reply_of(message, &wishes) {
+                return self.take_fast(message, &reply, &wishes, room, origin);
+            }
+            if wishes.has(Name::BatchId) {
+                return self.take_batched(message, &wishes, room, origin);
+            }
         }
         let bytes_max = match self.config.storage {
             config::Storage::File => FILE_RECORD_BYTES_MAX,
@@ -212,6 +263,11 @@ impl Stream {
         if self.config.sealed {
             return Err(errors::STREAM_SEALED);
         }
+        // What the server has added to a message through an import does not count.
+        let own = wishes
+            .requester
+            .map(|_| headers::stored(message.headers, &wishes).len());
+        self.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
         let examination = Examination {
             message,
             wishes: &wishes,
@@ -220,7 +276,7 @@ impl Stream {
             schedules: &self.schedules,
             search_end: self.log.meter.after(SEARCH_STEPS),
         };
-        let has_schedule = origin == Origin::Client && examination.check()?;
+        let has_schedule = origin.is_client() && examination.check()?;
         let id = wishes.get(Name::Id);
         let window = self.config.duplicate_window;
         if let Some(first) = id.and_then(|id| self.ids.find(id, window, now)) {
@@ -234,35 +290,27 @@ impl Stream {
             return Err(errors::STREAM_WRONG_LAST_MSG_ID.with(last));
         }
         let rollup = examination.rollup(origin)?;
-        let value = self.counted(message.subject.as_bytes(), &wishes)?;
-        let counter = value
-            .as_ref()
-            .map(|value| format!("{{\"val\":\"{value}\"}}"));
-        let mut message = *message;
-        if let Some(counter) = &counter {
-            self.log.meter.count(counter.len() * price::JSON_BYTE);
-            message.payload = counter.as_bytes();
+        let value = self.counted(message.subject.as_bytes(), &wishes, None)?;
+        let value = value.map(|value| value.text());
+        let mut checked = self.checked(message, &wishes, rollup, has_schedule);
+        if let Some(value) = &value {
+            checked.payload = Cow::Owned(counters::payload(value, &self.log.meter));
         }
-
-        let checked = self.checked(&message, &wishes, rollup, has_schedule);
         let new = checked.message(now.max(self.state().last_time));
-        let size = new.headers.len() + new.payload.len();
-        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| size > max) {
-            return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
-        }
+        self.check_stored_size(&new)?;
         if new.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM);
         }
-        let counted = Storage::from(self.config.storage).message_bytes(&new);
-        self.check_server(counted, room)?;
-        if checked.is_wanted {
-            if counted > room.account {
-                return Err(errors::ACCOUNT_RESOURCES_EXCEEDED);
-            }
+        let arrival = checked.arrival(Storage::from(self.config.storage));
+        self.admit(arrival.as_slice(), room)?;
+        if let Some(arrival) = arrival {
             if checked.lifetime.is_none() {
                 return Err(errors::MESSAGE_TTL_INVALID);
             }
-            self.check_room(&new, counted, rollup.is_some())?;
+            self.check_room(&new, arrival.bytes, rollup.is_some())?;
+        }
+        if origin == Origin::Trace {
+            return Ok(Accepted::Told);
         }
         let sequence = self.store(&checked, &new);
         Ok(match value {
@@ -271,7 +319,26 @@ impl Stream {
         })
     }
 
-    /// Refuses a message that the server has no place for.
+    /// Refuses a message with too many bytes of headers and payload.
+    #[inline]
+    pub(super) fn check_size(&self, bytes: usize) -> Result<(), ApiError> {
+        match usize::try_from(self.config.max_msg_size) {
+            Ok(max) if bytes > max => Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM),
+            _ => Ok(()),
+        }
+    }
+
+    /// The same for a message as it is stored. The value of a counter may outgrow what clients take.
+    #[inline]
+    pub(super) fn check_stored_size(&self, new: &NewMessage<'_>) -> Result<(), ApiError> {
+        let bytes = new.headers.len() + new.payload.len();
+        if self.config.allow_msg_counter && bytes > self.server.max_payload {
+            return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
+        }
+        self.check_size(bytes)
+    }
+
+    /// Refuses messages that the disk or the index cannot take, whatever they displace.
     pub(super) fn check_server(&self, counted: u64, room: &Room) -> Result<(), ApiError> {
         match self.log.fault() {
             Some(FileError::Failed) => {
@@ -279,7 +346,10 @@ impl Stream {
             }
             Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
             None if !self.has_disk_for(counted) => Err(errors::INSUFFICIENT_RESOURCES),
-            None if counted > room.server => Err(errors::INSUFFICIENT_RESOURCES),
+            None if !room.has_index => {
+                self.shortages.note(Shortage::Server);
+                Err(errors::INSUFFICIENT_RESOURCES)
+            }
             None => Ok(()),
         }
     }

@@ -10,10 +10,11 @@ use crate::jetstream::api::{
     self, Call, DeletionRequest, InfoRequest, Kind, MessageRequest, PurgeRequest, Purged, Success,
     needs_higher_level,
 };
+use crate::jetstream::config::Storage;
 use crate::jetstream::consumer::{Interest, Moment, Removal as Why};
 use crate::jetstream::errors::{self, ApiError};
 use crate::jetstream::json::{self, UnknownFields};
-use crate::jetstream::store::{Filter, Removal};
+use crate::jetstream::store::{Filter, Removal, Sequence};
 use serde::de::DeserializeOwned;
 
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
@@ -128,11 +129,21 @@ impl Stream {
             false => Removal::Erase,
         };
         if !self.remove(unwanted.sequence, how, Why::Single) {
-            return Err(errors::SEQUENCE_NOT_FOUND.with(unwanted.sequence));
+            return Err(self.nothing_to_delete(unwanted.sequence));
         }
         let payload = api::answer(request.call.answer, Ok(Success::DONE));
         self.answer(request.reply, b"", &payload);
         Ok(())
+    }
+
+    /// Why a message cannot be deleted. nats-server has other errors beyond the ends of its files.
+    fn nothing_to_delete(&self, sequence: Sequence) -> ApiError {
+        let (state, failed) = (self.state(), errors::STREAM_MSG_DELETE_FAILED);
+        match self.config.storage {
+            Storage::File if sequence > state.last => failed.with("stream store EOF"),
+            Storage::File if sequence < state.first => failed.with("no message found"),
+            _ => errors::SEQUENCE_NOT_FOUND.with(sequence),
+        }
     }
 
     fn get_directly(&mut self, request: &Request<'_>) {

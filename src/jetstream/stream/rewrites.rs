@@ -1,13 +1,12 @@
 //! Changed subjects: those that messages are stored under, and those that they are published again
 //! with. *Hot path.*
 
-use super::Stream;
+use super::{Stream, headers};
 use crate::base::secrets::Secrets;
 use crate::jetstream::answers::Answer;
 use crate::jetstream::config::StreamConfig;
 use crate::jetstream::json::Time;
 use crate::jetstream::store::{NewMessage, Sequence};
-use crate::protocol::headers;
 use crate::subject::{Subject, Transform, is_publishable};
 
 /// The transforms of a stream.
@@ -74,32 +73,30 @@ impl Stream {
         })
     }
 
-    /// Publishes a stored message again, as soon as it is durable.
+    /// Publishes a stored message again, as soon as it is durable. The headers of an earlier
+    /// republish stay, so a message tells all the streams that it has passed.
     pub(super) fn republish(
         &mut self,
         copy: &Republished,
         message: &NewMessage<'_>,
         sequence: Sequence,
     ) {
-        let is_short = self.rewrites.headers_only;
-        let mut headers = message.headers.to_vec();
         let time = Time::since_epoch(message.time).to_string();
         let (sequence, previous) = (sequence.to_string(), copy.previous.to_string());
-        for (name, value) in [
+        let size = message.payload.len().to_string();
+        let added = [
             ("Nats-Stream", self.config.name.as_bytes()),
             ("Nats-Subject", message.subject.as_bytes()),
             ("Nats-Sequence", sequence.as_bytes()),
             ("Nats-Time-Stamp", time.as_bytes()),
             ("Nats-Last-Sequence", previous.as_bytes()),
-        ] {
-            headers = headers::with(&headers, name, value);
-        }
-        let mut payload = message.payload;
-        if is_short {
-            let size = payload.len().to_string();
-            headers = headers::with(&headers, "Nats-Msg-Size", size.as_bytes());
-            payload = b"";
-        }
+            ("Nats-Msg-Size", size.as_bytes()),
+        ];
+        let (added, payload) = match self.rewrites.headers_only {
+            true => (&added[..], &b""[..]),
+            false => (&added[..added.len() - 1], message.payload),
+        };
+        let headers = headers::extended(message.headers, added);
         let answer = Answer {
             to: &copy.to,
             headers: &headers,

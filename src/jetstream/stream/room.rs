@@ -5,8 +5,7 @@ use super::job::{Rest, Slice};
 use crate::jetstream::config::{Discard, StreamConfig};
 use crate::jetstream::consumer::Removal as Why;
 use crate::jetstream::errors::{ApiError, STREAM_STORE_FAILED};
-use crate::jetstream::store::{Lookup, NewMessage, Removal, Storage};
-use crate::subject::Subject;
+use crate::jetstream::store::{NewMessage, Removal};
 
 /// Messages that a limit removes in one slice: some 100 µs.
 pub(super) const REMOVED_AT_ONCE: usize = 1024;
@@ -26,7 +25,7 @@ impl Stream {
     /// Refuses a message if the stream is full and discards new ones. `size` is what the message
     /// counts.
     pub(super) fn check_room(
-        &mut self,
+        &self,
         new: &NewMessage<'_>,
         size: u64,
         is_rollup: bool,
@@ -51,28 +50,12 @@ impl Stream {
         }
         let bytes_max = StreamConfig::limit(self.config.max_bytes);
         if bytes_max.is_some_and(|max| state.bytes + size > max) {
-            let freed = replaced.map_or(0, |subject| self.size(subject.first));
-            if freed < size {
+            let first = replaced.and_then(|subject| self.log.sizes(subject.first).next());
+            if first.is_none_or(|(_, _, freed)| freed < size) {
                 return refuse("maximum bytes exceeded");
             }
         }
         Ok(())
-    }
-
-    /// What a message counts; 0 if it is not in memory.
-    fn size(&mut self, sequence: u64) -> u64 {
-        let Lookup::Ready(stored) = self.log.get(sequence) else {
-            return 0;
-        };
-        let Some(subject) = Subject::new(stored.subject) else {
-            return 0;
-        };
-        Storage::from(self.config.storage).message_bytes(&NewMessage {
-            subject,
-            headers: stored.headers(),
-            payload: stored.payload(),
-            time: stored.time,
-        })
     }
 
     /// Removes what the limits do not allow any more after a message of `subject`.
@@ -81,7 +64,7 @@ impl Stream {
             for _ in 0..self.removed_at_once() {
                 match self.log.subject(subject) {
                     Some((_, state)) if state.count > max => {
-                        self.remove(state.first, Removal::Plain, Why::Single);
+                        self.remove(state.first, Removal::Plain, Why::Displaced);
                     }
                     _ => break,
                 }
@@ -108,7 +91,7 @@ impl Stream {
             if state.messages <= messages_max && state.bytes <= bytes_max {
                 return Rest::Idle;
             }
-            self.remove(state.first, Removal::Plain, Why::Single);
+            self.remove(state.first, Removal::Plain, Why::Displaced);
         }
         Rest::More
     }

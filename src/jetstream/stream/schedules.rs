@@ -325,9 +325,7 @@ impl Stream {
 
     /// Removes a schedule that has published its last message, or that a client ends.
     pub(super) fn end_schedule(&mut self, wishes: &Wishes<'_>) {
-        if wishes.get(Name::ScheduleNext) == Some(b"purge")
-            && let Some(scheduler) = wishes.get(Name::Scheduler)
-        {
+        if let Some(scheduler) = wishes.ended_schedule() {
             let purge = Purge::before(self.state().last + 1, Filter::only(scheduler));
             self.begin(Job::Purge(Box::new(purge)));
         }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::jetstream::api::Call;
 use crate::jetstream::config::{self, AccountLimits, ServerLimits};
-use crate::jetstream::consumer::{Action, DeliveryNumbers, Event, Interest, Status};
+use crate::jetstream::consumer::{Action, DeliveryNumbers, Event, Interest};
 use crate::jetstream::json::UnknownFields;
 use crate::jetstream::store::SavedState;
 use proptest::prelude::*;
@@ -289,7 +289,7 @@ fn an_acked_message_leaves_a_work_queue() {
     assert_eq!((stream.state().messages, stream.state().last), (2, 3));
     ack(&mut stream, "one", &deliveries[0]);
     assert_eq!((stream.state().messages, stream.state().first), (1, 2));
-    assert!(stream.remove_consumer("one", &Status::ConsumerDeleted));
+    assert!(stream.remove_consumer("one"));
     assert_eq!(stream.state().messages, 1, "another worker may come");
 }
 

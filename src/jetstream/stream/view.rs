@@ -2,6 +2,7 @@
 //! stored yet.
 
 use super::checks::{Examination, Rollup};
+use super::counters::Number;
 use super::headers::Name;
 use super::lifetimes::Lifetime;
 use crate::base::budget::Mark;
@@ -26,6 +27,8 @@ struct Written {
     messages: u64,
     /// Whether the last one has a schedule.
     has_schedule: bool,
+    /// The value of its counter after the last one.
+    value: Option<Number>,
 }
 
 impl View {
@@ -115,12 +118,24 @@ impl View {
         }
     }
 
+    /// The value of a counter that the batch has changed.
+    pub(super) fn value(&self, subject: &[u8]) -> Option<&Number> {
+        self.subjects.get(subject)?.value.as_ref()
+    }
+
     /// Adds a message that is checked.
-    pub(super) fn add(&mut self, message: &NewMessage<'_>, storage: Storage, has_schedule: bool) {
+    pub(super) fn add(
+        &mut self,
+        message: &NewMessage<'_>,
+        storage: Storage,
+        has_schedule: bool,
+        value: Option<Number>,
+    ) {
         let subject = message.subject.as_bytes().into();
         let written = self.subjects.entry(subject).or_default();
         written.messages += 1;
         written.has_schedule = has_schedule;
+        written.value = value;
         self.messages += 1;
         self.bytes += storage.message_bytes(message);
     }

@@ -172,6 +172,14 @@ struct Limits {
     #[serde(skip_serializing_if = "json::is_default")]
     max_duplicate_window: u64,
     #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_per_stream: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_total: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_size: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_timeout: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
     default_max_consumers: i64,
 }
 
@@ -231,6 +239,10 @@ fn limits(options: &Options) -> Option<Limits> {
         max_request_batch: jetstream.max_request_batch,
         max_ack_pending: jetstream.max_ack_pending,
         max_duplicate_window: nanos(jetstream.duplicate_window),
+        max_batch_inflight_per_stream: jetstream.batch.max_inflight_per_stream,
+        max_batch_inflight_total: jetstream.batch.max_inflight_total,
+        max_batch_size: jetstream.batch.max_msgs,
+        max_batch_timeout: nanos(jetstream.batch.timeout),
         default_max_consumers: jetstream.default_max_consumers,
     })
 }

@@ -1,10 +1,18 @@
 //! What streams store, refuse and publish again.
 
+mod batches;
+mod cold_cache;
+mod deletions;
+mod full_store;
+mod gateway;
 mod lowered_limits;
+mod publishes;
 mod schedules;
+mod traces;
+mod updates;
 
 use crate::support::jetstream::ApiClient;
-use crate::support::wait_until;
+use crate::support::{Message, wait_until};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -24,6 +32,21 @@ fn store_with(client: &mut ApiClient, subject: &str, headers: &[&str], body: &[u
         true => Value::Null,
         false => answer.json(),
     }
+}
+
+/// Publishes a message of an atomic batch, with further headers.
+fn batched(client: &mut ApiClient, subject: &str, id: &str, number: u32, more: &[&str]) -> Value {
+    let id = format!("Nats-Batch-Id: {id}");
+    let number = format!("Nats-Batch-Sequence: {number}");
+    store_with(client, subject, &[&[&*id, &*number], more].concat(), b"")
+}
+
+/// The header of the last message of an atomic batch.
+const COMMIT: &str = "Nats-Batch-Commit: 1";
+
+/// The last message of a subject, as a direct get has it.
+fn last(client: &mut ApiClient, stream: &str, subject: &str) -> Message {
+    client.request(&format!("$JS.API.DIRECT.GET.{stream}.{subject}"), &[], b"")
 }
 
 #[track_caller]

@@ -1,0 +1,98 @@
+//! A publish whose message is traced. *Off the hot path.*
+
+use super::checks::Origin;
+use super::headers::{Name, Wishes};
+use super::publish::{Accepted, Room};
+use super::{Publication, Stream};
+use crate::base::go_text::go_quote;
+use crate::jetstream::consumer::Moment;
+use crate::jetstream::errors::{self, ApiError};
+use crate::tracing::StreamStep;
+
+impl Stream {
+    /// [`Stream::publish`] that says what has become of the message. One that is only traced is
+    /// checked, and its client hears of a refusal, but it changes nothing.
+    pub fn publish_traced(
+        &mut self,
+        message: &Publication<'_>,
+        is_only: bool,
+        room: &Room,
+        time: Moment,
+    ) -> StreamStep {
+        self.time = time;
+        let mut step = StreamStep {
+            stream: self.config.name.clone(),
+            ..StreamStep::default()
+        };
+        if self.is_disk_behind() {
+            self.refuse_busy(message);
+            step.error = self.trace_text(&errors::STREAM_TOO_MANY_REQUESTS, message);
+            return step;
+        }
+        let subject = self.transformed(message.subject);
+        let stored = message.stored_as(subject.as_deref());
+        let result = match is_only {
+            true => self.accept_transformed(&stored, room, Origin::Trace),
+            false if !self.waiting.letters.is_empty() => Ok(Accepted::Unread),
+            false => self.accept_transformed(&stored, room, Origin::Client),
+        };
+        match &result {
+            Err(error) => step.error = self.trace_text(error, message),
+            Ok(Accepted::Duplicate(_)) => "msgid is duplicate".clone_into(&mut step.error),
+            // The trace does not wait for the value of a counter.
+            Ok(Accepted::Unread) if is_only => return step,
+            Ok(Accepted::Unread) => {
+                self.wait_for_value(message);
+                return step;
+            }
+            Ok(_) => {
+                let subject = stored.subject.as_bytes();
+                step.subject = String::from_utf8_lossy(subject).into_owned();
+                step.has_no_interest = !self.has_interest(subject);
+            }
+        }
+        self.acknowledge(message.reply, result);
+        step
+    }
+
+    /// How a trace names a refusal. nats-server has other texts there than in acknowledgements.
+    fn trace_text(&self, error: &ApiError, message: &Publication<'_>) -> String {
+        let wishes = Wishes::of(message.headers);
+        let text = |name| String::from_utf8_lossy(wishes.get(name).unwrap_or_default());
+        let is = |other: ApiError| error.err_code == other.err_code;
+        if is(errors::STREAM_WRONG_LAST_SEQUENCE) {
+            let found = error.description.rsplit(' ').next().unwrap_or_default();
+            let expected = wishes.number(Name::ExpectedLastSequence);
+            let last = self.state().last;
+            return match expected.filter(|expected| *expected != last) {
+                Some(expected) if found == last.to_string() => {
+                    format!("last sequence mismatch: {expected} vs {found}")
+                }
+                _ => {
+                    let expected = text(Name::ExpectedLastSubjectSequence);
+                    format!("last sequence by subject mismatch: {expected} vs {found}")
+                }
+            };
+        }
+        if is(errors::STREAM_WRONG_LAST_MSG_ID) {
+            let expected = go_quote(&text(Name::ExpectedLastId));
+            let found = go_quote(&String::from_utf8_lossy(&self.last_id));
+            return format!("last msgid mismatch: {expected} vs {found}");
+        }
+        if is(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM) || is(errors::STREAM_HEADER_EXCEEDS_MAXIMUM) {
+            return "maximum payload exceeded".to_owned();
+        }
+        if is(errors::MESSAGE_TTL_DISABLED) {
+            return "message TTL disabled".to_owned();
+        }
+        let without_code = [
+            errors::STREAM_NOT_MATCH,
+            errors::STREAM_ROLLUP_FAILED,
+            errors::STREAM_STORE_FAILED,
+        ];
+        match without_code.into_iter().any(is) {
+            true => error.description.to_string(),
+            false => format!("{} ({})", error.description, error.err_code),
+        }
+    }
+}
