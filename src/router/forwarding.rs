@@ -6,8 +6,8 @@
 //!   second copy.
 //! - A message of another server goes to no link. The exception is a message for a queue group in
 //!   which no member here takes it: it goes on to a server with members. A Trunkline is told that
-//!   it is for the group only ([`Groups::repetitions`]). A nats-server cannot be told, so it is left
-//!   out if it is known to want the subject for plain subscriptions, too.
+//!   it is for the group only ([`Groups::repetitions`]). A nats-server cannot be told, so it is
+//!   left out if it is known to want the subject for plain subscriptions, too.
 //! - No message circles. Trunklines count its hops over all servers, up to [`QUEUE_HOPS_MAX`]. A
 //!   nats-server does not pass the count on. So it gets a message only from a server that is about
 //!   to take its interest back, and not from one whose members are denied the subject.

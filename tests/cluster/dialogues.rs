@@ -173,7 +173,15 @@ fn a_message_whose_group_has_left_is_handed_on_without_a_second_copy() {
         let mut sender = Peer::new(server.route_port(), "S");
         for _ in 0..20 {
             sender.tell("RMSG $G a | q 1\r\nx\r\n");
-            assert_eq!([ours.line(), ours.line()], ["RMSG $G a | q q 1", "x"]);
+            // Further repetitions count the hops between shards.
+            let line = ours.line();
+            let rest = line.strip_prefix("RMSG $G a | q q ");
+            assert_eq!(
+                rest.map(|rest| rest.trim_start_matches("q ")),
+                Some("1"),
+                "{line}"
+            );
+            assert_eq!(ours.line(), "x");
         }
         sender.tell("RMSG $G b | q 1\r\nx\r\n");
         assert_eq!(nats.line(), "RMSG $G b | q 1");

@@ -4,6 +4,9 @@ use super::mesh::Kind::{self, NatsServer, Trunkline};
 use super::mesh::{Config, Mesh, poll, say};
 use crate::support::Folder;
 use crate::support::jetstream::ApiClient;
+use crate::support::tokens::{free, token, unlimited};
+use nkeys::KeyPair;
+use serde_json::json;
 use std::net::TcpListener;
 use std::time::Duration;
 
@@ -126,6 +129,40 @@ fn accounts_use_the_streams_of_other_servers(kind: Kind) {
     expect_pull(&mut join("guest"), "imported");
     let answer = join("plain").request("$JS.API.INFO", &[], b"");
     assert_eq!(answer.status(), Some(503));
+}
+
+#[test]
+fn an_account_with_jetstream_in_its_token() {
+    let operator = KeyPair::new_operator();
+    let [system, account] = [(); 2].map(|()| KeyPair::new_account());
+    let mut limits = unlimited();
+    limits["disk_storage"] = json!(-1);
+    limits["streams"] = json!(-1);
+    limits["consumer"] = json!(-1);
+    let preloads = [(&system, unlimited()), (&account, limits)].map(|(key, limits)| {
+        let token = token(
+            &operator,
+            key,
+            "account",
+            json!({ "limits": limits }),
+            json!({}),
+        );
+        format!("{}: {token}\n", key.public_key())
+    });
+    let config = format!(
+        "operator: {}\nsystem_account: {}\nresolver: MEMORY\nresolver_preload {{\n{}}}",
+        token(&operator, &operator, "operator", json!({}), json!({})),
+        system.public_key(),
+        preloads.concat()
+    );
+    let mut claims = free();
+    claims["bearer_token"] = json!(true);
+    let user = token(&account, &KeyPair::new_user(), "user", claims, json!({}));
+    let (mesh, _stores) = cluster(Trunkline(2), &config);
+    expect_pull(
+        &mut with_stream(&mesh, &format!(r#","jwt":"{user}""#)),
+        "own",
+    );
 }
 
 #[test]

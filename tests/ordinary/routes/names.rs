@@ -3,13 +3,15 @@
 
 use super::mesh::{Config, Kind, links, poll};
 use crate::support::{Folder, Server};
-use std::fs;
 use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
+use std::{env, fs};
 
+/// Set in the process that has its own network.
+const IS_ISOLATED: &str = "TRUNKLINE_TEST_HAS_OWN_NETWORK";
 /// The question of a query begins here.
 const QUESTION_AT: usize = 12;
 const TYPE_A: [u8; 2] = [0, 1];
@@ -17,31 +19,36 @@ const TYPE_A: [u8; 2] = [0, 1];
 /// The first labels of the names whose addresses were asked for.
 type Asked = Arc<Mutex<Vec<String>>>;
 
-/// Runs a test on a thread with a loopback network of its own. Its name server answers 127.0.0.1
-/// after `delay`, or never.
-fn with_name_server(delay: Option<Duration>, test: impl FnOnce(&Asked) + Send) {
+/// Runs the calling test again, in a process with a loopback network of its own. Its name server
+/// answers 127.0.0.1 after `delay`, or never.
+fn with_name_server(delay: Option<Duration>, test: impl FnOnce(&Asked)) {
+    if env::var_os(IS_ISOLATED).is_none() {
+        let this = thread::current();
+        let again = Command::new("unshare")
+            .args(["--net", "--mount", "--propagation", "private"])
+            .arg(env::current_exe().expect("the program of the tests"))
+            .args(["--exact", this.name().expect("the name of the test")])
+            .env(IS_ISOLATED, "1")
+            .output();
+        let again = again.expect("unshare is installed");
+        let text = String::from_utf8_lossy(&[again.stdout, again.stderr].concat()).into_owned();
+        return assert!(text.contains("ok. 1 passed"), "{text}");
+    }
     let folder = Folder::create().expect("a folder");
-    let isolated = || {
-        // SAFETY: the call takes numbers only, and concerns this thread and what it starts.
-        let failed = unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS) } != 0;
-        assert!(!failed, "{}", std::io::Error::last_os_error());
-        run("mount", &["--make-rprivate", "/"]);
-        run("ip", &["link", "set", "lo", "up"]);
-        for (file, text) in [
-            (
-                "resolv.conf",
-                "nameserver 127.0.0.1\noptions timeout:30 attempts:5\n",
-            ),
-            ("nsswitch.conf", "hosts: files dns\n"),
-        ] {
-            let own = folder.path().join(file);
-            fs::write(&own, text).expect("a file");
-            let own = own.to_str().expect("a plain path");
-            run("mount", &["--bind", own, &format!("/etc/{file}")]);
-        }
-        test(&serve_names(delay));
-    };
-    thread::scope(|scope| scope.spawn(isolated).join()).expect("the test passes");
+    run("ip", &["link", "set", "lo", "up"]);
+    for (file, text) in [
+        (
+            "resolv.conf",
+            "nameserver 127.0.0.1\noptions timeout:30 attempts:5\n",
+        ),
+        ("nsswitch.conf", "hosts: files dns\n"),
+    ] {
+        let own = folder.path().join(file);
+        fs::write(&own, text).expect("a file");
+        let own = own.to_str().expect("a plain path");
+        run("mount", &["--bind", own, &format!("/etc/{file}")]);
+    }
+    test(&serve_names(delay));
 }
 
 fn run(program: &str, arguments: &[&str]) {
