@@ -161,9 +161,12 @@ impl Home {
     fn carry_out(&mut self, request: &Request<'_>, order: Order, clients: &mut dyn Interest) {
         let Call { kind, stream, .. } = request.call;
         let key = match order {
+            Order::Create(entry) if !self.usage.has_disk_for(entry.config.storage) => {
+                self.registrar.remove(&entry.config.name);
+                return self.refuse_request(request, INSUFFICIENT_RESOURCES);
+            }
             Order::Create(entry)
-                if memory_of(&entry.config) as u64 > self.usage.assets.allowance()
-                    || !self.usage.has_disk_for(entry.config.storage) =>
+                if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
             {
                 self.registrar.remove(&entry.config.name);
                 self.note_shortage(Shortage::Assets, entry.config.storage, 1);

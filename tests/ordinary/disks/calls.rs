@@ -18,7 +18,7 @@ use std::thread;
 pub(super) struct Call {
     pub(super) kind: Kind,
     pub(super) path: PathBuf,
-    /// The flags of an open, or the offset of a read or write.
+    /// The flags of an open or a lock, or the offset of a read or write.
     pub(super) detail: u64,
 }
 
@@ -33,6 +33,7 @@ pub(super) enum Kind {
     Remove,
     MakeDirectory,
     List,
+    Lock,
 }
 
 /// How the first arguments of a call name its file.
@@ -58,6 +59,7 @@ const WATCHED: &[(i64, Kind, Naming)] = &[
     (libc::SYS_mkdirat, Kind::MakeDirectory, Naming::PathAt),
     (libc::SYS_getdents64, Kind::List, Naming::Descriptor),
     (libc::SYS_statx, Kind::List, Naming::PathAt),
+    (libc::SYS_flock, Kind::Lock, Naming::Descriptor),
     (libc::SYS_statfs, Kind::List, Naming::Path),
     #[cfg(target_arch = "x86_64")]
     (libc::SYS_renameat, Kind::Rename, Naming::PathAt),
@@ -192,7 +194,12 @@ fn call_on_store(stopped: &libc::seccomp_notif) -> Option<Call> {
     is_in_store.then_some(Call {
         kind: *kind,
         path,
-        detail: arguments[if *kind == Kind::Open { 2 } else { 3 }],
+        detail: match kind {
+            Kind::Lock => arguments[1],
+            Kind::Open => arguments[2],
+            Kind::Read | Kind::Write => arguments[3],
+            _ => 0,
+        },
     })
 }
 

@@ -1,5 +1,6 @@
 //! Damage at the end of a stream is reported, and no sequence is given twice.
 
+use super::calls::{self, Call, Kind};
 use super::tools::{PATIENCE, segments, store_check};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
@@ -122,4 +123,38 @@ fn damage_that_a_read_finds_is_reported() {
             .server()
             .logs_within("has damaged messages", PATIENCE)
     );
+}
+
+/// The stop itself writes a last wave, with the progress of the consumer.
+#[test]
+fn the_end_is_marked_after_the_last_wave_of_a_stop() {
+    let mut server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "c", r#""ack_policy":"explicit""#);
+    client.store("s", b"message 1.");
+    assert_eq!(client.fetch("S", "c", 1, PATIENCE).len(), 1);
+    server.stop("INT");
+    change(&segments(server.store(), "S")[0], |bytes| {
+        bytes.truncate(place_of(bytes, 1));
+    });
+    server.start_again();
+    assert_eq!(server.client().store("s", b"new")["seq"], 2);
+}
+
+/// NFS gives an exclusive lock only for a file that is open for writing.
+#[test]
+fn a_store_on_nfs_can_be_checked() {
+    let server = stopped(&["INT"]);
+    let mut is_writable = false;
+    let decide = |call: &Call| {
+        if call.kind == Kind::Open {
+            is_writable = call.opens_to_write();
+        }
+        let is_exclusive = call.kind == Kind::Lock && call.detail & libc::LOCK_EX as u64 != 0;
+        (is_exclusive && !is_writable).then_some(libc::EBADF)
+    };
+    let store = server.store();
+    let (code, report) = calls::watch(decide, || store_check(store));
+    assert!(code == Some(0) && report.contains("good"), "{report}");
 }

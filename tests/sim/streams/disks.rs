@@ -113,8 +113,6 @@ impl Disks {
         let number = *busy.get(self.rng.below(count.max(1)) as usize)?;
         let stream = self.by_stream.get_mut(&number)?;
         stream.disk.failures = self.failures;
-        // A get answers with an error while reads fail, and the clients here expect none.
-        stream.disk.spares_reads = true;
         stream.disk.lies = self.lies;
         let (ticket, result) = stream.disk.work()?;
         let (shard, home) = stream.home;
@@ -226,7 +224,8 @@ impl Disks {
             let files = stream.disk.list();
             let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
             let resting = Resting::read(&checkpoint.state, &checkpoint.states());
-            // If its files fail when it wakes up, a stream is gone until the next start.
+            // If its files fail when it wakes up, a stream answers with errors for a while. The
+            // clients here expect none.
             let may_rest = chance(&mut self.rng, UNREAD) && !is_damaged && !self.may_fail;
             let restored = match resting.filter(|_| may_rest) {
                 Some(resting) => Restored::Unread(checkpoint, Box::new(resting)),

@@ -29,7 +29,6 @@ pub(super) struct Disk {
     chains: Vec<VecDeque<FileOrder>>,
     /// One order in so many fails. 0: none.
     pub(super) failures: u32,
-    pub(super) spares_reads: bool,
     /// One sync in so many does nothing and says that it has. 0: none.
     pub(super) lies: u32,
 }
@@ -54,7 +53,6 @@ impl Disk {
             quarantine: Vec::new(),
             chains: Vec::new(),
             failures: 0,
-            spares_reads: false,
             lies: 0,
         }
     }
@@ -91,8 +89,7 @@ impl Disk {
         }
         let index = self.rng.below(count) as usize;
         let order = self.chains[index].pop_front()?;
-        let is_spared = self.spares_reads && matches!(order.work, Work::Read { .. });
-        let result = match !is_spared && self.is_one_in(self.failures) {
+        let result = match self.is_one_in(self.failures) {
             true => Err(self.fail(&order)),
             false => self.execute(&order),
         };
