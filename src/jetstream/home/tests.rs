@@ -317,16 +317,16 @@ fn with_full_disk() -> World {
 fn a_repeated_change_waits_for_a_full_disk() {
     let mut world = with_full_disk();
     let consumer = r#"{"stream_name":"S","config":{"durable_name":"c","ack_policy":"explicit"}}"#;
-    for (subject, body) in [("STREAM.PURGE.S", ""), ("CONSUMER.CREATE.S.c", consumer)] {
-        for _ in 0..2 {
-            let answers = world.ask(&format!("$JS.API.{subject}"), body);
-            assert!(answers.is_empty(), "{answers:?}");
-        }
+    for _ in 0..2 {
+        let answers = world.ask("$JS.API.STREAM.PURGE.S", "");
+        assert!(answers.is_empty(), "{answers:?}");
     }
+    let refusal = world.ask("$JS.API.CONSUMER.CREATE.S.c", consumer);
+    assert!(refusal.concat().contains("10023"), "{refusal:?}");
     assert!(world.info().contains(r#""messages":0,"#));
     assert!(world.ask("a.3", "3").concat().contains("10023"));
     world.is_disk_full = false;
-    assert_eq!(world.wait(1000).len(), 5);
+    assert_eq!(world.wait(1000).len(), 3);
 }
 
 #[test]

@@ -401,6 +401,7 @@ mod tests {
         let mut stage = Stage::new(&scratch, SyncInterval::Always);
         let mut log = Log::in_files(directory(), 1, 1);
         log.set_segment_bytes_max(100_000);
+        log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);
         for _ in 0..5 {
             append(&mut log, 100);
             stage.settle(&mut log);
@@ -409,7 +410,7 @@ mod tests {
         let again = logs.pop().expect("a stream");
         assert_eq!(again.directory, directory());
         let Restored::Read(mut opened) = again.restored else {
-            panic!("it has no configuration, so it is read");
+            panic!("it has no checkpoint, so it is read");
         };
         assert_eq!(opened.log.state(), log.state());
         // Reads a message from the file.

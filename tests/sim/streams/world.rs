@@ -300,6 +300,10 @@ impl World {
     fn check_cache(&mut self) -> Checked {
         let max = self.plan().cache_bytes_max;
         for (seconds, max) in [
+            // A stream without messages gives up a large file after two seconds, for a new one.
+            (1, u64::MAX),
+            (1, u64::MAX),
+            (1, u64::MAX),
             (1, u64::MAX),
             (1, max),
             (10, max),
@@ -309,9 +313,11 @@ impl World {
         ] {
             self.wait(Duration::from_secs(seconds));
             for _ in 0..REST_STEPS_MAX {
-                if !self.server.host.is_due(self.ledger.now) && !self.server.has_chores() {
+                let is_busy = self.server.has_chores() || self.server.disks.are_busy();
+                if !self.server.host.is_due(self.ledger.now) && !is_busy {
                     break;
                 }
+                self.server.work_on_disk();
                 self.server.all_turns(self.ledger.now, &mut self.rngs);
             }
             let bytes = self.server.cache_bytes();
