@@ -160,6 +160,21 @@ fn a_damaged_configuration_takes_the_stream_offline() {
     }
 }
 
+/// The configuration is in the last write of such a stream.
+#[test]
+fn an_empty_stream_with_a_damaged_configuration_stays_over_starts() {
+    let mut server = StoringServer::start(Launch::trunkline(1));
+    fill(&mut server.client(), "S", "s", 0);
+    server.stop("INT");
+    flip_config(&only_stream(&server));
+    for signal in ["INT", "KILL", "INT"] {
+        server.start_again();
+        keeps_its_name(&mut server.client());
+        is_reported(&server);
+        server.stop(signal);
+    }
+}
+
 #[test]
 fn an_offline_stream_can_be_deleted_and_others_go_on() {
     let mut server = stopped(false);
