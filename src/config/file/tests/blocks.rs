@@ -653,6 +653,7 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "account_jetstream" => ("accounts { A { jetstream {", "} } }"),
         "jetstream" => ("jetstream {", "}"),
         "jetstream_limits" => ("jetstream { limits {", "} }"),
+        "jetstream_batch" => ("jetstream { limits { batch {", "} } }"),
         "tls" => ("tls {", "}"),
         "certificate" => ("tls { certs: [{", "}] }"),
         "websocket" => ("websocket {", "}"),
