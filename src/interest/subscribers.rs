@@ -158,7 +158,8 @@ impl Subscribers {
         }
     }
 
-    pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
+    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         self.shadows.import_of(id)
     }
 

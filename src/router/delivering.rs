@@ -331,21 +331,24 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let message = &copy.run.first;
         let (outboxes, size) = (&mut *self.outboxes, message.size());
-        let mut delivered = Delivered::No;
+        let import = self.subscribers.import_of(id);
+        let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
+        let mut delivered = None;
         let mut up_to_sid = head.strip_suffix(b" ").unwrap_or(head).to_vec();
-        self.watch.reach_streams(&mut up_to_sid, &mut |head| {
-            head.push(b' ');
-            let head = client::head_for(head, message);
-            delivered = outboxes.deliver(slot, head, message.tail, copy.shared, size);
-            delivered != Delivered::No
-        });
-        if delivered == Delivered::No {
+        self.watch
+            .reach_streams(id, may_be_shown, &mut up_to_sid, &mut |head| {
+                head.push(b' ');
+                let head = client::head_for(head, message);
+                delivered = Some(outboxes.deliver(slot, head, message.tail, copy.shared, size));
+                delivered != Some(Delivered::No)
+            });
+        if delivered == Some(Delivered::No) {
             return self.refused(copy, slot, id, head);
         }
         if self.watch.delivers() {
             self.counters.delivered.count(size);
         }
-        if delivered == Delivered::OverShare {
+        if delivered == Some(Delivered::OverShare) {
             self.outboxes.over_share(slot, copy.routing.publisher);
         }
         true

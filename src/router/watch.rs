@@ -35,7 +35,14 @@ pub trait Watch {
 
     /// Streams want a traced message. Writes what they need for their report behind the id of their
     /// subscription, and calls `deliver`, which says whether the outbox has taken the message.
-    fn reach_streams(&mut self, sid: &mut Vec<u8>, deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool) {
+    /// Unless they may be shown, they do not report.
+    fn reach_streams(
+        &mut self,
+        _subscription: SubscriptionId,
+        _may_be_shown: bool,
+        sid: &mut Vec<u8>,
+        deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool,
+    ) {
         deliver(sid);
     }
 

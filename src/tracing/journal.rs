@@ -72,7 +72,8 @@ impl Connection {
 
 #[derive(Debug)]
 struct Delivery {
-    slot: Slot,
+    /// `None` for streams, which report their step themselves.
+    slot: Option<Slot>,
     subscription: SubscriptionId,
     group: Vec<u8>,
     miss: Option<Miss>,
@@ -119,20 +120,7 @@ impl Watch for &mut Journal {
     }
 
     fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>) {
-        let left = self
-            .room_for_deliveries
-            .checked_sub(STEP_BYTES + self.group.len());
-        let Some(left) = left else {
-            self.omitted += 1;
-            return;
-        };
-        self.room_for_deliveries = left;
-        self.deliveries.push(Delivery {
-            slot,
-            subscription,
-            group: self.group.clone(),
-            miss,
-        });
+        self.note_delivery(Some(slot), subscription, miss);
     }
 
     fn send<'p>(
@@ -158,16 +146,28 @@ impl Watch for &mut Journal {
         true
     }
 
-    fn reach_streams(&mut self, sid: &mut Vec<u8>, deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool) {
-        let ticket = self.share().unwrap_or(Ticket {
-            weight: 0,
-            ..self.ticket
-        });
-        let home = self.home;
-        StreamTicket { home, ticket }.write(sid);
-        if !deliver(sid) {
-            self.ticket.weight += ticket.weight;
+    fn reach_streams(
+        &mut self,
+        subscription: SubscriptionId,
+        may_be_shown: bool,
+        sid: &mut Vec<u8>,
+        deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool,
+    ) {
+        let share = may_be_shown.then(|| self.share()).flatten();
+        // A message that is only traced goes to streams for their report alone.
+        if share.is_some() || self.delivers() {
+            let ticket = share.unwrap_or(Ticket {
+                weight: 0,
+                ..self.ticket
+            });
+            let home = self.home;
+            StreamTicket { home, ticket }.write(sid);
+            if !deliver(sid) {
+                self.ticket.weight += ticket.weight;
+                return;
+            }
         }
+        self.note_delivery(None, subscription, None);
     }
 
     fn reach_link(&mut self, link: &OpenLink, headers: &[u8]) -> Onward {
@@ -202,9 +202,12 @@ impl Watch for &mut Journal {
                     self.entries.push(Entry::StreamExport { account, to });
                 }
             }
-            if is_shown && self.has_room(STEP_BYTES + pattern.len() + seen.group.len()) {
+            if let Some(slot) = seen.slot
+                && is_shown
+                && self.has_room(STEP_BYTES + pattern.len() + seen.group.len())
+            {
                 self.entries.push(Entry::Egress {
-                    slot: seen.slot,
+                    slot,
                     account,
                     pattern: text(pattern),
                     queue: text(&seen.group),
@@ -229,6 +232,28 @@ impl Journal {
             omitted: 0,
             hops: 0,
         }
+    }
+
+    fn note_delivery(
+        &mut self,
+        slot: Option<Slot>,
+        subscription: SubscriptionId,
+        miss: Option<Miss>,
+    ) {
+        let left = self
+            .room_for_deliveries
+            .checked_sub(STEP_BYTES + self.group.len());
+        let Some(left) = left else {
+            self.omitted += 1;
+            return;
+        };
+        self.room_for_deliveries = left;
+        self.deliveries.push(Delivery {
+            slot,
+            subscription,
+            group: self.group.clone(),
+            miss,
+        });
     }
 
     /// Whether there is room for a step of so many bytes. Counts the step if not.

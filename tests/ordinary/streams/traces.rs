@@ -1,14 +1,15 @@
 //! The trace of a message tells what a stream has done with it.
 
-use super::{assert_stored, last};
-use crate::support::Launch;
+use super::{PATIENCE, assert_stored, last};
 use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::support::{Launch, wait_until};
 use serde_json::{Value, json};
 
 on_both_servers!(
     a_trace_has_the_step_of_the_stream,
     a_message_that_is_only_traced_is_checked_and_not_stored,
     traces_name_a_stream_that_was_not_used_since_the_start,
+    a_stream_of_another_account_is_shown_only_if_its_import_allows_it,
 );
 
 const ONLY: &str = "Nats-Trace-Only: true";
@@ -122,4 +123,27 @@ fn traces_name_a_stream_that_was_not_used_since_the_start(launch: Launch) {
     send(&mut client, "s.a", &[]);
     assert_eq!(step(&mut client)["stream"], "S");
     assert_eq!(client.state("S")["messages"], 2);
+}
+
+fn a_stream_of_another_account_is_shown_only_if_its_import_allows_it(launch: Launch) {
+    let accounts = "accounts {
+        A { users: [{user: a, password: p}], exports: [{stream: open}, {stream: hidden}] }
+        B { jetstream: enabled, users: [{user: b, password: p}], imports: [
+            {stream: {account: A, subject: open}, allow_trace: true}
+            {stream: {account: A, subject: hidden}} ] } }";
+    let server = StoringServer::start(launch.config_line(accounts));
+    let mut owner = server.client_of("b");
+    owner.add_stream("S", r#""subjects":["open","hidden"]"#);
+    let mut client = server.client_of("a");
+    client.listen("events");
+    for headers in [&[][..], &[ONLY]] {
+        for (subject, shown) in [("open", &["in", "se", "js"][..]), ("hidden", &["in", "se"])] {
+            send(&mut client, subject, headers);
+            let event = client.next().json();
+            let steps = event["events"].as_array().expect("steps").iter();
+            let kinds: Vec<_> = steps.filter_map(|step| step["type"].as_str()).collect();
+            assert_eq!(kinds, shown, "{event}");
+        }
+    }
+    assert!(wait_until(PATIENCE, || owner.state("S")["messages"] == 2));
 }
