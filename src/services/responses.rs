@@ -208,7 +208,9 @@ impl Services {
             reached
         });
         import_path.come_back(crossing);
-        let is_last = kind == ResponseKind::Singleton || message.size() == 0;
+        // An empty response ends several, but a consumer may deliver an empty message.
+        let is_end = message.size() == 0 && !is_ack(message.reply());
+        let is_last = kind == ResponseKind::Singleton || is_end;
         // Found again by its subject: the key may name another entry by now.
         if !reached || is_last {
             self.replies.take(exporter, message.subject);

@@ -144,13 +144,14 @@ fn a_pull_through_an_import_ends_with_its_subscription(launch: Launch) {
 }
 
 fn a_pull_through_two_imports_gets_its_messages(launch: Launch) {
+    let first = if launch.is_trunkline() { "" } else { "1" };
     let server = StoringServer::start(launch.config_line(ACCOUNTS));
     let mut store = with_consumer(&server, "store", "S");
     let mut client = server.client_of("far");
     client.raw.subscribe("inbox");
     client.send("next", "inbox", &[], br#"{"batch":2}"#);
     assert!(poll(|| store.consumer("S", "C")["num_waiting"] == 1));
-    for body in [b"1", b"2"] {
+    for body in [first.as_bytes(), b"2"] {
         store.store("jobs", body);
         assert_eq!(client.next().payload(), body);
     }
