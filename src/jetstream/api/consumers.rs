@@ -175,6 +175,5 @@ pub struct Reset {
     #[serde(flatten)]
     pub info: Option<ConsumerInfo>,
     /// The next message.
-    #[serde(skip_serializing_if = "is_default")]
     pub reset_seq: u64,
 }

@@ -122,6 +122,8 @@ impl Consumer {
         // An ack can also come after the last delivery that was allowed.
         if self.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
+        } else if self.terms.releases {
+            say(outputs, Action::ReleaseIfMatching(sequence));
         }
     }
 

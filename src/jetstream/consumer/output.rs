@@ -35,6 +35,9 @@ pub enum Action {
     /// The consumer has delivered all these messages, first to last, and needs them no longer.
     /// Streams that keep messages for their consumers can remove them, whatever its filter is now.
     Release(Sequence, Sequence),
+    /// A client has acknowledged a message that is not pending: a reset may have made the consumer
+    /// forget its delivery. It is released if the filter lets it through.
+    ReleaseIfMatching(Sequence),
     /// No client has used the consumer for a long time: it is to be deleted.
     DeleteInactive,
 }

@@ -521,6 +521,13 @@ impl Stream {
                     self.release(Filter::all(), first, last);
                     continue;
                 }
+                Action::ReleaseIfMatching(sequence) => {
+                    let is_stored = self.log.subject_of(sequence).is_some();
+                    if let Some(consumer) = self.consumers.get(name).filter(|_| is_stored) {
+                        self.release(consumer.filter().clone(), sequence, sequence);
+                    }
+                    continue;
+                }
                 Action::Deliver(ref delivery) => {
                     self.consumers.has_deliveries = true;
                     if delivery.releases {

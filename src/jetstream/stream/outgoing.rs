@@ -189,7 +189,10 @@ impl Stream {
                 headers: b"",
                 payload: b"",
             }),
-            Action::Event(_) | Action::Release(..) | Action::DeleteInactive => None,
+            Action::Event(_)
+            | Action::Release(..)
+            | Action::ReleaseIfMatching(_)
+            | Action::DeleteInactive => None,
         }
     }
 

@@ -10,6 +10,7 @@ on_both_servers!(
     an_ack_of_another_consumer_takes_no_message_away,
     an_ack_removes_a_job_of_an_earlier_filter,
     a_reset_releases_what_it_skips,
+    an_ack_removes_a_job_that_a_reset_has_skipped,
     a_purge_moves_the_numbers_of_consumers,
 );
 
@@ -89,6 +90,19 @@ fn a_reset_releases_what_it_skips(launch: Launch) {
     client.must("CONSUMER.RESET.S.C", r#"{"seq":3}"#);
     expect_messages(&mut client, 1);
     assert_eq!(fetch_one(&mut client).payload(), b"3");
+}
+
+fn an_ack_removes_a_job_that_a_reset_has_skipped(launch: Launch) {
+    let server = StoringServer::start(launch);
+    let mut client = server.client();
+    client.add_stream("S", WORK_QUEUE);
+    client.add_consumer("S", "C", EXPLICIT);
+    fill(&mut client, "s.a", 3);
+    let job = fetch_one(&mut client);
+    client.must("CONSUMER.RESET.S.C", r#"{"seq":3}"#);
+    expect_messages(&mut client, 3);
+    client.ack(&job, "+ACK");
+    expect_messages(&mut client, 2);
 }
 
 fn a_purge_moves_the_numbers_of_consumers(launch: Launch) {

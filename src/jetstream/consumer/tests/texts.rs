@@ -95,7 +95,7 @@ impl Client {
             }
             Action::AnswerAck { to } => Some(format!("{} answered", text(&to))),
             Action::Event(event) => Some(format!("{event:?}")),
-            Action::Release(..) => None,
+            Action::Release(..) | Action::ReleaseIfMatching(_) => None,
             Action::DeleteInactive => Some("delete".to_owned()),
         });
         texts.collect()
