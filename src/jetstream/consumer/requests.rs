@@ -48,7 +48,7 @@ pub(super) struct Request {
     /// Conditions on the messages that the consumer has; 0: none.
     min_pending: i64,
     min_ack_pending: i64,
-    /// Its line while there are no pins.
+    /// Its line while the consumer has priorities.
     priority: u8,
     line: u8,
     /// Its entry in `wakes`: not after what has to be done next.
@@ -75,6 +75,7 @@ pub(super) struct Requests {
     passed_over: usize,
     /// When a request that finds no room may next cause a look at all others.
     next_sweep: Now,
+    policy: PriorityPolicy,
     pub(super) pins: Option<Box<Pins>>,
 }
 
@@ -85,12 +86,12 @@ const TURN: usize = 0;
 const IMPATIENT: usize = 1;
 
 /// Priorities are 0 to 9. Requests without one come last.
-const LINES: usize = 11;
+const NO_PRIORITY: u8 = 10;
+const LINES: usize = NO_PRIORITY as usize + 1;
 
-/// The lines of requests with a pin, and without one.
+/// The line of requests with a pin. Those without are in the next one.
 const PINNED: usize = 0;
 
-const UNPINNED: u8 = 1;
 /// Requests that one consumer keeps at most: a look at all of them takes a fraction of a
 /// millisecond.
 const REQUESTS_MAX: usize = 16_384;
@@ -161,6 +162,15 @@ impl Request {
     }
 }
 
+/// The line in which a request waits.
+fn line_of(policy: PriorityPolicy, priority: u8, has_pin: bool) -> u8 {
+    match policy {
+        PriorityPolicy::PinnedClient => u8::from(!has_pin),
+        PriorityPolicy::Prioritized => priority,
+        PriorityPolicy::None | PriorityPolicy::Overflow => 0,
+    }
+}
+
 impl Requests {
     pub(super) fn new(config: &ConsumerConfig) -> Requests {
         let max_waiting = usize::try_from(config.max_waiting).unwrap_or(0);
@@ -175,23 +185,27 @@ impl Requests {
             passed_over: 0,
             next_sweep: Now::ZERO,
             len_max: max_waiting.min(REQUESTS_MAX),
+            policy: config.priority_policy,
             pins: has_pins.then(|| Box::new(Pins::new(config))),
         }
     }
 
     /// Follows a new configuration. Requests that wait keep their order.
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
-        let has_pins = config.priority_policy == PriorityPolicy::PinnedClient;
-        match (&mut self.pins, has_pins) {
-            (Some(pins), true) => return pins.update(config, now),
-            (None, false) => return,
-            (pins, _) => *pins = has_pins.then(|| Box::new(Pins::new(config))),
+        let policy = config.priority_policy;
+        if std::mem::replace(&mut self.policy, policy) == policy {
+            if let Some(pins) = &mut self.pins {
+                pins.update(config, now);
+            }
+            return;
         }
+        let has_pins = policy == PriorityPolicy::PinnedClient;
+        self.pins = has_pins.then(|| Box::new(Pins::new(config)));
         let lines = std::mem::take(&mut self.lines);
         let keys = lines.iter().flat_map(|line| line.iter(&self.entries));
         for key in keys.collect::<Vec<u32>>() {
             let request = &mut self.entries[key];
-            request.line = if has_pins { UNPINNED } else { request.priority };
+            request.line = line_of(policy, request.priority, false);
             let line = usize::from(request.line);
             self.lines[line].push(&mut self.entries, key);
         }
@@ -240,15 +254,10 @@ impl Requests {
             _ => now.after(Duration::from_nanos(nanos.unsigned_abs())),
         };
         self.reply_bytes += reply.len();
-        let priority = match request.is_object {
-            true => usize::try_from(request.priority).unwrap_or(0),
-            false => LINES - 1,
-        };
-        let priority = priority.min(LINES - 1);
-        let line = match self.pins {
-            Some(_) => usize::from(request.id.is_empty()),
-            None => priority,
-        };
+        let priority = u8::try_from(request.priority).ok();
+        let priority = priority.filter(|_| request.is_object);
+        let priority = priority.unwrap_or(NO_PRIORITY).min(NO_PRIORITY);
+        let line = line_of(self.policy, priority, !request.id.is_empty());
         let heartbeat = match request.idle_heartbeat {
             Nanos(..=0) => Nanos::ZERO,
             wanted => wanted.max(HEARTBEAT_MIN),
@@ -264,14 +273,14 @@ impl Requests {
             next_heartbeat: after(heartbeat.0),
             min_pending: request.min_pending,
             min_ack_pending: request.min_ack_pending,
-            priority: u8::try_from(priority).unwrap_or(0),
-            line: u8::try_from(line).unwrap_or(0),
+            priority,
+            line,
             wake: Now::ZERO,
             turn: Links::UNLINKED,
             impatient: Links::UNLINKED,
         });
         self.wanted += self.entries[key].wanted();
-        self.lines[line].push(&mut self.entries, key);
+        self.lines[usize::from(line)].push(&mut self.entries, key);
         if self.entries[key].is_impatient() {
             self.impatient.push(&mut self.entries, key);
         }

@@ -9,6 +9,7 @@ on_both_servers!(
     the_pull_of_a_client_that_has_left_does_not_count,
     a_pull_for_a_later_server_is_refused,
     a_rate_limit_allows_a_burst,
+    pulls_of_all_forms_take_turns,
 );
 
 const STREAM: &str = r#""subjects":["s"],"storage":"memory""#;
@@ -81,4 +82,17 @@ fn a_rate_limit_allows_a_burst(launch: Launch) {
     client.add_consumer("S", "C", fields);
     let last = (0..20).map(|_| client.next()).last();
     assert_eq!(last.expect("messages").payload(), b"20");
+}
+
+fn pulls_of_all_forms_take_turns(launch: Launch) {
+    let server = StoringServer::start(launch);
+    let (mut first, mut second) = (server.client(), server.client());
+    first.add_stream("S", STREAM);
+    first.add_consumer("S", "C", EXPLICIT);
+    first.pull("S", "C", r#"{"batch":100}"#);
+    expect_soon(&mut first, "CONSUMER.INFO.S.C", "/num_waiting", 1);
+    second.pull("S", "C", "");
+    expect_soon(&mut second, "CONSUMER.INFO.S.C", "/num_waiting", 2);
+    fill(&mut first, "s", 2);
+    assert_eq!([first.next().body, second.next().body], [b"1", b"2"]);
 }
