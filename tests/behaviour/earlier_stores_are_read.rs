@@ -2,7 +2,7 @@
 //!
 //! `tests/store` has one for each format. `WRITE_STORE=DIR` writes such a store with this version.
 
-use crate::support::{Folder, Launch, RawClient};
+use crate::support::{Folder, Launch, RawClient, Server};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,39 @@ const OPTIONS: &str = r#"{"verbose":false,"headers":true,"no_responders":true}"#
 
 #[test]
 fn a_store_of_format_1_is_read() {
+    let store = sample(1);
+    // The second start reads what the first one has added in the present format.
+    for _ in 0..2 {
+        let mut server = check_and_start(&store);
+        let stopped = server.stop("TERM", std::time::Duration::from_secs(10));
+        assert!(stopped.expect("the server stops").success());
+    }
+}
+
+#[test]
+fn a_store_of_format_2_is_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
         write(&PathBuf::from(folder));
     }
+    let store = sample(2);
+    let server = check_and_start(&store);
+    // The wait for its ack has ended long ago.
+    let mut client = server.join(OPTIONS);
+    client.subscribe("next");
+    client.publish("$JS.API.CONSUMER.MSG.NEXT.ORDERS.reader next", b"1");
+    assert_eq!(client.message().expect("a message").body, b"third");
+}
+
+/// A copy of the store of this format.
+fn sample(format: u32) -> Folder {
     let store = Folder::create().expect("a folder");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    copy(&root.join("tests/store/1"), store.path());
+    copy(&root.join(format!("tests/store/{format}")), store.path());
+    store
+}
 
+/// Starts a server that has all that [`write`] has stored.
+fn check_and_start(store: &Folder) -> Server {
     let path = store.path().to_str().expect("a text");
     let check = Launch::trunkline(1).flags(["store", "check", path]);
     let checked = check.command().output().expect("the program runs");
@@ -44,6 +70,7 @@ fn a_store_of_format_1_is_read() {
     let get = r#"{"last_by_subj":"kv.one"}"#;
     let message = ask(&mut client, "STREAM.MSG.GET.KV", get);
     assert_eq!(text(&message["message"]["data"]), "1");
+    server
 }
 
 fn launch(store: &Path) -> Launch {
