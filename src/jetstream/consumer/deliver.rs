@@ -84,6 +84,7 @@ impl Consumer {
                 if has_more_due { Rest::More } else { Rest::Idle }
             }
         };
+        self.displaced.was_full = self.is_full();
         self.note_waiting(time.now);
         rest
     }

@@ -32,6 +32,9 @@ pub struct MessageCopy {
 pub(super) struct Displaced {
     copies: BTreeMap<Sequence, Rc<MessageCopy>>,
     bytes: usize,
+    /// Whether the clients have had all that they may at the last run. The removal of a pending
+    /// message makes room for stored ones only.
+    pub(super) was_full: bool,
 }
 
 /// A consumer with more messages left than this does not keep up.
@@ -87,7 +90,7 @@ impl Displaced {
 
     pub(super) fn clear(&mut self) {
         if self.bytes > 0 {
-            *self = Displaced::default();
+            (self.copies, self.bytes) = (BTreeMap::new(), 0);
         }
     }
 }
@@ -103,6 +106,7 @@ impl Consumer {
         let has_memory = self.displaced.bytes < BYTES_MAX && !self.terms.is_short_of_memory;
         is_awaited
             && !is_held_up
+            && !self.displaced.was_full
             && has_memory
             && self.cursor.left() <= LEFT_MAX
             && sequence >= self.cursor.next()

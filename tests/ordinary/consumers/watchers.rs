@@ -64,3 +64,15 @@ fn a_watcher_that_is_away_sees_the_last_values_only() {
     assert_eq!(payloads(&watcher.fetch("S", "C", 1, LONG)), ["20"]);
     assert!(watcher.fetch("S", "C", 1, SHORT).is_empty());
 }
+
+#[test]
+fn a_consumer_at_its_limit_gets_nothing_that_a_rollup_has_replaced() {
+    let server = StoringServer::start(Launch::trunkline(1));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"],"allow_rollup_hdrs":true"#);
+    client.add_consumer("S", "C", r#""ack_policy":"explicit","max_ack_pending":1"#);
+    client.pull("S", "C", "3");
+    fill(&mut client, "s", 2);
+    client.request("s", &["Nats-Rollup: sub"], b"3");
+    assert_eq!(payloads(&[client.next(), client.next()]), ["1", "3"]);
+}
