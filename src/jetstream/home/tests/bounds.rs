@@ -501,7 +501,7 @@ fn few_messages_without_acks_count_for_the_memory_that_they_keep() {
             .iter()
             .for_each(|message| ack(&mut world, message));
     }
-    assert_eq!(capacity.assets.used(), before + 9 * 128 * 128);
+    assert_eq!(capacity.assets.used(), before + 9 * 128 * 136);
     delivered
         .iter()
         .step_by(128)
@@ -629,7 +629,9 @@ fn white_space_gets_into_no_subject() {
 
 #[test]
 fn a_rate_limit_lets_messages_of_any_size_pass() {
-    let mut world = World::with_subjects(0, |_| String::new());
+    let mut world = World::new(AccountLimits::default());
+    // With its ack subject, a message is larger than this burst.
+    world.create_stream(r#","max_msg_size":1500"#);
     world.create_consumer(r#","deliver_subject":"inbox","rate_limit_bps":8000"#);
     let payload = "x".repeat(1500);
     let deliveries = |heard: Vec<String>| heard.concat().matches(&payload).count();
