@@ -270,9 +270,11 @@ impl Files {
             stage: Stage::Copying,
         };
         let pieces = vec![Bytes::from(head.to_bytes())];
-        // The head first: it tells a recovery what the file is.
+        // The head first: it tells a recovery what the file is. Its name is durable before it
+        // replaces another one, or a crash could leave neither.
         let works = vec![
             (new, Work::Make),
+            (new, Work::SyncDirectory),
             (new, Work::Write { offset: 0, pieces }),
             (new, Work::Sync),
             compaction.read_next(compaction.slice_bytes),

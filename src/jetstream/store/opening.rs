@@ -50,6 +50,8 @@ pub struct Opening {
     is_durable: bool,
     /// No message is left before this sequence.
     first_alive: Sequence,
+    /// The next sequence before a head has raised it, until a record confirms that.
+    next_before_head: Option<Sequence>,
     /// The present segment is a copy.
     is_copy: bool,
     /// The present segment has damage.
@@ -182,6 +184,7 @@ impl Opening {
             log: None,
             is_durable: false,
             first_alive: 0,
+            next_before_head: None,
             is_copy: false,
             is_damaged: false,
             end_mark: None,
@@ -415,6 +418,9 @@ impl Opening {
             .head
             .filter(|_| !is_next)
             .map_or(next, |head| head.base.max(next));
+        if base > next {
+            self.next_before_head.get_or_insert(next);
+        }
         let mut segment_file = SegmentFile::new(file.number, salt);
         segment_file.has_leftovers = file.known.is_some_and(|known| known < file.bytes);
         segment_file.former_length = (file.least > file.bytes).then_some(file.least);
@@ -503,6 +509,11 @@ impl Opening {
         bytes: usize,
         removed: &mut VecDeque<RangeInclusive<Sequence>>,
     ) {
+        match record {
+            Record::Message(message) => self.confirm_head(message.sequence),
+            Record::Commit(commit) => self.confirm_head(commit.next),
+            _ => {}
+        }
         let Some(log) = &mut self.log else {
             return;
         };
@@ -545,8 +556,10 @@ impl Opening {
                 state.changes.clear();
             }
             Record::ChangeState { name, change } => {
-                let state = self.states.entry((*name).into()).or_default();
-                state.changes.push(change.to_vec());
+                // Changes of a removed state may outlast the files with its value and its removal.
+                if let Some(state) = self.states.get_mut(*name) {
+                    state.changes.push(change.to_vec());
+                }
             }
             Record::RemoveState { name } => {
                 self.states.remove(*name);
@@ -564,6 +577,26 @@ impl Opening {
                 self.first_alive = commit.first;
                 self.last_commit = Some(*commit);
             }
+        }
+    }
+
+    /// The first record with a sequence after a head overrules it. A head may count sequences that
+    /// only a torn first wave has skipped. The log has gone on below them then.
+    fn confirm_head(&mut self, sequence: Sequence) {
+        let (Some(least), Some(log)) = (self.next_before_head.take(), &mut self.log) else {
+            return;
+        };
+        let next = sequence.max(least);
+        if next >= log.next {
+            return;
+        }
+        log.next = next;
+        let segments = log.segments.iter_mut().rev();
+        for segment in segments.take_while(|segment| segment.base > next) {
+            segment.base = next;
+        }
+        if self.damage.is_some_and(|from| from > next) {
+            self.damage = Some(least);
         }
     }
 

@@ -52,9 +52,11 @@ const UNREAD_BYTES_MAX: u64 = 4 << 20;
 /// Streams that are opened at once. Each may hold a whole segment in memory.
 const THREADS: usize = 8;
 
-/// Attempts to list the store, and to open a stream. Without its files, the subjects of a stream
-/// may be unknown, and a directory that was not listed is not tried again later.
+/// Attempts to open a stream. Without its files, its subjects may be unknown.
 const ATTEMPTS: usize = 3;
+
+/// Attempts to list the store. An account that was not listed is not tried again later.
+const LIST_ATTEMPTS: usize = 20;
 const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// Opens all streams. Tells the log what an operator should know. `seed` is a secret.
@@ -106,7 +108,7 @@ pub fn recover(
 
 /// Lists the store, and again if not all of it could be read.
 fn list(store: &StoreDirectory) -> io::Result<Listed> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..LIST_ATTEMPTS {
         match store.list() {
             Ok(listed) if listed.unreadable.is_empty() => return Ok(listed),
             _ => thread::sleep(LIST_AGAIN_AFTER),

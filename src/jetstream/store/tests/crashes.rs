@@ -291,8 +291,9 @@ fn directory() -> Arc<StreamDirectory> {
 
 #[test]
 fn nothing_durable_is_lost_in_a_crash() {
-    // With the last seed, the first wave of a file fails, and then its removal.
-    for seed in seeds(300).chain([22_374]) {
+    // The further seeds have had rare cases, such as a head that counts sequences which only a torn
+    // wave has skipped, or changes of a removed state that outlast its other records.
+    for seed in seeds(300).chain([1176, 3888, 7173, 22_374, 22_644]) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
         run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
