@@ -8,9 +8,6 @@
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-#[path = "behaviour/actors.rs"]
-#[allow(dead_code, reason = "not everybody appears here")]
-mod actors;
 #[path = "hostile/stage/mod.rs"]
 mod stage;
 mod support;

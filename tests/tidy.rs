@@ -155,16 +155,10 @@ const COMMENT_COLUMNS: usize = 100;
 const HARNESS_MAY_USE: &[&str] = &["protocol", "subject"];
 
 /// Parts of the load generator that may use all of the broker, and why.
-const HARNESS_EXCEPTIONS: &[(&str, &str)] = &[
-    (
-        "bench-harness/micro/",
-        "they count instructions of the broker's parts, and do not check results",
-    ),
-    (
-        "bench-harness/examples/pieces.rs",
-        "it measures a shard's answers to the monitor, and does not check them",
-    ),
-];
+const HARNESS_EXCEPTIONS: &[(&str, &str)] = &[(
+    "bench-harness/micro/",
+    "they count instructions of the broker's parts, and do not check results",
+)];
 
 // -------------------------------------------------------------------------------------------------
 // The rules.

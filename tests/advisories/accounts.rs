@@ -1,7 +1,7 @@
 //! Accounts: messages between them.
 
-use crate::actors::{knock, subscribe};
 use crate::support::Launch;
+use crate::support::actors::{knock, subscribe};
 
 on_both_servers!(cve_2020_28466_and_2022_42709, advisory_2026_08_and_09);
 here!(advisory_2026_08_and_09_in_other_spellings);

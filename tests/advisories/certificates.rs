@@ -1,6 +1,6 @@
 //! TLS: the identity in a certificate, and settings that must take effect.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, is_served};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, is_served};
 use crate::support::{Certificates, Launch, Server};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
 use rustls::version::{TLS12, TLS13};

@@ -1,7 +1,7 @@
 //! Logins: who is accepted, and as which user.
 
-use crate::actors::{join_as, knock, subscribe};
 use crate::support::Launch;
+use crate::support::actors::{join_as, knock, subscribe};
 
 on_both_servers!(cve_2022_24450, advisory_2023_01, advisory_2026_24);
 

@@ -1,6 +1,6 @@
 //! Monitoring pages, `$SYS` and logs: secrets in them, and dangerous requests.
 
-use crate::actors::{TEST_TIMEOUT, knock, subscribe};
+use crate::support::actors::{TEST_TIMEOUT, knock, subscribe};
 use crate::support::{Launch, http};
 
 here!(advisory_2026_14, cve_2020_26149);

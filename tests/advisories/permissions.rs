@@ -1,7 +1,7 @@
 //! Permissions to publish and subscribe.
 
-use crate::actors::{join_as, knock, subscribe};
 use crate::support::Launch;
+use crate::support::actors::{join_as, knock, subscribe};
 
 on_both_servers!(
     cve_2022_29946_and_2026_17,

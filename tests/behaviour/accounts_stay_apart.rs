@@ -2,7 +2,7 @@
 //! responders, responses find their requesters, streams find their importers, and limits count for
 //! the whole server.
 
-use crate::actors::{TEST_TIMEOUT, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, write_publish};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::collections::BTreeSet;
 use std::thread;

@@ -1,10 +1,10 @@
 //! A service decides about logins (ADR-26). The same service talks to both servers.
 
-use crate::actors::knock;
+use crate::behaviour::token_logins::{self, Realm, again, refused};
+use crate::behaviour::token_updates::{Admin, account_token};
+use crate::support::actors::knock;
 use crate::support::tokens::{free, token};
 use crate::support::{Certificates, Folder, Launch, RawClient, Server};
-use crate::token_logins::{self, Realm, again, refused};
-use crate::token_updates::{Admin, account_token};
 use nkeys::{KeyPair, XKey};
 use serde_json::{Value, json};
 use trunkline::claims::authorization::RESPONSE_BYTES_MAX;
@@ -302,8 +302,9 @@ fn accounts_of_an_operator_delegate_their_logins(launch: Launch) {
     let scope = json!({"kind": "user_scope", "key": role.public_key(), "template": {"pub": {"allow": ["{{name()}}"]}}});
     let mut claims = json!({"signing_keys": [scope]});
     let folder = Folder::create().expect("a folder");
-    crate::resolvers::store(&folder, &app, &account_token(&realm, &app, claims.clone()));
-    let server = crate::resolvers::start_on_directory(launch, &realm, &folder, "type: full");
+    crate::behaviour::resolvers::store(&folder, &app, &account_token(&realm, &app, claims.clone()));
+    let server =
+        crate::behaviour::resolvers::start_on_directory(launch, &realm, &folder, "type: full");
     let user_of_auth = |user| token(&auth, user, "user", free(), json!({}));
     let mut service = Service::on(
         token_logins::join(&server, &own, &user_of_auth(&own)),

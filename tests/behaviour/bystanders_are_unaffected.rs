@@ -1,7 +1,7 @@
 //! Invalid and incomplete input: the broker answers like nats-server (with an error or a close),
 //! keeps its memory and descriptors, and serves other clients meanwhile.
 
-use crate::actors::{Bystanders, Rng, TEST_TIMEOUT, is_served, join};
+use crate::support::actors::{Bystanders, Rng, TEST_TIMEOUT, is_served, join};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::io;
 use std::net::SocketAddr;
@@ -237,7 +237,7 @@ fn overflowing_numbers(shards: u32) {
 fn connections_reset_in_mid_message(shards: u32) {
     beside_bystanders(shards, |address| {
         let mut listener = join(address);
-        crate::actors::subscribe(&mut listener, "torn 1");
+        crate::support::actors::subscribe(&mut listener, "torn 1");
         let mut rng = Rng::new(3);
         for _ in 0..1_000 {
             let mut client = RawClient::connect(address).expect("the server accepts connections");
@@ -259,7 +259,7 @@ fn reset_while_being_sent_to(shards: u32) {
         let mut publisher = join(address);
         let mut publish = Vec::new();
         for _ in 0..30 {
-            crate::actors::write_publish(&mut publish, "torn", &[b'x'; 10_000]);
+            crate::support::actors::write_publish(&mut publish, "torn", &[b'x'; 10_000]);
         }
         for _ in 0..200 {
             let mut subscribers: Vec<_> = (0..3).map(|_| join(address)).collect();

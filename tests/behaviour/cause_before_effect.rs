@@ -1,7 +1,7 @@
 //! If a client publishes because of a message or a `PONG`, every subscriber gets the earlier
 //! message first, however many shards there are (promise 3 of docs/architecture.md).
 
-use crate::actors::{is_served, join, subscribe, write_publish};
+use crate::support::actors::{is_served, join, subscribe, write_publish};
 use crate::support::{Launch, RawClient};
 use std::thread;
 

@@ -1,7 +1,7 @@
 //! A hundred thousand clients connect, subscribe and close, properly or not. Afterwards the broker
 //! has the same memory, descriptors and interest as before, and other clients were not disturbed.
 
-use crate::actors::{Bystanders, QUIET, TEST_TIMEOUT, join};
+use crate::support::actors::{Bystanders, QUIET, TEST_TIMEOUT, join};
 use crate::support::{Launch, RawClient, wait_until};
 use std::net::SocketAddr;
 use std::thread;
@@ -43,7 +43,7 @@ fn nothing_is_left(shards: u32) {
 
     let mut requester = server.join(r#"{"verbose":false,"headers":true,"no_responders":true}"#);
     requester.patience(TEST_TIMEOUT);
-    crate::actors::subscribe(&mut requester, "inbox 1");
+    crate::support::actors::subscribe(&mut requester, "inbox 1");
     for subject in ["storm.plain", "storm.queue", "storm.wild.card"] {
         let request = format!("PUB {subject} inbox 0\r\n\r\n");
         requester

@@ -1,7 +1,7 @@
 //! With `placement: pack`, connections share one shard while it has room. If it has too much to do,
 //! some move to others, and no message is lost, doubled or out of order.
 
-use crate::actors::{StopAtEnd, TEST_TIMEOUT, join, subscribe, write_publish};
+use crate::support::actors::{StopAtEnd, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::http::get;
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 //! The broker does not report the shard of a connection. But the kernel reports which thread wakes
 //! up when the connection is used.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::collections::BTreeMap;
 use std::thread;

@@ -2,11 +2,11 @@
 //! Each subscription gets every message once and in order, a queue group gets one copy, requests
 //! get their responses, and large messages arrive whole. With TLS too.
 
-use crate::actors::{
+use crate::behaviour::tls_carries_everything;
+use crate::support::actors::{
     Rng, StopAtEnd, TEST_TIMEOUT, join, join_as, request_until, respond, subscribe, write_publish,
 };
 use crate::support::{Certificates, Launch, RawClient, Server, wait_until};
-use crate::tls_carries_everything;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

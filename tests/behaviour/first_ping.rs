@@ -2,7 +2,7 @@
 //! clients expect a `PONG` as the answer to their first `PING`, and treat anything else as an
 //! error.
 
-use crate::actors::{QUIET, TEST_TIMEOUT};
+use crate::support::actors::{QUIET, TEST_TIMEOUT};
 use crate::support::{Launch, RawClient, Server};
 use std::thread;
 use std::time::{Duration, Instant};

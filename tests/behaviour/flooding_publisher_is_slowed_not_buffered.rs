@@ -2,7 +2,7 @@
 //! With any mix of reading and silent subscribers, the broker's memory has an upper bound, and the
 //! reading ones go on receiving.
 
-use crate::actors::{StopAtEnd, TEST_TIMEOUT, join, write_publish};
+use crate::support::actors::{StopAtEnd, TEST_TIMEOUT, join, write_publish};
 use crate::support::{Launch, RawClient};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;

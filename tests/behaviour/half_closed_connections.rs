@@ -3,7 +3,7 @@
 //! limited time.
 
 use super::tls_carries_everything::say_hello;
-use crate::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::{Certificates, Folder, Launch, RawClient, wait_until};
 use rustls::version::{TLS12, TLS13};
 use std::io::{BufReader, Read, Write};

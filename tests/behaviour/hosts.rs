@@ -1,7 +1,7 @@
 //! Hosts in the configuration: addresses in the forms that Go accepts, and names. Short forms that
 //! only the C library accepts are neither.
 
-use crate::actors::join;
+use crate::support::actors::join;
 use crate::support::{Launch, http};
 
 on_both_servers!(

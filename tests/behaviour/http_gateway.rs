@@ -1,12 +1,12 @@
 //! Programs without a NATS client use HTTP, with the same users, permissions and limits.
 //! `scripts/web-check` adds curl with HTTP/2, a browser, and generated requests.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::behaviour::token_logins::{Realm, again};
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::{self, Reply};
 use crate::support::tokens::{free, token};
 use crate::support::websocket::response;
 use crate::support::{Certificates, Folder, Launch, RawClient, Server, wait_until};
-use crate::token_logins::{Realm, again};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 //! any memory (promise 7 of docs/architecture.md). The limits here are for a debug build on a busy
 //! machine; the benchmark measures the real values.
 
-use crate::actors::join;
 use crate::support::Launch;
+use crate::support::actors::join;
 use std::thread;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! support it. It closes all clients between the end of the grace period and the end of the
 //! duration, and exits with 0.
 
-use crate::actors::{QUIET, TEST_TIMEOUT};
+use crate::support::actors::{QUIET, TEST_TIMEOUT};
 use crate::support::{Launch, RawClient};
 use std::io;
 use std::time::{Duration, Instant};

@@ -2,8 +2,8 @@
 //! small ones and with headers. One byte more closes the publisher, and the message reaches no
 //! subscriber.
 
-use crate::actors::{Rng, TEST_TIMEOUT, is_served, join, subscribe, write_publish};
 use crate::support::Launch;
+use crate::support::actors::{Rng, TEST_TIMEOUT, is_served, join, subscribe, write_publish};
 use std::thread;
 
 const PAYLOAD_MAX: usize = 1 << 20;

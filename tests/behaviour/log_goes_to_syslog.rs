@@ -1,7 +1,7 @@
 //! `remote_syslog` sends lines in nats-server's format. A reload can change the destination. A
 //! missing syslog server prevents the start, but does not disturb a running broker.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Folder, Launch, wait_until};
 use std::net::{TcpListener, UdpSocket};
 use std::process::Command;

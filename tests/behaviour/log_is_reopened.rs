@@ -1,6 +1,6 @@
 //! USR1 makes the broker open its log file again: logrotate may have moved the old one away.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Folder, Launch, wait_until};
 use std::fs;
 

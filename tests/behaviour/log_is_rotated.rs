@@ -1,7 +1,7 @@
 //! A log file above its size limit is renamed with a timestamp, and the number of old files is
 //! limited. The files and their lines are the same as with nats-server.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Folder, Launch, wait_until};
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! With `log_format: json` each line is an object, with separate keys for the client that it is
 //! about. A reload can change the format. Neither format contains secrets.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Launch, wait_until};
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! On a full disk, the log loses whole lines, never parts of them. When there is room again, it
 //! goes on and reports how many lines are missing. Clients are not affected.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Folder, Launch, Server, http, wait_until};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};

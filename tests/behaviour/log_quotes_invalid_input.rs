@@ -1,7 +1,7 @@
 //! The log quotes invalid operations and arguments of clients: with nats-server's texts, escaped
 //! and shortened, and never with a secret.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Launch, Server, wait_until};
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! A hundred thousand subscriptions of one connection work. `UNSUB` and a disconnect end them and
 //! free their memory: repeated rounds need no more memory than one.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT, is_served, join, write_publish};
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, is_served, join, write_publish};
 use crate::support::{Launch, RawClient, wait_until};
 
 const SUBSCRIPTIONS: usize = 100_000;
@@ -37,7 +37,7 @@ fn memory_is_freed(shards: u32) {
         }
         let mut asker = server.join(r#"{"verbose":false,"headers":true,"no_responders":true}"#);
         asker.patience(TEST_TIMEOUT);
-        crate::actors::subscribe(&mut asker, "inbox 1");
+        crate::support::actors::subscribe(&mut asker, "inbox 1");
         let gone = || {
             asker
                 .send(b"PUB many.77.x inbox 0\r\n\r\nPING\r\n")

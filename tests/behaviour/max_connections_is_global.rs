@@ -1,7 +1,7 @@
 //! `max_connections` counts the connections of all shards. The broker accepts one too many, sends
 //! an error and closes it. When a client closes, another one can connect.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, join};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, join};
 use crate::support::{Launch, RawClient, wait_until};
 
 const LIMIT: usize = 6;

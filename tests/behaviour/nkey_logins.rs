@@ -1,7 +1,7 @@
 //! Many nkey users log in at once. Each signs its own nonce, and a signature is valid for one
 //! connection only.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Launch, RawClient};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;

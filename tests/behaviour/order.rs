@@ -1,8 +1,8 @@
 //! A subscription gets the messages of one publisher in order (promise 3 of docs/architecture.md),
 //! with several publishers and subscribers on all shards, and small and large messages mixed.
 
-use crate::actors::{Rng, is_served, join, subscribe, write_publish};
 use crate::support::Launch;
+use crate::support::actors::{Rng, is_served, join, subscribe, write_publish};
 use std::thread;
 
 const PUBLISHERS: usize = 4;

@@ -1,7 +1,7 @@
 //! The broker needs no privileges: it runs as an ordinary user who may lock 8 MiB of memory. With
 //! too little, it reports that. `trunkline doctor` reports the same in advance.
 
-use crate::actors::join;
+use crate::support::actors::join;
 use std::fs;
 use std::io::{BufRead, BufReader, Lines};
 use std::net::SocketAddr;

@@ -2,7 +2,7 @@
 //! existing ones. When some of them close, it accepts new ones again. Monitoring works all the
 //! time.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, is_served, join, subscribe};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, is_served, join, subscribe};
 use crate::support::{Launch, RawClient, Server, http, wait_until};
 use std::io;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Comparing a password with a bcrypt hash takes long. Other clients are served meanwhile, and a
 //! client that waits longer than `timeout` is refused.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT, is_served};
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, is_served};
 use crate::support::{Launch, RawClient, Server};
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! `trunkline explain` and the request `EXPLAIN` name the rule that decides, and its place.
 
+use crate::behaviour::token_logins::{Realm, again};
 use crate::support::tokens::{credentials, token};
 use crate::support::{Folder, Launch};
-use crate::token_logins::{Realm, again};
 use nkeys::KeyPair;
 use serde_json::json;
 use std::fs;

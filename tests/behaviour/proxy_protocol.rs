@@ -2,7 +2,7 @@
 //! That also works before TLS.
 
 use super::tls_carries_everything::say_hello;
-use crate::actors::{TEST_TIMEOUT, is_served};
+use crate::support::actors::{TEST_TIMEOUT, is_served};
 use crate::support::{Certificates, Launch, RawClient, Server, wait_until};
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,9 @@
 //! Each message goes to exactly one member of a queue group in the whole server. No message is lost
 //! while one member stays, even if others join and leave (promise 2 of docs/architecture.md).
 
-use crate::actors::{Rng, StopAtEnd, TEST_TIMEOUT, is_served, join, subscribe, write_publish};
+use crate::support::actors::{
+    Rng, StopAtEnd, TEST_TIMEOUT, is_served, join, subscribe, write_publish,
+};
 use crate::support::{Launch, RawClient, wait_until};
 use std::io;
 use std::net::SocketAddr;

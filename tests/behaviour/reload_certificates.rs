@@ -3,7 +3,7 @@
 //! reload. The same holds for both servers.
 
 use super::tls_carries_everything::{join, say_hello};
-use crate::actors::{QUIET, TEST_TIMEOUT, is_served, subscribe};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, is_served, subscribe};
 use crate::support::{Certificates, Launch, RawClient, Server};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
@@ -199,7 +199,7 @@ fn tls_begins_and_ends(launch: Launch) {
     let certificates = Certificates::create();
     let server = start(launch, "max_payload: 1000");
     let mut plain: Vec<_> = (0..CLIENTS)
-        .map(|_| crate::actors::join(server.address()))
+        .map(|_| crate::support::actors::join(server.address()))
         .collect();
     for client in &mut plain {
         subscribe(client, "a 1");

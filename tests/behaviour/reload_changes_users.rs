@@ -10,7 +10,7 @@
 //! - Each listener gets each message of a publisher once and in order. Of a queue group, one member
 //!   does.
 
-use crate::actors::{Rng, TEST_TIMEOUT, join_as, knock, write_publish};
+use crate::support::actors::{Rng, TEST_TIMEOUT, join_as, knock, write_publish};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -3,7 +3,7 @@
 //! with fewer permissions get an error for each lost subscription. All others notice nothing. The
 //! same holds for both servers.
 
-use crate::actors::{TEST_TIMEOUT, is_served, join, join_as, knock, subscribe};
+use crate::support::actors::{TEST_TIMEOUT, is_served, join, join_as, knock, subscribe};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::KeyPair;

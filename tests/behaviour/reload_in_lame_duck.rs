@@ -2,7 +2,7 @@
 //! existing ones are closed in time, and the process ends. (nats-server gets stuck in such a reload
 //! and no longer reacts to signals.)
 
-use crate::actors::{TEST_TIMEOUT, is_served, join};
+use crate::support::actors::{TEST_TIMEOUT, is_served, join};
 use crate::support::{Launch, RawClient, Server};
 use std::io;
 

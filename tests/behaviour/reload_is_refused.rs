@@ -1,7 +1,7 @@
 //! An invalid file changes nothing, not even by its valid parts, and clients notice nothing. On
 //! both servers the log contains the reason.
 
-use crate::actors::{TEST_TIMEOUT, join_as, knock};
+use crate::support::actors::{TEST_TIMEOUT, join_as, knock};
 use crate::support::{Certificates, Launch, RawClient, Server};
 use std::fs;
 

@@ -2,7 +2,7 @@
 //! and in order, queue groups get one copy, requests get responses, and imports work. Refused files
 //! in between change nothing.
 
-use crate::actors::{
+use crate::support::actors::{
     Bystanders, StopAtEnd, TEST_TIMEOUT, join, join_as, request_until, respond, subscribe,
     write_publish,
 };

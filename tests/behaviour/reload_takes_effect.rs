@@ -2,7 +2,9 @@
 //! reports them. Flags keep their values. The same holds for both servers, unless a test says
 //! otherwise.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, is_served, join, knock, subscribe, write_publish};
+use crate::support::actors::{
+    QUIET, TEST_TIMEOUT, is_served, join, knock, subscribe, write_publish,
+};
 use crate::support::http::get;
 use crate::support::{Folder, Launch, RawClient, Server, wait_until};
 use std::fs;

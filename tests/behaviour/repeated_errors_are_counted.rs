@@ -1,7 +1,7 @@
 //! A repeated error of a client is logged once a second, and then its number. So a client cannot
 //! fill the disk with errors.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Launch, wait_until};
 
 on_1_2_and_4_shards!(equal_errors_are_logged_once);

@@ -2,7 +2,7 @@
 //! stops. It sends signs of life while every shard works. The test plays the part of systemd with a
 //! datagram socket.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Launch, RawClient};
 use std::fs;
 use std::io::ErrorKind;

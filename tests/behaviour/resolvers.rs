@@ -1,10 +1,10 @@
 //! The server fetches an account when a client needs it: from a directory, a URL, or a service.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::behaviour::token_logins::{Realm, knock, refused};
+use crate::behaviour::token_updates::{Admin, account_token};
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Certificates, Folder, Launch, RawClient, Server, http, wait_until};
-use crate::token_logins::{Realm, knock, refused};
-use crate::token_updates::{Admin, account_token};
 use nkeys::KeyPair;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

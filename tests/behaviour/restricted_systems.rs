@@ -2,7 +2,7 @@
 //! priorities, `/proc`, writable files. The log reports each once, `/varz` does too, and `trunkline
 //! doctor` agrees with the start. If something necessary is missing, both name it.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::filter::{Answer, Filter};
 use crate::support::{Folder, Launch, http};
 use libc::{

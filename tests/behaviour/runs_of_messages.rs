@@ -2,7 +2,7 @@
 //! that: a limited subscription gets its exact number, a group gets one copy of each, a publisher
 //! without echo gets none, and the order is right.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, subscribe};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, subscribe};
 use crate::support::{Launch, RawClient};
 
 const COUNT: usize = 50;

@@ -4,7 +4,7 @@
 //! The test starts busy loops on the shard's core. Other programs on the machine only strengthen
 //! their effect, so the test needs no quiet machine.
 
-use crate::actors::{StopAtEnd, TEST_TIMEOUT, join};
+use crate::support::actors::{StopAtEnd, TEST_TIMEOUT, join};
 use crate::support::{Launch, Server, http, wait_until};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

@@ -2,7 +2,7 @@
 //! with two at once, and not while another one is being handled. Either the signal ends the
 //! process, or the broker handles it.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Folder, Launch, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};

@@ -1,7 +1,7 @@
 //! If users are configured, a client must log in within `auth_timeout`, even if it sends part of an
 //! operation or single bytes. After the login it may be silent for any time.
 
-use crate::actors::{TEST_TIMEOUT, is_served};
+use crate::support::actors::{TEST_TIMEOUT, is_served};
 use crate::support::{Launch, RawClient};
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! After nats-server's log line about a slow consumer, Trunkline logs another one with account,
 //! subject, subscription and queue group.
 
-use crate::actors::{TEST_TIMEOUT, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, write_publish};
 use crate::support::{Launch, RawClient, Server};
 
 on_1_2_and_4_shards!(

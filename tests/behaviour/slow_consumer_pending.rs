@@ -2,7 +2,7 @@
 //! nats-server's log line. One that goes on reading gets every message in order (promise 5 of
 //! docs/architecture.md).
 
-use crate::actors::{TEST_TIMEOUT, is_served, join, subscribe, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, is_served, join, subscribe, write_publish};
 use crate::support::{Launch, RawClient};
 
 /// Messages at a time. The healthy subscriber reads them all before the next ones, so it is never

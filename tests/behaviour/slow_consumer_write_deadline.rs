@@ -1,8 +1,8 @@
 //! A subscriber that reads nothing for `write_deadline` is closed with nats-server's log line, even
 //! if `max_pending` is not reached. An idle subscriber stays.
 
-use crate::actors::{TEST_TIMEOUT, is_served, join, subscribe, write_publish};
 use crate::support::Launch;
+use crate::support::actors::{TEST_TIMEOUT, is_served, join, subscribe, write_publish};
 use std::time::Duration;
 
 const ON_THE_WAY: usize = 4 << 20;

@@ -2,7 +2,7 @@
 //! deferred work can outlive the work. A shard that trusted the flag alone would take empty turns
 //! without end.
 
-use crate::actors::{Rng, join, subscribe, write_publish};
+use crate::support::actors::{Rng, join, subscribe, write_publish};
 use crate::support::http::get;
 use crate::support::{Launch, RawClient};
 use std::io::Read as _;

@@ -1,7 +1,7 @@
 //! A client that leaves `ping_max` PINGs unanswered is closed as stale. One that answers, or sends
 //! anything else, stays.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::{Launch, RawClient, wait_until};
 use std::time::{Duration, Instant};
 

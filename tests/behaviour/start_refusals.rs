@@ -47,7 +47,7 @@ fn a_port_in_use(shards: u32) {
         "{text}"
     );
     server
-        .join(crate::actors::QUIET)
+        .join(crate::support::actors::QUIET)
         .sync()
         .expect("the server answers");
 }

@@ -1,7 +1,7 @@
 //! INT and TERM end the broker with exit code 0. Connected clients see the end of their
 //! connections, and the ports file is removed. After any end, another broker can start at once.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::{Launch, wait_until};
 use std::fs;
 

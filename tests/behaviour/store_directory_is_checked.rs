@@ -1,7 +1,7 @@
 //! The server says what is wrong with the store directory of JetStream, and writes into no
 //! directory that another server uses. A full disk costs publishes to streams, and nothing else.
 
-use crate::actors::{TEST_TIMEOUT, subscribe};
+use crate::support::actors::{TEST_TIMEOUT, subscribe};
 use crate::support::{Folder, Launch, RawClient, http, wait_until};
 use std::fmt::Write;
 use std::io::ErrorKind;

@@ -2,7 +2,7 @@
 //! these subjects as a stream get them too, whichever shards their clients are on. nats-server
 //! delivers them only to clients on other servers of its cluster.
 
-use crate::actors::{TEST_TIMEOUT, join_as, knock, subscribe, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, join_as, knock, subscribe, write_publish};
 use crate::support::{Launch, RawClient, Server};
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! A stream of large messages uses up the receive buffers again and again. The shard must not sleep
 //! before its connections can receive again, because no new bytes would wake it.
 
-use crate::actors::{TEST_TIMEOUT, is_served, join, write_publish};
 use crate::support::Launch;
+use crate::support::actors::{TEST_TIMEOUT, is_served, join, write_publish};
 use std::time::Instant;
 
 const PAYLOAD: [u8; 16 * 1024] = [b'x'; 16 * 1024];

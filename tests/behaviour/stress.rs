@@ -2,9 +2,9 @@
 //! changing subscriptions and connections, resets and random bytes. Without that variable the test
 //! does nothing.
 //!
-//! `STRESS_SECONDS=300 cargo test --release --test behaviour stress -- --nocapture`
+//! `STRESS_SECONDS=300 cargo test --release --test server behaviour::stress -- --nocapture`
 
-use crate::actors::{Bystanders, QUIET, Rng, StopAtEnd, write_publish};
+use crate::support::actors::{Bystanders, QUIET, Rng, StopAtEnd, write_publish};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

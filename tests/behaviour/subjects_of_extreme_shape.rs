@@ -1,8 +1,8 @@
 //! Subjects and patterns of maximum length and depth work across shards. One byte more closes only
 //! that client.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT, join};
 use crate::support::Launch;
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, join};
 
 /// `max_control_line`: the bytes between the verb and the end of the line.
 const LINE_MAX: usize = 4096;
@@ -42,7 +42,7 @@ fn long_and_deep_subjects_work(shards: u32) {
     ];
     for round in 0..20 {
         for (client, (subject, pattern)) in clients.iter_mut().zip(patterns) {
-            crate::actors::subscribe(client, &format!("{pattern} {round}"));
+            crate::support::actors::subscribe(client, &format!("{pattern} {round}"));
             publisher
                 .send(format!("PUB {subject} 2\r\nhi\r\n").as_bytes())
                 .expect("the server reads");
@@ -56,7 +56,7 @@ fn long_and_deep_subjects_work(shards: u32) {
     }
     // All subscribe at the same time, and each gets a copy.
     for (client, (_, pattern)) in clients.iter_mut().zip(patterns) {
-        crate::actors::subscribe(client, &format!("{pattern} 1"));
+        crate::support::actors::subscribe(client, &format!("{pattern} 1"));
     }
     publisher
         .send(format!("PUB {deep} 2\r\nhi\r\n").as_bytes())
@@ -99,8 +99,8 @@ fn no_subject_is_long_enough_to_end_the_broker(shards: u32) {
     // On every shard, a client subscribes to everything except the bystanders' subjects.
     let mut watchers: Vec<_> = (0..4).map(|_| join(server.address())).collect();
     for watcher in &mut watchers {
-        crate::actors::subscribe(watcher, "* 1");
-        crate::actors::subscribe(watcher, "*.*.x 2");
+        crate::support::actors::subscribe(watcher, "* 1");
+        crate::support::actors::subscribe(watcher, "*.*.x 2");
     }
     let mut publisher = server.join(r#"{"verbose":false,"headers":true,"no_responders":true}"#);
     publisher.patience(TEST_TIMEOUT);

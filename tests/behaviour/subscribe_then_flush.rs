@@ -2,7 +2,7 @@
 //! that subscription (promise 1 of docs/architecture.md). The `PONG` after an `UNSUB` ends it
 //! everywhere in the same way.
 
-use crate::actors::{QUIET, join};
+use crate::support::actors::{QUIET, join};
 use crate::support::{Launch, RawClient};
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ fn request_finds_inbox(shards: u32) {
     let mut clients: Vec<_> = (0..CONNECTIONS).map(|_| join(server.address())).collect();
     let mut service: Vec<_> = (0..CONNECTIONS).map(|_| join(server.address())).collect();
     for (index, responder) in service.iter_mut().enumerate() {
-        crate::actors::subscribe(responder, &format!("service.{index} 1"));
+        crate::support::actors::subscribe(responder, &format!("service.{index} 1"));
     }
     for round in 0..ROUNDS {
         let (requester, third) = pair(&mut clients, round);

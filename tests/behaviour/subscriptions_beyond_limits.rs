@@ -2,7 +2,7 @@
 //! expensive: by the number of queue groups, or by overlapping wildcards. The connection stays, and
 //! everything else works.
 
-use crate::actors::{TEST_TIMEOUT, is_served, join, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, is_served, join, write_publish};
 use crate::support::{Launch, wait_until};
 
 /// From `base::limits`.

@@ -1,7 +1,7 @@
 //! TLS changes nothing: small and large messages arrive in order, from any shard to any shard,
 //! however the records are cut into packets. Plain connections work beside it if they are allowed.
 
-use crate::actors::{QUIET, Rng, TEST_TIMEOUT, is_served, subscribe, write_publish};
+use crate::support::actors::{QUIET, Rng, TEST_TIMEOUT, is_served, subscribe, write_publish};
 use crate::support::{Certificates, Launch, RawClient, Server};
 use rustls::ClientConfig;
 use rustls::version::{TLS12, TLS13};
@@ -147,7 +147,7 @@ fn plain_connections_beside(shards: u32) {
         .map(|_| join(&server, &certificates.client()))
         .collect();
     let mut without: Vec<_> = (0..shards)
-        .map(|_| crate::actors::join(server.address()))
+        .map(|_| crate::support::actors::join(server.address()))
         .collect();
     for client in with.iter_mut().chain(&mut without) {
         subscribe(client, "both 1");

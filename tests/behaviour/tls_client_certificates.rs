@@ -2,7 +2,7 @@
 //! Invalid files are reported at the start.
 
 use super::tls_carries_everything::join;
-use crate::actors::{QUIET, TEST_TIMEOUT, is_served};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, is_served};
 use crate::support::{Certificates, Launch, RawClient, Server, http, wait_until};
 use rcgen::{
     CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose, SanType,

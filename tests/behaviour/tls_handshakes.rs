@@ -2,7 +2,7 @@
 //! nats-server's order, log lines and time limits.
 
 use super::tls_carries_everything::{join, say_hello};
-use crate::actors::{Bystanders, TEST_TIMEOUT, is_served};
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, is_served};
 use crate::support::{Certificates, Launch, RawClient, Server, wait_until};
 use rustls::HandshakeKind;
 use rustls::version::{TLS12, TLS13};

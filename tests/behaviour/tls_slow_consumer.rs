@@ -2,7 +2,7 @@
 //! bytes wait for it, or once a send is stuck for `write_deadline`. Others are not affected.
 
 use super::tls_carries_everything::join;
-use crate::actors::{is_served, subscribe, write_publish};
+use crate::support::actors::{is_served, subscribe, write_publish};
 use crate::support::{Certificates, Launch};
 
 on_1_2_and_4_shards!(a_slow_subscriber_is_closed, a_stuck_subscriber_is_closed);

@@ -1,7 +1,7 @@
 //! Users log in with tokens that their accounts have signed, and accounts are those that a trusted
 //! operator has signed. Each login is tried on both servers.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Launch, RawClient, Server};
 use data_encoding::BASE64URL_NOPAD;

@@ -1,10 +1,10 @@
 //! Accounts change while the server runs: clients of the system account send new tokens, as
 //! `nsc push` does. Each change is tried on both servers.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::behaviour::token_logins::{Realm, again, join, knock, refused};
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Folder, Launch, RawClient, Server};
-use crate::token_logins::{Realm, again, join, knock, refused};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! `-V` logs received and sent operations and the end of subscriptions, with the same lines as
 //! nats-server. It omits passwords.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Launch, RawClient, Server, wait_until};
 
 on_1_2_and_4_shards!(lines_are_those_of_nats_server);

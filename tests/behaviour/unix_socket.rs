@@ -2,7 +2,7 @@
 //! the normal protocol without TLS, and the kernel identifies the process. The socket file exists
 //! only while the server listens.
 
-use crate::actors::{TEST_TIMEOUT, join, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, join, write_publish};
 use crate::support::{Certificates, Folder, Launch, Server, wait_until};
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,7 +1,7 @@
 //! Permissions hold on any shard: a client gets no denied messages, queue groups choose another
 //! member, and services can answer their requests and nothing else.
 
-use crate::actors::{TEST_TIMEOUT, write_publish};
+use crate::support::actors::{TEST_TIMEOUT, write_publish};
 use crate::support::{Launch, RawClient, Server};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! The tokens of accounts in a cluster.
 
-use crate::mesh::{Config, Kind, LONG, Mesh, PAIRS, next_info, poll, say};
+use crate::cluster::mesh::{Config, Kind, LONG, Mesh, PAIRS, next_info, poll, say};
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Folder, RawClient, Server};
 use data_encoding::BASE64URL_NOPAD;

@@ -1,7 +1,7 @@
 //! The lines on a link, byte by byte: the same from Trunkline and from nats-server.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, Mesh, QUIET, poll, received, say};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{Config, Mesh, QUIET, poll, received, say};
 use crate::support::RawClient;
 use crate::support::peer::{Peer, greeted, last_words};
 
@@ -18,7 +18,7 @@ fn tell(client: &mut RawClient, text: &str) {
 
 /// Whether a request on this subject has a responder. Another shard may learn that a little later.
 fn await_interest(mesh: &Mesh, subject: &str, is_wanted: bool) {
-    let page = || crate::mesh::page(&mesh.servers[0], "/routez?subs=1").to_string();
+    let page = || crate::cluster::mesh::page(&mesh.servers[0], "/routez?subs=1").to_string();
     assert!(poll(
         || page().contains(&format!("\"{subject}\"")) == is_wanted
     ));

@@ -3,8 +3,8 @@
 //! The tests do the work of consul-template and of the kubelet, and replace names and fixed ports.
 //! `scripts/packaging/cluster/check` uses the real consul-template.
 
-use crate::mesh::Kind::Trunkline;
-use crate::mesh::{Mesh, QUIET, links, page, poll};
+use crate::cluster::mesh::Kind::Trunkline;
+use crate::cluster::mesh::{Mesh, QUIET, links, page, poll};
 use crate::support::{Server, http};
 use std::collections::BTreeSet;
 

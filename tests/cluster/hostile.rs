@@ -1,8 +1,8 @@
 //! Strangers on the route port, and servers that lie, flood or stop reading. Clients and other
 //! servers must not notice.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, LONG, Mesh, QUIET, links, page, poll, received, say};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{Config, LONG, Mesh, QUIET, links, page, poll, received, say};
 use crate::support::peer::{Peer, connect_line, greeted, info_line, last_words};
 use crate::support::{RawClient, http};
 

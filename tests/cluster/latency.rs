@@ -1,7 +1,7 @@
 //! Measurements of a service whose responder is on another server.
 
-use crate::mesh::Kind::Trunkline;
-use crate::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, received, user};
+use crate::cluster::mesh::Kind::Trunkline;
+use crate::cluster::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, received, user};
 use crate::support::peer::Peer;
 use serde_json::{Value, json};
 use std::time::Duration;

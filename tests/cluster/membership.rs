@@ -1,7 +1,7 @@
 //! How servers find each other, agree, leave and come back.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{
     Config, LONG, Mesh, PAIRS, QUIET, TRIOS, links, next_info, page, poll, received, say, user,
 };
 use crate::support::peer::{Peer, connect_line, info_line};
@@ -100,7 +100,7 @@ fn pools_of_different_sizes_work_together() {
             });
             mesh.await_links(count);
             for name in ["a", "b", "d"] {
-                mesh.settle(&crate::mesh::user(name));
+                mesh.settle(&crate::cluster::mesh::user(name));
             }
         }
     }

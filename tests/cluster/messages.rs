@@ -1,8 +1,8 @@
 //! What clients of different servers see of each other.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::page;
-use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, poll, received, say, user};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::page;
+use crate::cluster::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, poll, received, say, user};
 use crate::support::RawClient;
 use crate::support::peer::last_words;
 use std::collections::BTreeSet;

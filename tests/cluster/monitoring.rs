@@ -1,7 +1,9 @@
 //! What the monitor and the system account show of a cluster.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, links, page, poll, received, say, user};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{
+    Config, Mesh, PAIRS, QUIET, TRIOS, links, page, poll, received, say, user,
+};
 use crate::support::http;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Logins, TLS and permissions between servers.
 
-use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, poll, received};
+use crate::cluster::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, poll, received};
 use crate::support::Certificates;
 use crate::support::tokens::{free, token, unlimited};
 use nkeys::KeyPair;

@@ -1,7 +1,7 @@
 //! What the system accounts of the servers tell each other.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, TRIOS, page, poll, say, user};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{CLOCKS_APART, Config, LONG, Mesh, PAIRS, TRIOS, page, poll, say, user};
 use crate::support::{RawClient, Server};
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! Message traces across routes.
 
-use crate::mesh::Kind::{NatsServer, Trunkline};
-use crate::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, received, say, user};
+use crate::cluster::mesh::Kind::{NatsServer, Trunkline};
+use crate::cluster::mesh::{Config, Mesh, PAIRS, QUIET, TRIOS, received, say, user};
 use crate::support::RawClient;
 use crate::support::peer::Peer;
 use serde_json::Value;

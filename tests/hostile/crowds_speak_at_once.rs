@@ -1,8 +1,8 @@
 //! Hundreds of connections that send at the same time: far more than there are receive buffers.
 
-use crate::actors;
 use crate::stage::Attack;
 use crate::support::RawClient;
+use crate::support::actors;
 
 const CLIENTS: usize = 400;
 const PAYLOAD: usize = 16_000;

@@ -16,7 +16,7 @@ fn half_payloads() {
     attack.run(|target| {
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
-            let mut client = crate::actors::join(target.address());
+            let mut client = crate::support::actors::join(target.address());
             client.send(&most).expect("the server reads");
             clients.push(client);
         }

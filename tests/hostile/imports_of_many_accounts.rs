@@ -26,7 +26,7 @@ fn imports_of_many_accounts() {
         let readers: Vec<RawClient> = (0..ACCOUNTS)
             .map(|number| {
                 let login = format!(r#""user":"r{number}","pass":"p""#);
-                let mut reader = crate::actors::knock(target.address(), &login);
+                let mut reader = crate::support::actors::knock(target.address(), &login);
                 reader.send(b"SUB > 1\r\n").expect("the server reads");
                 target.settle(&mut reader).expect("the server answers");
                 reader

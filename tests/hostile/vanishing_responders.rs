@@ -17,7 +17,8 @@ fn vanishing_responders() {
             _ => {
                 while target.goes_on() {
                     let login = r#""user":"shop","pass":"p""#;
-                    let mut service: RawClient = crate::actors::knock(target.address(), login);
+                    let mut service: RawClient =
+                        crate::support::actors::knock(target.address(), login);
                     service
                         .send(b"SUB stock services 1\r\n")
                         .expect("the server reads");

@@ -16,7 +16,7 @@ fn binary(payload: &[u8]) -> Vec<u8> {
 fn upgraded(target: &Target<'_>) -> RawClient {
     let mut raw = RawClient::connect(target.websocket()).expect("a connection");
     let asks = "Sec-WebSocket-Extensions: permessage-deflate\r\n";
-    raw.patience(crate::actors::TEST_TIMEOUT);
+    raw.patience(crate::support::actors::TEST_TIMEOUT);
     raw.send(request(target.websocket(), asks).as_bytes())
         .expect("the server reads");
     response(&mut raw).expect("the server answers");

@@ -1,7 +1,7 @@
 //! Accounts, users and TLS on the pages, compared with nats-server's.
 
-use crate::actors::{TEST_TIMEOUT, is_served};
-use crate::parity::compare;
+use crate::monitor::parity::compare;
+use crate::support::actors::{TEST_TIMEOUT, is_served};
 use crate::support::http::{get, get_secured};
 use crate::support::{Certificates, Launch, RawClient, Server, wait_until};
 use data_encoding::BASE64URL_NOPAD;

@@ -1,7 +1,7 @@
 //! Round-trip time, idle time, pending bytes and message counts on the pages: they agree with what
 //! the clients do, on both servers.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, join, subscribe, write_publish};
 use crate::support::http::get;
 use crate::support::{Certificates, Launch, RawClient, Server, wait_until};
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! The dashboard: its page loads nothing from other sites, and its events go on while a browser
 //! listens.
 
-use crate::actors::{TEST_TIMEOUT, join};
+use crate::support::actors::{TEST_TIMEOUT, join};
 use crate::support::http::get;
 use crate::support::{Launch, RawClient, Server, wait_until};
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! HTTP/2 on the HTTPS port: simultaneous requests, and connections without progress.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT, join};
-use crate::http2_client::Http2Client;
+use crate::monitor::http2_client::Http2Client;
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, join};
 use crate::support::{Certificates, Launch, Server};
 use std::time::Duration;
 

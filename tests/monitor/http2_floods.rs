@@ -1,7 +1,7 @@
 //! Floods of HTTP/2 frames: the server accepts them or closes the connection. Its memory stays
 //! limited, and pages and messages are not delayed.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT};
+use crate::support::actors::{Bystanders, TEST_TIMEOUT};
 use crate::support::http::get_secured;
 use crate::support::{Certificates, Launch, Server};
 use rustls::pki_types::ServerName;

@@ -1,8 +1,8 @@
 //! JetStream on the pages, compared with nats-server's.
 
-use crate::actors::TEST_TIMEOUT;
-use crate::metrics::samples;
-use crate::parity::compare;
+use crate::monitor::metrics::samples;
+use crate::monitor::parity::compare;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::get;
 use crate::support::{Folder, Launch, RawClient, Server, wait_until};
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! Lists of many connections and subscriptions: pages do not overlap and miss none, and the order
 //! is right, on any number of shards.
 
-use crate::actors::{QUIET, TEST_TIMEOUT, join};
+use crate::support::actors::{QUIET, TEST_TIMEOUT, join};
 use crate::support::http::get;
 use crate::support::{Folder, Launch, RawClient, Server, wait_until};
 use jiff::Timestamp;

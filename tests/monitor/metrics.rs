@@ -1,8 +1,8 @@
 //! `/metrics` is valid OpenMetrics. It has the names that dashboards for prometheus-nats-exporter
 //! use, and all names in `docs/metrics.md`. Clients do not influence labels.
 
-use crate::actors::join;
-use crate::dashboard::overwhelm;
+use crate::monitor::dashboard::overwhelm;
+use crate::support::actors::join;
 use crate::support::http::{ask, get, get_with};
 use crate::support::{Folder, Launch, Server};
 use flate2::read::GzDecoder;

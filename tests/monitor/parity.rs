@@ -1,7 +1,7 @@
 //! The same clients act on Trunkline and on `nats-server`. The pages must have the same names and
 //! types, and the same values where they depend on clients.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::{Reply, ask, get};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use serde_json::Value;

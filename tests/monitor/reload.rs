@@ -1,6 +1,6 @@
 //! The monitoring pages after a reload, compared with nats-server's.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::{get, get_secured};
 use crate::support::{Certificates, Launch, Server, wait_until};
 use serde_json::Value;

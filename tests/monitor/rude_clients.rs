@@ -1,7 +1,7 @@
 //! Slow, greedy and confused clients of the monitoring port: each gets a clear answer or is closed,
 //! and clients of the broker are not affected.
 
-use crate::actors::{Bystanders, TEST_TIMEOUT, join};
+use crate::support::actors::{Bystanders, TEST_TIMEOUT, join};
 use crate::support::http::{get, receive};
 use crate::support::{Certificates, Launch, Server, wait_until};
 use rustls::pki_types::ServerName;
@@ -194,7 +194,7 @@ fn pages_are_answered_while_publishers_flood() {
     let bystanders = Bystanders::start(server.address());
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = crate::actors::StopAtEnd(&stop);
+        let _stop = crate::support::actors::StopAtEnd(&stop);
         for _ in 0..2 {
             scope.spawn(|| {
                 let mut flood = join(server.address());
@@ -320,7 +320,7 @@ fn requests_during_the_shutdown_are_answered_or_refused() {
         let address = server.monitor();
         let stop = std::sync::atomic::AtomicBool::new(false);
         let status = std::thread::scope(|scope| {
-            let _stop = crate::actors::StopAtEnd(&stop);
+            let _stop = crate::support::actors::StopAtEnd(&stop);
             for page in ["/varz", "/connz?subs=1", "/metrics", "/dashboard/subjects"] {
                 let stop = &stop;
                 scope.spawn(move || {

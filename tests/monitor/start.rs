@@ -1,6 +1,6 @@
 //! The monitoring port at the start: its address, the lines in the log, and errors.
 
-use crate::actors::TEST_TIMEOUT;
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::get;
 use crate::support::{Launch, Server};
 use std::net::TcpListener;

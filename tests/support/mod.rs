@@ -9,6 +9,7 @@
 //! - [`Certificates`] are an authority and certificates for the servers and clients of a test.
 //!
 //! - [`jetstream`] has a server that keeps its store over restarts, and a client of its API.
+//! - [`actors`] are clients that publish, subscribe and count on threads of their own.
 //! - [`peer`] plays another server of a cluster.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
 //! - [`filter`] restricts a server as service managers and containers do.
@@ -22,6 +23,7 @@
 #[macro_use]
 mod macros;
 
+pub(crate) mod actors;
 mod client;
 pub(crate) mod filter;
 pub(crate) mod http;

@@ -1,8 +1,8 @@
 //! Too many requests, and invalid ones, to the services of the system account: the server goes on
 //! answering, and messages go on flowing.
 
-use crate::stage::{Stage, ask_as};
 use crate::support::{Launch, RawClient, http};
+use crate::system::stage::{Stage, ask_as};
 use memchr::memmem;
 use std::io::Read;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The events of the system account, compared with those of nats-server.
 
-use crate::stage::{Stage, TEST_TIMEOUT, plain, servers};
 use crate::support::{Launch, RawClient};
+use crate::system::stage::{Stage, TEST_TIMEOUT, plain, servers};
 use serde_json::Value;
 use std::time::Duration;
 

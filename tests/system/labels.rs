@@ -1,8 +1,8 @@
 //! Tags and metadata of the server. Answers and events contain them, and requests can select
 //! servers by tags.
 
-use crate::stage::{CONFIG, Stage, plain, servers};
 use crate::support::Launch;
+use crate::system::stage::{CONFIG, Stage, plain, servers};
 
 const LABELS: &str = r#"
 server_tags: [" AZ:1 ", "ssd", "az:1"]

@@ -1,7 +1,7 @@
 //! `MOVE`, which moves a client to another shard. Only Trunkline has this request.
 
-use crate::stage::Stage;
 use crate::support::Launch;
+use crate::system::stage::Stage;
 use serde_json::Value;
 
 /// The code and the text of the error; `None` if there is none.

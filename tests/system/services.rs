@@ -1,7 +1,7 @@
 //! The answers of the services, compared with those of nats-server.
 
-use crate::stage::{Stage, ask_as, plain, servers};
 use crate::support::{Launch, Message};
+use crate::system::stage::{Stage, ask_as, plain, servers};
 
 /// Subjects and bodies of requests.
 const QUESTIONS: &[(&str, &str)] = &[

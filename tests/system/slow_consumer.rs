@@ -1,8 +1,8 @@
 //! The event about a slow consumer: nats-server's event, with the subject and the subscription,
 //! which nats-server omits.
 
-use crate::stage::{Stage, TEST_TIMEOUT};
 use crate::support::{Launch, RawClient, wait_until};
+use crate::system::stage::{Stage, TEST_TIMEOUT};
 use serde_json::Value;
 
 const ROUNDS_MAX: usize = 4000;

@@ -3,8 +3,8 @@
 //! - One thread runs the steps one after another, in the order of the file.
 //! - A connection with unread data at the end is a failure: the file must contain every answer.
 
-use crate::script::{Act, Field, Line, Pattern, Script, Step};
 use crate::support::{RawClient, wait_until};
+use crate::transcripts::script::{Act, Field, Line, Pattern, Script, Step};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;

@@ -3,7 +3,7 @@
 use crate::support::http::get;
 use crate::support::websocket::{WebSocket, request, response};
 use crate::support::{Certificates, RawClient, Server};
-use crate::{QUIET, on_each};
+use crate::websocket::{QUIET, on_each};
 use std::io;
 
 fn block(certificates: &Certificates, more: &str) -> String {

@@ -4,7 +4,7 @@
 //! Section 6 (UTF-8 in text frames) does not apply: for both servers, any data frame has bytes.
 
 use crate::support::websocket::{WebSocket, compressed, frame};
-use crate::{PLAIN, QUIET, on_each};
+use crate::websocket::{PLAIN, QUIET, on_each};
 use trunkline::wire::websocket::head::{Head, Opcode};
 
 /// A frame with any first byte: final bit, reserved bits and opcode.

@@ -4,7 +4,7 @@ use crate::support::http::get;
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::websocket::{WebSocket, request, response};
 use crate::support::{RawClient, Server};
-use crate::{PLAIN, QUIET, is_let_in, on_each};
+use crate::websocket::{PLAIN, QUIET, is_let_in, on_each};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 

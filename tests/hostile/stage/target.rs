@@ -2,7 +2,7 @@
 //! floods, and the time limit.
 
 use super::delays::Delays;
-use crate::actors;
+use crate::support::actors;
 use crate::support::{RawClient, Server, http};
 use rustix::io::Errno;
 use rustix::net::{self, RecvFlags};

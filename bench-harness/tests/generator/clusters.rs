@@ -1,0 +1,151 @@
+//! Runs, comparisons and trials with clusters of real servers, and small sizes.
+
+use crate::command::{Ran, ran, trunkline};
+use bench_harness::load::Credentials;
+use bench_harness::record::Trials;
+use bench_harness::server::{Cluster, ServerTable, Started};
+use bench_harness::{Comparison, Record};
+use std::fs;
+use std::sync::atomic::AtomicBool;
+
+/// Runs the words of the line as a command, with JSON on standard output.
+fn ran_line(line: &str) -> Ran {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    ran(&[&words[..], &["--trunkline", trunkline(), "--json", "-"]].concat())
+}
+
+fn result<T: serde::de::DeserializeOwned>(line: &str) -> (T, String) {
+    let ran = ran_line(line);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    (serde_json::from_value(ran.json()).unwrap(), ran.err)
+}
+
+fn refusal(line: &str) -> String {
+    let ran = ran_line(line);
+    assert_eq!(ran.code, Some(2), "{ran:?}");
+    ran.err
+}
+
+fn addresses(servers: &[Started]) -> String {
+    let addresses = servers.iter().map(|server| server.address.to_string());
+    addresses.collect::<Vec<_>>().join(",")
+}
+
+#[test]
+fn clusters_are_compared_in_routed_scenarios() {
+    let (comparison, text): (Comparison, _) = result(
+        "compare --against nats-server --cluster 3 --pairs 1 --at saturation --duration 50ms \
+         --warm-up 0 --scenarios queue-4,ping-pong-64",
+    );
+    assert!(text.contains("nats-server, a cluster of 3"), "{text}");
+    assert_eq!(comparison.cases.len(), 2, "{text}");
+    for case in &comparison.cases {
+        assert!(case.ratios["nats-server"].server_ns_per_message.is_some());
+        for record in &case.rounds[0].records {
+            assert_eq!(record.server.others.len(), 2);
+            assert!(record.delivered.messages > 0, "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_report_names_a_cluster_once_although_its_ports_change() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["one.json", "two.json"].map(|name| {
+        let json = ran_line("run --start nats-server --cluster 2 --messages 10 --warm-up 0").out;
+        let path = directory.path().join(name);
+        fs::write(&path, json).unwrap();
+        path.display().to_string()
+    });
+    let report = ran(&["report", &files[0], &files[1]]);
+    let named = report.out.matches(", a cluster of 2").count();
+    assert_eq!(named, 1, "{report:?}");
+}
+
+#[test]
+fn the_first_message_waits_until_all_subscriptions_have_crossed_the_route() {
+    let (record, _): (Record, _) = result(
+        "run --start trunkline --cluster 3 --subscribers 2 --subjects 10k --wildcards 0 \
+         --pick uniform --messages 2000 --warm-up 0",
+    );
+    assert_eq!(record.delivered.messages, 4000);
+}
+
+#[test]
+fn a_running_cluster_is_loaded_and_all_its_processes_are_measured() {
+    let table = ServerTable::built_in();
+    let (server, never) = (table.named("nats-server").unwrap(), AtomicBool::new(false));
+    let cluster = Cluster::start(server, 2, &[], &Credentials::default(), &never).unwrap();
+    let (list, pids) = (addresses(&cluster.servers), cluster.pids());
+    let (record, text): (Record, _) = result(&format!(
+        "run --server {list} --request --messages 100 --warm-up 0"
+    ));
+    assert_eq!(record.delivered.messages, 100);
+    assert!(record.server_cost.is_some());
+    let processes = format!("(processes {}, {})", pids[0], pids[1]);
+    assert!(text.contains(&processes), "{text}");
+    let text = refusal(&format!("run --server {list} --pid {}", pids[0]));
+    assert!(text.contains("one process for each address"), "{text}");
+}
+
+#[test]
+fn servers_without_routes_are_refused() {
+    let table = ServerTable::built_in();
+    let server = table.named("nats-server").unwrap();
+    let servers = [(); 2].map(|()| Started::start(server, &[]).unwrap());
+    let text = refusal(&format!("run --server {}", addresses(&servers)));
+    assert!(text.contains("Are they one cluster?"), "{text}");
+}
+
+#[test]
+fn impossible_clusters_are_refused() {
+    for (line, reason) in [
+        (
+            "failover --against redis",
+            "redis cannot be started as a cluster",
+        ),
+        (
+            "run --server 127.0.0.1:1,redis://127.0.0.1:2",
+            "only NATS servers",
+        ),
+        ("run --cluster 2", "--start"),
+        ("failover --cluster 1", "2..=100"),
+        ("compare --against nats-server --cluster 101", "1..=100"),
+        ("storm --subscriptions 0", "1 to 100M"),
+        ("storm --subscriptions 101M", "1 to 100M"),
+    ] {
+        let text = refusal(line);
+        assert!(text.contains(reason), "{line}: {text}");
+    }
+}
+
+#[test]
+fn a_storm_has_all_figures_for_a_client_and_for_a_server() {
+    for (options, figures) in [("", 5), ("--join --bystanders", 8)] {
+        let (trials, text): (Trials, _) = result(&format!(
+            "storm --against nats-server --subscriptions 2k --pairs 1 {options}"
+        ));
+        assert!(text.contains("2,000 subscriptions"), "{text}");
+        assert!(text.contains("memory per remote subscription"), "{text}");
+        for server in &trials.servers {
+            assert_eq!(trials.rounds[0][server].len(), figures, "{text}");
+        }
+        assert!(trials.ratios["nats-server"].contains_key("gone_ns"));
+    }
+}
+
+#[test]
+fn a_client_of_a_killed_server_receives_on_another_one() {
+    let (trials, text): (Trials, _) = result("failover --against nats-server --pairs 1");
+    assert_eq!(trials.rounds[0].len(), 2);
+    for figures in trials.rounds[0].values() {
+        let moments = ["noticed_ns", "subscribed_ns", "receiving_ns"].map(|key| figures[key]);
+        assert!(moments[0] > 0.0 && moments.is_sorted(), "{text}");
+    }
+}
+
+#[test]
+fn failover_needs_connect_urls() {
+    let text = refusal("failover --first nats-server --flags nats-server=--no_advertise");
+    assert!(text.contains("`connect_urls` names no other"), "{text}");
+}

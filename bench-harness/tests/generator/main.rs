@@ -1,0 +1,30 @@
+//! The load generator against real servers, and against one that makes mistakes.
+
+#![allow(clippy::unwrap_used, reason = "a test may end here")]
+
+mod command;
+mod drivers;
+mod engine;
+mod markup;
+
+mod cli_listing;
+mod cli_refusals;
+mod cli_run;
+mod cli_users;
+mod clusters;
+mod compare_servers;
+mod drivers_bytes;
+mod drivers_mosquitto;
+mod drivers_redis;
+mod load_finds_mistakes;
+mod load_on_a_server_that_stalls;
+mod load_over_tls;
+mod load_over_unix;
+mod load_refusals;
+mod load_whole_scenarios;
+mod micro_command;
+mod report_files;
+mod report_html;
+mod report_markdown;
+mod servers_start;
+mod streams;

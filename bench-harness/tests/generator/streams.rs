@@ -1,0 +1,190 @@
+//! Scenarios on streams against real servers, with short runs.
+
+use crate::command::{bench, ran, trunkline};
+use bench_harness::Comparison;
+use bench_harness::server::{ServerTable, Started};
+use std::fs;
+
+const SCENARIOS: &str = "
+[scenario.publish-one-by-one]
+jetstream = 'publish'
+publishers = 3
+streams = 2
+subjects = 10
+[scenario.publish-memory]
+jetstream = 'publish'
+storage = 'memory'
+window = 1000
+size = '16..300'
+[scenario.publish-at-a-rate]
+jetstream = 'publish'
+window = 50
+rate = '5k'
+[scenario.fetch]
+jetstream = 'fetch'
+stored = 3050
+batch = 100
+[scenario.consume]
+jetstream = 'consume'
+stored = 6000
+subjects = 30
+streams = 3
+subscribers = 6
+[scenario.consume-ack]
+jetstream = 'consume'
+stored = 5000
+ack = 'explicit'
+[scenario.queue]
+jetstream = 'queue'
+publishers = 2
+subscribers = 4
+streams = 2
+subjects = 2
+window = 100
+[scenario.put]
+jetstream = 'put'
+publishers = 5
+subjects = 503
+pick = 'uniform'
+[scenario.get]
+jetstream = 'get'
+publishers = 5
+subjects = 503
+streams = 2
+pick = 'uniform'
+";
+
+/// There are ratios only if both servers passed verification.
+#[test]
+fn both_servers_pass_every_kind_of_work() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("scenarios.toml");
+    fs::write(&file, SCENARIOS).unwrap();
+    let ran = ran(&[
+        "compare",
+        "--against",
+        "nats-server",
+        "--trunkline",
+        trunkline(),
+        "--file",
+        &file.display().to_string(),
+        "--at",
+        "saturation",
+        "--pairs",
+        "1",
+        "--duration",
+        "100ms",
+        "--warm-up",
+        "20ms",
+        "--json",
+        "-",
+    ]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let comparison: Comparison = serde_json::from_str(&ran.out).unwrap();
+    assert_eq!(
+        comparison.cases.len(),
+        SCENARIOS.matches("[scenario").count()
+    );
+    for case in &comparison.cases {
+        let name = &case.scenario.name;
+        assert!(
+            case.ratios.contains_key("nats-server"),
+            "{name}: {}",
+            ran.err
+        );
+        for record in case.rounds.iter().flat_map(|round| &round.records) {
+            assert!(record.delivered.messages > 0, "{record:?}");
+            assert_eq!(record.disk.is_some(), name != "publish-memory");
+            let jetstream = record.scenario.jetstream.unwrap();
+            if jetstream.work.is_reading() {
+                let each = record.scenario.subscribers / jetstream.streams;
+                let expected = u64::from(jetstream.stored * each);
+                assert_eq!(record.delivered.messages, expected, "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_run_says_what_it_verified() {
+    let arguments = [
+        "run",
+        "kv-put",
+        "--start",
+        "nats-server",
+        "--subjects",
+        "1k",
+    ];
+    let short = ["--duration", "50ms", "--warm-up", "0s"];
+    let ran = ran(&[&arguments[..], &short].concat());
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    for expected in ["each key has its last value", "a flush takes", "until ack"] {
+        assert!(ran.out.contains(expected), "no {expected} in {}", ran.out);
+    }
+}
+
+#[test]
+fn a_server_without_streams_is_told_how_to_start() {
+    let table = ServerTable::built_in();
+    let server = Started::start(table.named("nats-server").unwrap(), &[]).unwrap();
+    let address = server.address.to_string();
+    let ran = ran(&["run", "stream-publish-1", "--server", &address]);
+    assert_eq!(ran.code, Some(2), "{ran:?}");
+    assert!(ran.err.contains("Start it with `-js`"), "{}", ran.err);
+}
+
+#[test]
+fn a_killed_server_keeps_what_it_has_acknowledged() {
+    for server in ["trunkline", "nats-server"] {
+        let ran = ran(&[
+            "crash",
+            "--server",
+            server,
+            "--trunkline",
+            trunkline(),
+            "--kills",
+            "3",
+        ]);
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        let expected = [
+            "killed 3 times",
+            "no acknowledged message is missing, repeated, out of order or changed",
+        ];
+        for text in expected {
+            assert!(ran.out.contains(text), "no {text} in {}", ran.out);
+        }
+    }
+}
+
+/// The script stands for a server that keeps nothing: it starts with an empty store each time.
+#[test]
+fn a_server_that_forgets_is_found() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("servers.toml");
+    let script = "rm -rf jetstream; exec nats-server -a 127.0.0.1 -p {port} -js -sd .";
+    let text = format!(
+        "[forgetful]\nprotocol = 'nats'\ncommand = ['sh', '-c', '{script}']\nready = {{ expect = 'INFO ' }}\n"
+    );
+    fs::write(&file, text).unwrap();
+    let file = file.display().to_string();
+    let arguments = [
+        "crash",
+        "--servers",
+        &file,
+        "--server",
+        "forgetful",
+        "--kills",
+        "1",
+    ];
+    let ran = bench(&arguments)
+        .env("TMPDIR", directory.path())
+        .output()
+        .unwrap();
+    let out = String::from_utf8_lossy(&ran.stdout);
+    assert_eq!(ran.status.code(), Some(1), "{out}");
+    assert!(
+        out.contains("FAILED") && out.contains("stream not found"),
+        "{out}"
+    );
+    assert!(out.contains("files are kept in"), "{out}");
+}

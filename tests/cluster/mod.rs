@@ -1,0 +1,15 @@
+//! Clusters of real processes: Trunkline alone, mixed with nats-server, and nats-server alone. The
+//! last shows that a test asks for nats-server's behaviour.
+
+mod claims;
+mod dialogues;
+mod examples;
+mod hostile;
+mod latency;
+mod membership;
+mod mesh;
+mod messages;
+mod monitoring;
+mod security;
+mod system;
+mod traces;

@@ -1,0 +1,16 @@
+//! HTTP monitoring from the outside: pages compared with those of `nats-server`, pages with many
+//! connections, and clients that must not disturb others.
+
+mod accounts;
+mod activity;
+mod dashboard;
+mod http2;
+mod http2_client;
+mod http2_floods;
+mod jetstream;
+mod lists;
+mod metrics;
+mod parity;
+mod reload;
+mod rude_clients;
+mod start;

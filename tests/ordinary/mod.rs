@@ -1,0 +1,10 @@
+//! What users do on an ordinary day, on the real binary: updates, restarts, full disks, slow DNS.
+//! A test runs on nats-server too where that promises the same.
+
+mod catalog;
+mod consumers;
+mod disks;
+mod listeners;
+mod logins;
+mod routes;
+mod streams;

@@ -1,0 +1,23 @@
+//! The broker as its clients, peers and monitors see it: real processes on loopback, beside
+//! nats-server where both should agree. Each module has a folder in `tests`.
+//!
+//! They are one binary, so that the tools are compiled once. `cargo test --test server cluster::`
+//! runs one module.
+
+// The rules on clocks, sockets and threads are for the broker only.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+#[macro_use]
+mod support;
+
+mod advisories;
+mod behaviour;
+mod cluster;
+mod jetstream;
+mod message_trace;
+mod monitor;
+mod ordinary;
+mod system;
+mod transcripts;
+mod transforms;
+mod websocket;
