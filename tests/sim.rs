@@ -68,7 +68,7 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant, SystemTime};
 use trunkline::base::rng::Rng;
-use trunkline::{base, jetstream};
+use trunkline::jetstream::store;
 use work::Work;
 use world::World;
 

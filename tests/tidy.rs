@@ -111,27 +111,27 @@ const FENCES: &[Fence] = &[
 /// Exceptions to [`FENCES`].
 const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     (
-        "src/supervisor/process_files.rs",
+        "src/server/supervisor/process_files.rs",
         "std::fs",
         "pid and ports file, written on the main thread, which may block",
     ),
     (
-        "src/supervisor/signal_command.rs",
+        "src/server/supervisor/signal_command.rs",
         "std::fs",
         "reads a pid file and /proc in a process that is not a broker",
     ),
     (
-        "src/top/fetch.rs",
+        "src/server/top/fetch.rs",
         "Instant::now",
         "rates need the time, and no shard runs in the process of `trunkline top`",
     ),
     (
-        "src/top/fetch.rs",
+        "src/server/top/fetch.rs",
         "std::fs",
         "reads certificates in a process that is not a broker",
     ),
     (
-        "src/top/mod.rs",
+        "src/server/top/mod.rs",
         "std::fs",
         "writes the file of `-o`, in a process that is not a broker",
     ),
@@ -227,7 +227,7 @@ fn fences(source: &Source) -> Faults {
         }
         for number in words(&source.code, fence.word) {
             faults.push(format!(
-                "{}:{number}: `{}` belongs in src/{{{}}} only: {}",
+                "{}:{number}: `{}` belongs in the rooms {{{}}} only: {}",
                 source.path,
                 fence.word,
                 fence.rooms.join(","),
@@ -427,7 +427,7 @@ fn decisions_are_listed(readme: &str, pages: &[&str]) -> Faults {
         .collect()
 }
 
-/// The table in src/lib.rs describes every room.
+/// The table at the root of a crate describes each of its rooms.
 fn rooms_are_explained(lib: &Source) -> Faults {
     let mut faults = Faults::new();
     for line in lib.code.lines() {
@@ -437,7 +437,8 @@ fn rooms_are_explained(lib: &Source) -> Faults {
         let room = room.trim_end_matches(';');
         if !lib.comments.contains(&format!("| [`{room}`]")) {
             faults.push(format!(
-                "src/lib.rs: `{room}` is missing from the table of rooms in the header"
+                "{}: `{room}` is missing from the table of rooms in the header",
+                lib.path
             ));
         }
     }
@@ -549,10 +550,12 @@ fn every_decision_is_listed() {
 
 #[test]
 fn every_room_is_explained() {
-    hold(rooms_are_explained(&Source::new(
-        "src/lib.rs",
-        &read("src/lib.rs"),
-    )));
+    hold(rust_faults(|source| {
+        match source.path.starts_with("src/") && source.room().is_none() {
+            true => rooms_are_explained(source),
+            false => Faults::new(),
+        }
+    }));
 }
 
 #[test]

@@ -6,8 +6,8 @@
 
 use super::consumer::Event;
 use super::json::{self, Time, is_default};
-use crate::events::client_info::ClientInfo;
 use serde::Serialize;
+use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Where requests to the API are reported.
 pub const AUDIT_SUBJECT: &str = "$JS.EVENT.ADVISORY.API";

@@ -6,8 +6,8 @@
 
 use super::buffers::{KEPT_BYTES, shrink};
 use super::store::Position;
-use crate::base::budget::price;
 use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
 
 /// The answers of one stream that have not left yet.
 #[derive(Debug, Default)]
@@ -131,7 +131,7 @@ impl Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jetstream::store::Log;
+    use crate::store::Log;
 
     #[test]
     fn memory_is_given_back_when_all_have_left() {

@@ -8,11 +8,11 @@
 
 use super::buffers::is_oversized;
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
-use crate::base::budget::{Mark, Meter, price};
-use crate::base::keyed::Keyed;
-use crate::base::slab::Slab;
-use crate::subject::tokens;
 use hashbrown::HashMap;
+use trunkline_configuration::base::budget::{Mark, Meter, price};
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::subject::tokens;
 
 /// Tokens of all subjects of a stream, or of all filters of a consumer. Each may become a node of
 /// some 200 bytes. nats-server has no limit.
@@ -229,8 +229,8 @@ impl Patterns {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::subject::{intersection, matches};
     use proptest::prelude::*;
+    use trunkline_configuration::subject::{intersection, matches};
 
     const PATTERN: &str = "(a|b|\\*)(\\.(a|b|\\*)){0,2}(\\.>)?|>";
 

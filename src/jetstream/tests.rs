@@ -10,14 +10,14 @@ use super::consumer::{Interest, Moment};
 use super::home::{Home, InterestChange, InterestId};
 use super::json::UnknownFields;
 use super::stream::Publication;
-use crate::base::clock::Now;
-use crate::subject::{Subject, matches};
 use bytes::Bytes;
 use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::{Subject, matches};
 
 /// One account with its subscriptions and clients.
 struct Account {

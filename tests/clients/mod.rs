@@ -23,36 +23,12 @@ fn official_clients_work() {
 /// All suites test the same behaviours. Go's has some more.
 #[test]
 fn every_client_has_every_behaviour() {
-    let python = names(
-        include_str!("clients/python/suite.py"),
-        "\nBEHAVIOURS = [",
-        "]",
-    );
-    let node = names(
-        include_str!("clients/node/suite.js"),
-        "\nconst BEHAVIOURS = [",
-        "]",
-    );
-    let mut c = names(
-        include_str!("clients/c/suite.c"),
-        "} behaviours[] = {",
-        "};",
-    );
-    let rust = names(
-        include_str!("clients/rust/src/main.rs"),
-        "= behaviours![",
-        "]",
-    );
-    let java = quoted_names(
-        include_str!("clients/java/Suite.java"),
-        "\n    static {",
-        "\n    }",
-    );
-    let go = quoted_names(
-        include_str!("clients/go/main.go"),
-        "\nvar behaviours = ",
-        "\n}\n\n",
-    );
+    let python = names(include_str!("python/suite.py"), "\nBEHAVIOURS = [", "]");
+    let node = names(include_str!("node/suite.js"), "\nconst BEHAVIOURS = [", "]");
+    let mut c = names(include_str!("c/suite.c"), "} behaviours[] = {", "};");
+    let rust = names(include_str!("rust/src/main.rs"), "= behaviours![", "]");
+    let java = quoted_names(include_str!("java/Suite.java"), "\n    static {", "\n    }");
+    let go = quoted_names(include_str!("go/main.go"), "\nvar behaviours = ", "\n}\n\n");
     assert!(
         python.len() >= 16,
         "the list was not understood: {python:?}"

@@ -7,7 +7,7 @@ mod examples;
 mod hostile;
 mod latency;
 mod membership;
-mod mesh;
+pub(crate) mod mesh;
 mod messages;
 mod monitoring;
 mod security;

@@ -20,7 +20,7 @@
 mod client;
 #[path = "streams/consumer.rs"]
 mod consumer;
-// It uses `crate::base` and `crate::jetstream`, which `tests/sim.rs` imports for it.
+// It uses `crate::store`, which `tests/sim.rs` imports for it.
 #[path = "../../src/jetstream/store/tests/disk.rs"]
 #[allow(dead_code, reason = "the tests of the store use the rest")]
 mod disk;

@@ -1,4 +1,4 @@
-//! Makes tokens as operators and accounts do. Unit tests of `src/claims` use this file too.
+//! Makes tokens as operators and accounts do. Unit tests of the crates use this file too.
 
 use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD};
 use nkeys::KeyPair;

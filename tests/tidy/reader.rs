@@ -26,15 +26,22 @@ impl Source {
         }
     }
 
-    /// The file's folder in `src`. `None` for `src/lib.rs`, `src/main.rs` and files elsewhere.
+    /// The file's folder in its crate of `src`. `None` for the root of a crate, and for files
+    /// elsewhere. JetStream is one room, and a crate of its own.
     pub(crate) fn room(&self) -> Option<&str> {
-        let (room, _) = self.path.strip_prefix("src/")?.split_once('/')?;
-        Some(room)
+        let (package, rest) = self.path.strip_prefix("src/")?.split_once('/')?;
+        match package {
+            "jetstream" => Some(package),
+            _ => rest.split_once('/').map(|(room, _)| room),
+        }
     }
 
-    /// Folders of `src` that the file uses, with the line: `crate::X`, `crate::{X, Y}`, and
-    /// `super::X` if it leaves the folder.
+    /// Rooms of its own crate that the file uses, with the line: `crate::X`, `crate::{X, Y}`, and
+    /// `super::X` if it leaves the room. The compiler checks the arrows between crates.
     pub(crate) fn crate_uses(&self) -> Vec<(usize, String)> {
+        if self.room() == Some("jetstream") {
+            return Vec::new();
+        }
         let mut uses = names_after(&self.code, "crate");
         for (number, supers, name) in super_paths(&self.code) {
             if supers >= self.depth_at(number) {
@@ -46,7 +53,7 @@ impl Source {
 
     /// The number of `super` that lead from a line to the root of the crate.
     fn depth_at(&self, number: usize) -> usize {
-        let folders = self.path.matches('/').count();
+        let folders = self.path.matches('/').count() - 1;
         let is_root_of_folder = self.path.ends_with("/mod.rs");
         let is_in_tests = self.tests_begin().is_some_and(|begin| number > begin);
         folders - usize::from(is_root_of_folder) + usize::from(is_in_tests)

@@ -18,40 +18,52 @@ fn assert_found(faults: &[String], expected: &[&str]) {
 fn arrows_that_point_up_are_found() {
     let upward = "use crate::session::client::Client;\nuse crate::base::ids::ShardId;\n";
     assert_found(
-        &arrows(&source("src/mesh/mod.rs", upward)),
+        &arrows(&source("src/routing/mesh/mod.rs", upward)),
         &["mod.rs:1: `mesh` must not use `session`"],
     );
     let grouped =
         "use crate::{\n    base::ids,\n    runtime::{probe, thread},\n    shard::Shard,\n};\n";
     assert_found(
-        &arrows(&source("src/shard/mod.rs", grouped)),
+        &arrows(&source("src/shards/shard/mod.rs", grouped)),
         &["mod.rs:3: `shard` must not use `runtime`"],
     );
     let in_passing = "fn f() -> crate::supervisor::Broker { todo }\n";
     assert_found(
-        &arrows(&source("src/runtime/pump.rs", in_passing)),
+        &arrows(&source("src/server/runtime/pump.rs", in_passing)),
         &["`supervisor`"],
     );
     let around = "use super::super::router::Router;\n";
     assert_found(
-        &arrows(&source("src/interest/trie.rs", around)),
+        &arrows(&source("src/routing/interest/trie.rs", around)),
         &["`router`"],
     );
-    assert_found(&arrows(&source("src/parlour/mod.rs", "")), &["new room"]);
+    assert_found(
+        &arrows(&source("src/server/parlour/mod.rs", "")),
+        &["new room"],
+    );
 }
 
 #[test]
 fn within_a_line_only_listed_uses_are_allowed() {
     assert_found(
-        &arrows(&source("src/router/mod.rs", "use crate::mesh::Mesh;")),
+        &arrows(&source(
+            "src/routing/router/mod.rs",
+            "use crate::mesh::Mesh;",
+        )),
         &[],
     );
     assert_found(
-        &arrows(&source("src/mesh/mod.rs", "use crate::router::Router;")),
+        &arrows(&source(
+            "src/routing/mesh/mod.rs",
+            "use crate::router::Router;",
+        )),
         &["`router`"],
     );
     assert_found(
-        &arrows(&source("src/subject/mod.rs", "use crate::config::Options;")),
+        &arrows(&source(
+            "src/configuration/subject/mod.rs",
+            "use crate::config::Options;",
+        )),
         &["`config`"],
     );
 }
@@ -60,9 +72,15 @@ fn within_a_line_only_listed_uses_are_allowed() {
 fn comments_and_strings_are_no_uses() {
     let quoted = "// use crate::supervisor;\n/* crate::shard */\nconst A: &str = \"crate::shard\";\n\
                   const B: &str = r#\"crate::\"shard\"#;\nconst C: char = '\"'; // crate::shard\n";
-    assert_found(&arrows(&source("src/base/mod.rs", quoted)), &[]);
+    assert_found(
+        &arrows(&source("src/configuration/base/mod.rs", quoted)),
+        &[],
+    );
     let inside = "#[cfg(test)]\nmod tests {\n    use super::super::ids::ShardId;\n}\n";
-    assert_found(&arrows(&source("src/base/slab.rs", inside)), &[]);
+    assert_found(
+        &arrows(&source("src/configuration/base/slab.rs", inside)),
+        &[],
+    );
 }
 
 #[test]
@@ -70,7 +88,7 @@ fn words_beyond_their_fence_are_found() {
     let text = "use glommio::Task;\nasync fn f() { g().await }\nlet now = Instant::now();\nuse std::fs;\n\
                 let s: TcpStream;\nlet l: TcpListener;\nlet t = SystemTime::now();\nunsafe { x() }\n\
                 use foldhash::fast::RandomState;\nlet h = DefaultHasher::new();\ntype B = BuildHasherDefault<H>;\n";
-    let faults = fences(&source("src/shard/mod.rs", text));
+    let faults = fences(&source("src/shards/shard/mod.rs", text));
     assert_found(
         &faults,
         &[
@@ -89,7 +107,7 @@ fn words_beyond_their_fence_are_found() {
         ],
     );
     assert_found(
-        &fences(&source("src/runtime/pump.rs", text)),
+        &fences(&source("src/server/runtime/pump.rs", text)),
         &["foldhash", "DefaultHasher", "BuildHasherDefault"],
     );
     assert_found(&fences(&source("tests/sim.rs", text)), &["unsafe"]);
@@ -150,21 +168,24 @@ fn unfinished_code_is_found() {
 fn an_unsafe_without_a_reason_is_found() {
     let bare = "let a = unsafe { b() };\n";
     assert_found(
-        &unsafe_says_why(&source("src/runtime/a.rs", bare)),
+        &unsafe_says_why(&source("src/server/runtime/a.rs", bare)),
         &["rs:1"],
     );
     let other = "// SAFETY: fine.\nlet a = unsafe { b() };\nlet c = unsafe { d() };\n";
     assert_found(
-        &unsafe_says_why(&source("src/runtime/a.rs", other)),
+        &unsafe_says_why(&source("src/server/runtime/a.rs", other)),
         &["rs:3"],
     );
     let spread =
         "// SAFETY: b outlives the call,\n// and so does c.\nlet a =\n    unsafe { b() };\n";
-    assert_found(&unsafe_says_why(&source("src/runtime/a.rs", spread)), &[]);
+    assert_found(
+        &unsafe_says_why(&source("src/server/runtime/a.rs", spread)),
+        &[],
+    );
     let function =
         "/// Does it.\nunsafe fn f() {}\n/// # Safety\n/// Never twice.\npub unsafe fn g() {}\n";
     assert_found(
-        &unsafe_says_why(&source("src/runtime/a.rs", function)),
+        &unsafe_says_why(&source("src/server/runtime/a.rs", function)),
         &["rs:2"],
     );
 }

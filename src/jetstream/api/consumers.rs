@@ -1,9 +1,9 @@
 //! Requests about consumers, and the answers.
 
 use super::Page;
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{Consumer, Moment, Progress};
-use crate::jetstream::json::{Nanos, Time, is_default};
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{Consumer, Moment, Progress};
+use crate::json::{Nanos, Time, is_default};
 use serde::{Deserialize, Serialize};
 
 /// The body of `CONSUMER.CREATE`.

@@ -1,7 +1,7 @@
 //! Requests about messages, and the answers.
 
-use crate::jetstream::json::{Time, base64, is_default};
-use crate::jetstream::store::Stored;
+use crate::json::{Time, base64, is_default};
+use crate::store::Stored;
 use serde::{Deserialize, Serialize};
 
 /// The body of `STREAM.MSG.GET` and `DIRECT.GET`.

@@ -11,9 +11,9 @@ use super::capacity::Capacity;
 use super::config::{API_LEVEL, ServerLimits};
 use super::errors::ApiError;
 use super::json::{self, UnknownFields};
-use crate::subject::tokens;
 use serde::Serialize;
 use std::sync::Arc;
+use trunkline_configuration::subject::tokens;
 
 pub use consumers::{
     Action, ConsumerInfo, ConsumerList, ConsumerRequest, PauseRequest, Paused, Reset, ResetRequest,
@@ -322,7 +322,7 @@ impl Success {
 /// Whether the headers of a request ask for a higher level of the API than this server has.
 pub fn needs_higher_level(headers: &[u8]) -> bool {
     const NAME: &[u8] = b"Nats-Required-Api-Level";
-    let mut all = crate::protocol::headers::iter(headers);
+    let mut all = trunkline_protocols::protocol::headers::iter(headers);
     let required = all.find(|(name, _)| *name == NAME).map(|(_, value)| value);
     required.is_some_and(|value| {
         let text = std::str::from_utf8(value).unwrap_or_default();

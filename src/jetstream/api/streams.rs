@@ -1,8 +1,8 @@
 //! Requests about streams and the account, and the answers.
 
-use crate::jetstream::config::{AccountLimits, StreamConfig};
-use crate::jetstream::json::{Time, is_default};
-use crate::jetstream::store::{LogState, Report};
+use crate::config::{AccountLimits, StreamConfig};
+use crate::json::{Time, is_default};
+use crate::store::{LogState, Report};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

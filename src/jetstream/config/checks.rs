@@ -4,16 +4,14 @@ use super::{
     AccountLimits, Compression, Discard, PersistMode, Retention, ServerLimits, Storage,
     StreamConfig, defaults, metadata, transforms,
 };
-use crate::base::budget::Meter;
-use crate::base::go_text::go_quote;
-use crate::config::duration::GoDuration;
-use crate::jetstream::errors::{
-    ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG,
-};
-use crate::jetstream::json::Nanos;
-use crate::jetstream::patterns::{self, Comparison, Patterns};
-use crate::jetstream::store::CHOSEN_SEQUENCE_MAX;
-use crate::subject::{Pattern, has_white_space, intersection, is_subset};
+use crate::errors::{ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG};
+use crate::json::Nanos;
+use crate::patterns::{self, Comparison, Patterns};
+use crate::store::CHOSEN_SEQUENCE_MAX;
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_configuration::subject::{Pattern, has_white_space, intersection, is_subset};
 
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -192,7 +190,7 @@ pub fn check(
     } else {
         check_subjects(&config)?;
     }
-    account.check_stream_bytes(&config)?;
+    super::limits::check_stream_bytes(account, &config)?;
     transforms::check(&mut config)?;
     // An empty one says nothing.
     config.placement = config

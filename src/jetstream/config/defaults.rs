@@ -1,8 +1,8 @@
 //! What a request leaves out.
 
 use super::{ServerLimits, StreamConfig};
-use crate::jetstream::errors::{ApiError, PEDANTIC, STREAM_INVALID_CONFIG};
-use crate::jetstream::json::Nanos;
+use crate::errors::{ApiError, PEDANTIC, STREAM_INVALID_CONFIG};
+use crate::json::Nanos;
 
 /// How long ids of messages are remembered, if the request does not say it.
 const DUPLICATE_WINDOW: Nanos = Nanos::from_secs(120);

@@ -1,14 +1,14 @@
 //! What an account and the server allow for streams.
 
 use super::{Storage, StreamConfig};
-use crate::config::jetstream::BatchLimits;
-use crate::jetstream::errors::{
+use crate::errors::{
     ApiError, MEMORY_RESOURCES_EXCEEDED, STORAGE_RESOURCES_EXCEEDED, STREAM_MAX_BYTES_REQUIRED,
     STREAM_MAX_STREAM_BYTES_EXCEEDED,
 };
-use crate::jetstream::json::Nanos;
+use crate::json::Nanos;
+use trunkline_configuration::config::jetstream::BatchLimits;
 
-pub use crate::model::JetstreamLimits as AccountLimits;
+pub use trunkline_configuration::model::JetstreamLimits as AccountLimits;
 
 /// The limits of the server for each stream and consumer. `capacity` has those for all together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,38 +53,39 @@ fn or_default(configured: u64, default: u64) -> u64 {
     if configured == 0 { default } else { configured }
 }
 
-impl AccountLimits {
-    /// Checks the size of one stream.
-    pub(super) fn check_stream_bytes(&self, config: &StreamConfig) -> Result<(), ApiError> {
-        let max = match config.storage {
-            Storage::Memory => self.memory_max_stream_bytes,
-            Storage::File => self.storage_max_stream_bytes,
-        };
-        if self.max_bytes_required && config.max_bytes <= 0 {
-            return Err(STREAM_MAX_BYTES_REQUIRED);
-        }
-        if max > 0 && config.max_bytes > max {
-            return Err(STREAM_MAX_STREAM_BYTES_EXCEEDED);
-        }
-        Ok(())
+/// Checks the size of one stream.
+pub(super) fn check_stream_bytes(
+    limits: &AccountLimits,
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    let max = match config.storage {
+        Storage::Memory => limits.memory_max_stream_bytes,
+        Storage::File => limits.storage_max_stream_bytes,
+    };
+    if limits.max_bytes_required && config.max_bytes <= 0 {
+        return Err(STREAM_MAX_BYTES_REQUIRED);
     }
+    if max > 0 && config.max_bytes > max {
+        return Err(STREAM_MAX_STREAM_BYTES_EXCEEDED);
+    }
+    Ok(())
+}
 
-    /// Checks a reservation of `bytes`: by the account, which has reserved `by_account` for other
-    /// streams, and by the server, where `unreserved` bytes are left.
-    pub fn check_reservation(
-        &self,
-        storage: Storage,
-        bytes: u64,
-        by_account: u64,
-        unreserved: u64,
-    ) -> Result<(), ApiError> {
-        let (account_max, error) = match storage {
-            Storage::Memory => (self.max_memory, MEMORY_RESOURCES_EXCEEDED),
-            Storage::File => (self.max_storage, STORAGE_RESOURCES_EXCEEDED),
-        };
-        let account_max = StreamConfig::limit(account_max).unwrap_or(u64::MAX);
-        let left = account_max.checked_sub(by_account);
-        let fits_both = left.is_some_and(|left| bytes <= left.min(unreserved));
-        fits_both.then_some(()).ok_or(error)
-    }
+/// Checks a reservation of `bytes`: by the account, which has reserved `by_account` for other
+/// streams, and by the server, where `unreserved` bytes are left.
+pub fn check_reservation(
+    limits: &AccountLimits,
+    storage: Storage,
+    bytes: u64,
+    by_account: u64,
+    unreserved: u64,
+) -> Result<(), ApiError> {
+    let (account_max, error) = match storage {
+        Storage::Memory => (limits.max_memory, MEMORY_RESOURCES_EXCEEDED),
+        Storage::File => (limits.max_storage, STORAGE_RESOURCES_EXCEEDED),
+    };
+    let account_max = StreamConfig::limit(account_max).unwrap_or(u64::MAX);
+    let left = account_max.checked_sub(by_account);
+    let fits_both = left.is_some_and(|left| bytes <= left.min(unreserved));
+    fits_both.then_some(()).ok_or(error)
 }

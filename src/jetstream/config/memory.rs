@@ -1,6 +1,6 @@
 //! The memory that a configuration takes. *Control path.*
 
-use crate::jetstream::json;
+use crate::json;
 use serde::Serialize;
 
 /// How often a text is kept: by its owner, by the registrar, and in the indexes of subjects.

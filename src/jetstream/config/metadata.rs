@@ -4,7 +4,7 @@ use super::{PersistMode, StreamConfig};
 use std::collections::BTreeMap;
 
 /// The level of the API that this server has.
-pub const API_LEVEL: u32 = crate::config::JETSTREAM_API_LEVEL;
+pub const API_LEVEL: u32 = trunkline_configuration::config::JETSTREAM_API_LEVEL;
 
 /// The level that a configuration needs. It is stored.
 const REQUIRED_LEVEL: &str = "_nats.req.level";

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub use checks::{check, is_asset_name, overlap};
-pub use limits::{AccountLimits, ServerLimits};
+pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
 pub use metadata::{API_LEVEL, add_server, set_required_level};
 pub use transforms::{Republish, SubjectTransform};

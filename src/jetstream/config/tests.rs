@@ -1,17 +1,17 @@
 //! What nats-server's dialogues in `tests/jetstream` do not show.
 
 use super::*;
-use crate::jetstream::errors::{
+use crate::errors::{
     ApiError, STREAM_INVALID_CONFIG, STREAM_MAX_BYTES_REQUIRED, STREAM_MAX_STREAM_BYTES_EXCEEDED,
 };
-use crate::jetstream::json::{UnknownFields, read};
+use crate::json::{UnknownFields, read};
 
 const SERVER: ServerLimits = ServerLimits {
     duplicate_window: Nanos::ZERO,
     max_ack_pending: 0,
     max_request_batch: 0,
     default_max_consumers: 0,
-    batch: crate::config::jetstream::BatchLimits {
+    batch: trunkline_configuration::config::jetstream::BatchLimits {
         max_inflight_per_stream: 0,
         max_inflight_total: 0,
         max_msgs: 0,
@@ -87,7 +87,13 @@ fn reservations_end_at_the_limits() {
         ..AccountLimits::default()
     };
     let fits = |storage, bytes, by_account, by_server| {
-        let result = account.check_reservation(storage, bytes, by_account, 1000_u64 - by_server);
+        let result = crate::config::check_reservation(
+            &account,
+            storage,
+            bytes,
+            by_account,
+            1000_u64 - by_server,
+        );
         result.is_ok()
     };
     assert!(fits(Storage::Memory, 60, 40, 940));

@@ -3,13 +3,13 @@
 
 use super::StreamConfig;
 use super::checks::{is_valid, overlap};
-use crate::jetstream::errors::{
+use crate::errors::{
     ApiError, PEDANTIC, STREAM_INVALID_CONFIG, STREAM_TRANSFORM_INVALID_DESTINATION,
     STREAM_TRANSFORM_INVALID_SOURCE,
 };
-use crate::jetstream::json::is_default;
-use crate::subject::Transform;
+use crate::json::is_default;
 use serde::{Deserialize, Serialize};
+use trunkline_configuration::subject::Transform;
 
 /// A transform of subjects. Without a destination it does nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

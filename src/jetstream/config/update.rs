@@ -1,8 +1,8 @@
 //! What may change later, and when two configurations are the same.
 
 use super::{Discard, Retention, StreamConfig, metadata};
-use crate::jetstream::errors::{ApiError, STREAM_INVALID_CONFIG, STREAM_REPLICAS_NOT_SUPPORTED};
-use crate::jetstream::json::Nanos;
+use crate::errors::{ApiError, STREAM_INVALID_CONFIG, STREAM_REPLICAS_NOT_SUPPORTED};
+use crate::json::Nanos;
 
 /// Whether a change from the first to the second configuration is forbidden, and what the client is
 /// told.

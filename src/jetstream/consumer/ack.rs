@@ -1,9 +1,9 @@
 //! What a client says about a delivered message, in the body of its ack. *Hot path.*
 
-use crate::config::duration::parse_duration;
-use crate::jetstream::json::{Nanos, UnknownFields, read};
+use crate::json::{Nanos, UnknownFields, read};
 use serde::Deserialize;
 use std::time::Duration;
+use trunkline_configuration::config::duration::parse_duration;
 
 /// The body of an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! we. The newer one also names the domain and the account, and may get further tokens at its end.
 //! Both are read.
 
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 
 /// What the ack subject of a delivery tells the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@
 //! and a pending message until it is due again.
 
 use super::Moment;
-use crate::base::clock::Now;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Activity {

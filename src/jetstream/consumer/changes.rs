@@ -5,10 +5,10 @@ use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::{Event, Output};
 use super::pending::AckWaits;
 use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
-use crate::jetstream::config::memory_of;
-use crate::jetstream::errors::{ApiError, CONSUMER_INVALID_RESET};
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{Log, Sequence};
+use crate::config::memory_of;
+use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
+use crate::json::Time;
+use crate::store::{Log, Sequence};
 use std::time::Duration;
 
 /// Why a message is gone.

@@ -5,7 +5,7 @@ use super::output::{Delivery, Output, ReplySubject};
 use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 use std::rc::Rc;
 
 impl Consumer {

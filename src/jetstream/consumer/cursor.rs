@@ -7,7 +7,7 @@
 //!   its creation. After these it goes on like any other.
 
 use super::config::DeliverPolicy;
-use crate::jetstream::store::{Count, Filter, Found, Log, Sequence, SubjectId};
+use crate::store::{Count, Filter, Found, Log, Sequence, SubjectId};
 
 #[derive(Debug)]
 pub(super) struct Cursor {

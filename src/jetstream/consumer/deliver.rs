@@ -11,9 +11,9 @@ use super::{
     Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
     say, say_ended,
 };
-use crate::base::clock::Now;
-use crate::jetstream::store::{Log, Lookup, Sequence};
+use crate::store::{Log, Lookup, Sequence};
 use std::rc::Rc;
+use trunkline_configuration::base::clock::Now;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@
 //! - A copy is never pending: it cannot be delivered again.
 
 use super::{Consumer, Side};
-use crate::jetstream::store::{Position, Sequence, Stored};
+use crate::store::{Position, Sequence, Stored};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 

@@ -57,9 +57,7 @@ pub use requests::Interest;
 pub use state::{ConsumerState, Malformed, Progress};
 pub use status::{Status, Unfilled};
 
-use crate::base::clock::Now;
-use crate::jetstream::store::{Filter, Log, Position, Sequence};
-use crate::subject::Pattern;
+use crate::store::{Filter, Log, Position, Sequence};
 use activity::Activity;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
@@ -70,6 +68,8 @@ use push::Receiver;
 use replay::Replay;
 use requests::Requests;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::Pattern;
 
 /// The time of a turn on both clocks. Periods go by `now`, dates by `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,9 +8,9 @@ use super::output::{Action, Output};
 use super::pending::{Unacked, Wait};
 use super::state::{self, Changes, Delivered, Marks, NotedWait};
 use super::{Consumer, Moment};
-use crate::base::clock::Now;
-use crate::jetstream::store::{Log, Position};
+use crate::store::{Log, Position};
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {

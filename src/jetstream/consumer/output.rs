@@ -3,7 +3,7 @@
 use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
 use super::status::Status;
-use crate::jetstream::store::{Position, Sequence};
+use crate::store::{Position, Sequence};
 use std::rc::Rc;
 
 /// A subject that a client has chosen for answers. Many outputs go to the same one.

@@ -8,14 +8,14 @@
 //! - No operation looks at messages that it does not return.
 
 use super::chain::{Chain, Linked, Links};
-use crate::base::clock::Now;
-use crate::base::key_table::KeyTable;
-use crate::base::keyed::Keyed;
-use crate::base::slab::Slab;
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
 
 /// A delivered message without its ack.
 #[derive(Clone, Copy, Debug)]

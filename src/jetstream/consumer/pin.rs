@@ -5,12 +5,12 @@
 use super::Moment;
 use super::config::ConsumerConfig;
 use super::output::Event;
-use crate::base::clock::Now;
-use crate::base::keyed::Keyed;
-use crate::base::secrets::Secrets;
 use std::hash::BuildHasher;
 use std::rc::Rc;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::secrets::Secrets;
 
 #[derive(Debug)]
 pub(super) struct Pins {

@@ -3,7 +3,7 @@
 
 use super::config::{ConsumerConfig, PriorityPolicy};
 use super::status::Status;
-use crate::jetstream::json::{Nanos, UnknownFields, read};
+use crate::json::{Nanos, UnknownFields, read};
 use serde::Deserialize;
 
 /// What a client asks for. The names are those of the JSON.

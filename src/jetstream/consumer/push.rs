@@ -3,8 +3,8 @@
 
 use super::config::ConsumerConfig;
 use super::output::ReplySubject;
-use crate::base::clock::Now;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 /// The receiving side of a push consumer.
 #[derive(Debug)]
@@ -183,7 +183,7 @@ fn after(now: Now, period: Duration) -> Now {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jetstream::json::Nanos;
+    use crate::json::Nanos;
 
     fn at(millis: u64) -> Now {
         Now::from_duration(Duration::from_millis(millis))

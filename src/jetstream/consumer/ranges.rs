@@ -1,6 +1,6 @@
 //! A set of sequences. Neighbours cost one entry together. *Off the hot path.*
 
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! Replay with the pauses of the original: messages that were stored before the consumer began come
 //! no faster than they were published. *Off the hot path.*
 
-use crate::base::clock::Now;
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replay {

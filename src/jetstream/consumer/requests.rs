@@ -17,11 +17,11 @@ use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{Status, Unfilled};
 use super::{FEW, FEW_REPLY_BYTES, Moment, Rest};
-use crate::base::clock::Now;
-use crate::base::slab::Slab;
-use crate::jetstream::json::Nanos;
+use crate::json::Nanos;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::slab::Slab;
 
 /// Tells which subjects of the account have a subscriber, on any shard.
 pub trait Interest {

@@ -5,8 +5,8 @@ use super::cursor::Next;
 use super::pending::{Wait, nanos};
 use super::state::{ConsumerState, NotedWait};
 use super::{Consumer, DeliveryNumbers, Moment};
-use crate::base::clock::Now;
-use crate::jetstream::store::{Log, Sequence};
+use crate::store::{Log, Sequence};
+use trunkline_configuration::base::clock::Now;
 
 /// Deliveries that one ack can bring back. A client that gets no answer repeats its ack.
 const RECALLED_AT_ONCE: usize = 8192;

@@ -8,7 +8,7 @@
 //! promises.
 
 use super::ranges::SequenceSet;
-use crate::jetstream::store::{LogState, Sequence};
+use crate::store::{LogState, Sequence};
 use std::collections::BTreeMap;
 use std::fmt;
 

@@ -1,10 +1,10 @@
 //! Messages of the consumer itself: header blocks with a code and a text. Clients compare the
 //! texts, so they are nats-server's. *Both paths.*
 
-use crate::config::duration::GoDuration;
-use crate::jetstream::json::Nanos;
-use crate::jetstream::store::Sequence;
+use crate::json::Nanos;
+use crate::store::Sequence;
 use std::fmt;
+use trunkline_configuration::config::duration::GoDuration;
 
 /// What a pull request has not got yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 //! advisories.*
 
 use super::Home;
-use crate::jetstream::advisory::{Advisory, Origin};
-use crate::jetstream::consumer::Interest;
-use crate::jetstream::json::Time;
+use crate::advisory::{Advisory, Origin};
+use crate::consumer::Interest;
+use crate::json::Time;
 
 impl Home {
     /// Publishes an advisory if it has a subscriber.

@@ -2,9 +2,9 @@
 
 use super::StreamId;
 use super::line::Line;
-use crate::base::clock::Now;
-use crate::jetstream::store::FileOrder;
+use crate::store::FileOrder;
 use std::collections::{BTreeSet, VecDeque};
+use trunkline_configuration::base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Agenda {

@@ -9,19 +9,19 @@ use super::endings::Last;
 use super::interests::{InterestId, Wanted};
 use super::offline::{Outage, Retry};
 use super::{Home, StreamId};
-use crate::base::clock::Now;
-use crate::jetstream::api::{Call, ConsumerInfo, Server, StreamInfo, StreamState};
-use crate::jetstream::consumer::{Moment, read_ack, read_flow_control};
-use crate::jetstream::json::Time;
-use crate::jetstream::registrar::{Claimed, Entry};
-use crate::jetstream::store::{
+use crate::api::{Call, ConsumerInfo, Server, StreamInfo, StreamState};
+use crate::consumer::{Moment, read_ack, read_flow_control};
+use crate::json::Time;
+use crate::registrar::{Claimed, Entry};
+use crate::store::{
     Checkpoint, FileResult, Log, Opened, Opening, Report, Step, StreamDirectory, Ticket,
 };
-use crate::jetstream::stream::{Publication, Resting, Stream};
+use crate::stream::{Publication, Resting, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
 
 /// The streams of an account that are asleep, wake up, or are offline.
 #[derive(Debug, Default)]

@@ -6,13 +6,13 @@
 //! reply subject in it, so an answer is never lost, even if its report is.
 
 use super::Home;
-use crate::events::client_info::{ClientInfo, REQUEST_INFO};
-use crate::jetstream::advisory::{AUDIT_SUBJECT, Advisory};
-use crate::jetstream::api::Call;
-use crate::jetstream::consumer::Interest;
-use crate::jetstream::stream::Publication;
-use crate::protocol::headers;
+use crate::advisory::{AUDIT_SUBJECT, Advisory};
+use crate::api::Call;
+use crate::consumer::Interest;
+use crate::stream::Publication;
 use std::collections::BTreeMap;
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
 
 /// Requests that are reported when they are answered.
 #[derive(Debug, Default)]

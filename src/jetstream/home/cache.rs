@@ -8,11 +8,11 @@
 
 use super::held::Held;
 use super::line::Line;
-use crate::base::clock::Now;
-use crate::base::slab::Slab;
-use crate::jetstream::capacity::Share;
-use crate::jetstream::store::Shortage;
+use crate::capacity::Share;
+use crate::store::Shortage;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::slab::Slab;
 
 #[derive(Debug)]
 pub(super) struct HomeCache {

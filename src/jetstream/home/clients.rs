@@ -2,11 +2,11 @@
 
 use super::Home;
 use super::requests::REQUEST_BYTES_MAX;
-use crate::base::budget::price;
-use crate::jetstream::consumer::{Interest, read_ack, read_flow_control};
-use crate::jetstream::stream::{Publication, Stream};
-use crate::protocol::headers;
-use crate::protocol::reply::no_responders_headers;
+use crate::consumer::{Interest, read_ack, read_flow_control};
+use crate::stream::{Publication, Stream};
+use trunkline_configuration::base::budget::price;
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::reply::no_responders_headers;
 
 /// The header of an answer to flow control that says what the client has handled.
 const LAST_STREAM: &[u8] = b"Nats-Last-Stream";

@@ -2,11 +2,11 @@
 //! in order: without its message ids, a stream would store duplicates. *At the start.*
 
 use super::{Home, InterestId};
-use crate::base::budget::price;
-use crate::jetstream::consumer::Interest;
-use crate::jetstream::stream::Publication;
-use crate::subject::Subject;
+use crate::consumer::Interest;
+use crate::stream::Publication;
 use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::Subject;
 
 #[derive(Debug, Default)]
 pub(super) struct Early {

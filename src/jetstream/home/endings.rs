@@ -2,14 +2,14 @@
 //! large one is freed in slices. *Control path.*
 
 use super::{Purging, StreamId};
-use crate::base::clock::Now;
-use crate::jetstream::answers::Answers;
-use crate::jetstream::consumer::Moment;
-use crate::jetstream::store::{FileOrder, FileResult, Log, Position, StreamDirectory, Ticket};
-use crate::jetstream::stream::Consumers;
+use crate::answers::Answers;
+use crate::consumer::Moment;
+use crate::store::{FileOrder, FileResult, Log, Position, StreamDirectory, Ticket};
+use crate::stream::Consumers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Endings {

@@ -1,8 +1,8 @@
 //! Logs and counts what an account's streams refuse because a limit is reached. *Control path.*
 
 use super::Home;
-use crate::jetstream::capacity::Shortage;
-use crate::jetstream::config::Storage;
+use crate::capacity::Shortage;
+use crate::config::Storage;
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,15 +2,15 @@
 
 use super::StreamId;
 use super::cache::HomeCache;
-use crate::base::clock::Now;
-use crate::jetstream::capacity::{Capacity, FairPool, Share};
-use crate::jetstream::config::{AccountLimits, Storage, StreamConfig};
-use crate::jetstream::consumer::{Interest, Moment};
-use crate::jetstream::store::FileOrder;
-use crate::jetstream::stream::BATCHES_BYTES_MAX;
-use crate::jetstream::stream::{Publication, Rest, Room, Stream};
+use crate::capacity::{Capacity, FairPool, Share};
+use crate::config::{AccountLimits, Storage, StreamConfig};
+use crate::consumer::{Interest, Moment};
+use crate::store::FileOrder;
+use crate::stream::BATCHES_BYTES_MAX;
+use crate::stream::{Publication, Rest, Room, Stream};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 /// A stream and what the home knows of it.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! The subscriptions of a home in its account.
 
-use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::base::keyed::Keyed;
 
 /// Names a subscription. It is never used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,8 +1,8 @@
 //! Limits of an account that change while it has streams. *Control path.*
 
 use super::Home;
-use crate::jetstream::api::Server;
-use crate::jetstream::config::AccountLimits;
+use crate::api::Server;
+use crate::config::AccountLimits;
 use std::rc::Rc;
 
 impl Home {

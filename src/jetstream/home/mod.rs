@@ -50,11 +50,6 @@ use super::consumer::{Interest, Moment};
 use super::registrar::Registrar;
 use super::store::{Checkpoint, FileOrder, FileResult, Opened, Position, Ticket};
 use super::stream::{Outgoing, Publication, Resting, Stream};
-use crate::base::budget::{Meter, price};
-use crate::base::clock::Now;
-use crate::base::rng::Rng;
-use crate::base::secrets::Secrets;
-use crate::base::slab::Slab;
 use agenda::Agenda;
 use asleep::Sleepers;
 use audit::Audits;
@@ -66,6 +61,11 @@ use interests::{Interests, Wanted};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::base::slab::Slab;
 
 pub use full::Limit;
 pub use interests::{InterestChange, InterestId};
@@ -431,7 +431,7 @@ impl Home {
         self.time = time;
         for key in self.by_name.values().copied().collect::<Vec<_>>() {
             let held = self.streams.get_mut(key);
-            if let Some(held) = held.filter(|held| held.stream.consumers().len() > 0) {
+            if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
                 held.stream.shut_down();
                 self.run_stream(key, clients);
             }

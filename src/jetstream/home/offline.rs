@@ -8,18 +8,18 @@
 
 use super::Home;
 use super::asleep::{Asleep, Sleep, Sleepers};
-use crate::base::clock::Now;
-use crate::jetstream::api::{Call, Kind};
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::consumer::Moment;
-use crate::jetstream::errors::{ApiError, STREAM_OFFLINE};
-use crate::jetstream::json::{self, Time};
-use crate::jetstream::registrar::{Claimed, Entry};
-use crate::jetstream::store::StreamDirectory;
-use crate::jetstream::stream::Publication;
+use crate::api::{Call, Kind};
+use crate::config::StreamConfig;
+use crate::consumer::Moment;
+use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::json::{self, Time};
+use crate::registrar::{Claimed, Entry};
+use crate::store::StreamDirectory;
+use crate::stream::Publication;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 /// Why a stream is offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Deletes all streams of the account, when the system account orders it. *Control path.*
 
 use super::Home;
-use crate::jetstream::advisory::{Action, Advisory};
-use crate::jetstream::consumer::{Interest, Moment};
+use crate::advisory::{Action, Advisory};
+use crate::consumer::{Interest, Moment};
 
 /// How far the deletion of an account's streams is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

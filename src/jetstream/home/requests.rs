@@ -3,16 +3,16 @@
 
 use super::Home;
 use super::offline::OFFLINE_STATUS;
-use crate::base::budget::price;
-use crate::jetstream::account_directory::fits_a_directory;
-use crate::jetstream::advisory::{Action, Advisory};
-use crate::jetstream::api::{Call, Kind, Place};
-use crate::jetstream::capacity::Shortage;
-use crate::jetstream::config::{Storage, memory_of};
-use crate::jetstream::consumer::Interest;
-use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE};
-use crate::jetstream::registrar::{Decision, Order, Registrar, Used};
-use crate::jetstream::stream::{Publication, Request, refusal};
+use crate::account_directory::fits_a_directory;
+use crate::advisory::{Action, Advisory};
+use crate::api::{Call, Kind, Place};
+use crate::capacity::Shortage;
+use crate::config::{Storage, memory_of};
+use crate::consumer::Interest;
+use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE};
+use crate::registrar::{Decision, Order, Registrar, Used};
+use crate::stream::{Publication, Request, refusal};
+use trunkline_configuration::base::budget::price;
 
 /// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,
 /// and cannot be interrupted. nats-server takes `max_payload`.

@@ -3,11 +3,11 @@
 use super::endings::Last;
 use super::held::Held;
 use super::{Home, Restored, StreamId};
-use crate::jetstream::config::Storage;
-use crate::jetstream::consumer::{Moment, Status};
-use crate::jetstream::registrar::{Claimed, Entry};
-use crate::jetstream::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
-use crate::jetstream::stream::Stream;
+use crate::config::Storage;
+use crate::consumer::{Moment, Status};
+use crate::registrar::{Claimed, Entry};
+use crate::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
+use crate::stream::Stream;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

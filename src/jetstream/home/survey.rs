@@ -1,8 +1,8 @@
 //! What the monitor shows of an account: its streams and consumers, some at a time. *Control path.*
 
 use super::{Home, Limit};
-use crate::jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
-use crate::jetstream::consumer::Moment;
+use crate::api::{ApiCounts, ConsumerInfo, StreamInfo};
+use crate::consumer::Moment;
 use std::ops::Bound;
 
 /// What all streams of some accounts hold together.

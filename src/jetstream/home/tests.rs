@@ -4,20 +4,18 @@ mod bounds;
 mod meanwhile;
 
 use super::*;
-use crate::jetstream::api::ConsumerInfo;
-use crate::jetstream::capacity::Capacity;
-use crate::jetstream::config::ServerLimits;
-use crate::jetstream::json::UnknownFields;
-use crate::jetstream::store::FileError;
-use crate::jetstream::store::{
-    Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work,
-};
-use crate::jetstream::stream::Resting;
-use crate::subject::{Subject, matches};
+use crate::api::ConsumerInfo;
+use crate::capacity::Capacity;
+use crate::config::ServerLimits;
+use crate::json::UnknownFields;
+use crate::store::FileError;
+use crate::store::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
+use crate::stream::Resting;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::subject::{Subject, matches};
 
 /// Its names survive a restart, and all that was written.
 #[derive(Default)]

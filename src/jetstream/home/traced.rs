@@ -2,12 +2,11 @@
 
 use super::interests::Wanted;
 use super::{Home, InterestId};
-use crate::base::budget::price;
-use crate::jetstream::consumer::{Interest, Moment};
-use crate::jetstream::stream::Publication;
-use crate::protocol::headers;
-use crate::tracing::StreamStep;
-use crate::tracing::request::{DESTINATION, DISABLED};
+use crate::consumer::{Interest, Moment};
+use crate::stream::Publication;
+use trunkline_configuration::base::budget::price;
+use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
+use trunkline_protocols::protocol::headers;
 
 impl Home {
     /// [`Home::take`] for a traced message. Returns the step of its stream, if it is for one. A

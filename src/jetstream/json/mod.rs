@@ -7,10 +7,10 @@
 mod read;
 mod values;
 
-use crate::base::go_text::escape_html;
-use crate::base::json_errors;
 use serde::Serialize;
 use serde_json::Value;
+use trunkline_configuration::base::go_text::escape_html;
+use trunkline_configuration::base::json_errors;
 
 pub use read::{UnknownFields, read};
 pub use values::{Nanos, Time, base64, is_default, read_time};

@@ -7,8 +7,6 @@
 //! - Mistakes are told in Go's words, with the path of the field. Tools show them to their users.
 //!   Go's names of types come from `#[serde(rename)]`; its `int` is called `int64` here.
 
-use crate::base::go_text::go_quote;
-use crate::base::json_errors;
 use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess,
@@ -16,6 +14,8 @@ use serde::de::{
 };
 use serde_json::{Map, Value};
 use std::fmt;
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_configuration::base::json_errors;
 
 /// What a field means that the type does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The subjects that streams have claimed. They overlap only after a crash.
 
-use crate::jetstream::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
-use crate::jetstream::patterns::{Comparison, Patterns};
+use crate::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
+use crate::patterns::{Comparison, Patterns};
 
 #[derive(Debug, Default)]
 pub(super) struct Claims(Patterns);

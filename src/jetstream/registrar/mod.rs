@@ -19,11 +19,11 @@ use super::json::{self, Time};
 use super::patterns::Comparison;
 use super::store::SavedState;
 use super::stream::{Request, Resting};
-use crate::base::budget::{Meter, price};
 use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use trunkline_configuration::base::budget::{Meter, price};
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;
@@ -404,8 +404,7 @@ impl Registrar {
         let mut reserved = self.reserved;
         let by_account = *reserved.of(storage);
         let unreserved = self.capacity.of(storage).unreserved();
-        self.limits
-            .check_reservation(storage, bytes, by_account, unreserved)
+        crate::config::check_reservation(&self.limits, storage, bytes, by_account, unreserved)
     }
 
     /// Reserves what a stream needs. Until now it has reserved `before`.

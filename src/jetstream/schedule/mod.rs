@@ -6,11 +6,11 @@
 mod cron;
 
 use super::json::read_time;
-use crate::config::duration::parse_duration;
 use cron::Cron;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use std::time::Duration;
+use trunkline_configuration::config::duration::parse_duration;
 
 /// The pattern of a scheduled message.
 #[derive(Clone, Debug)]

@@ -28,9 +28,9 @@ use super::segment::SegmentFile;
 use super::states::States;
 use super::waves::{Wave, Waves};
 use super::{Log, Report};
-use crate::base::rng::Rng;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
+use trunkline_configuration::base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Files {

@@ -13,10 +13,10 @@ use super::{
     Count, Filter, Found, LogMemory, LogState, Lookup, NewMessage, Removal, Removed, Sequence,
     Storage, Stored, SubjectId, SubjectState, record,
 };
-use crate::base::budget::{Mark, Meter, price};
-use crate::subject::Subject;
 use std::ops::Range;
 use std::sync::Arc;
+use trunkline_configuration::base::budget::{Mark, Meter, price};
+use trunkline_configuration::subject::Subject;
 
 /// The messages of one stream.
 #[derive(Debug)]

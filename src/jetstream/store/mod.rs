@@ -71,7 +71,7 @@ pub use search::Count;
 pub use space::DiskSpace;
 pub use subjects::{SubjectId, SubjectState};
 
-use crate::subject::Subject;
+use trunkline_configuration::subject::Subject;
 
 /// The number of a message in its stream. The first one is 1.
 pub type Sequence = u64;

@@ -315,7 +315,7 @@ impl Opening {
                     bytes,
                     salt: head
                         .map(|head| head.salt)
-                        .or(known.or(marked).map(|named| named.salt)),
+                        .or_else(|| known.or(marked).map(|named| named.salt)),
                     least: match self.is_durable {
                         true => bytes,
                         false => marked.map_or(0, |marked| marked.length),
@@ -491,7 +491,7 @@ impl Opening {
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
                     // If no record is damaged, the head is.
                     let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
-                    let bytes = bytes.unwrap_or(HEAD_BYTES.into());
+                    let bytes = bytes.unwrap_or_else(|| HEAD_BYTES.into());
                     self.report.damaged.push((segment.number(), bytes));
                 }
                 self.end_segment(&records.scan);

@@ -2,7 +2,7 @@
 
 use super::subjects::Subjects;
 use super::{Filter, Sequence, SubjectId};
-use crate::base::budget::{Meter, price};
+use trunkline_configuration::base::budget::{Meter, price};
 
 /// A count of the messages from a sequence on. [`super::Log::count`] works on it in slices.
 ///

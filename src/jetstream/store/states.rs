@@ -14,10 +14,10 @@ use super::files::Files;
 use super::orders::FileNumber;
 use super::record::Record;
 use super::segments::Segments;
-use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use trunkline_configuration::base::keyed::Keyed;
 
 #[derive(Debug, Default)]
 pub(super) struct States {

@@ -15,15 +15,15 @@
 //!   after the removal of its last message.
 
 use super::Sequence;
-use crate::base::budget::price;
-use crate::base::key_map::KeyMap;
-use crate::base::key_table::KeyTable;
-use crate::base::keyed::Keyed;
-use crate::base::slab::Slab;
-use crate::base::small_bytes::SmallBytes;
-use crate::jetstream::buffers::is_oversized;
-use crate::subject::{Subject, tokens};
+use crate::buffers::is_oversized;
 use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::small_bytes::SmallBytes;
+use trunkline_configuration::subject::{Subject, tokens};
 
 /// Stands for a subject as long as the log has messages of it. Then the number may be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -386,9 +386,9 @@ fn edge_hash(parent: u32, token_hash: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::subject::matches;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+    use trunkline_configuration::subject::matches;
 
     fn name(subjects: &Subjects, id: SubjectId) -> String {
         let mut name = Vec::new();

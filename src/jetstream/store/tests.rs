@@ -8,9 +8,9 @@ mod model;
 mod reading;
 
 use super::*;
-use crate::base::rng::Rng;
 use model::{Message, Model};
 use std::rc::Rc;
+use trunkline_configuration::base::rng::Rng;
 
 /// Does a random operation that needs no file, on both.
 fn change(
@@ -121,7 +121,7 @@ fn count_to_the_end(log: &Log, count: &mut Count, filter: &Filter) -> (u64, usiz
 
 #[test]
 fn a_long_count_compares_each_subject_once() {
-    let filter = Filter::new(crate::subject::Pattern::new(b"a.*"));
+    let filter = Filter::new(trunkline_configuration::subject::Pattern::new(b"a.*"));
     let mut log = Log::in_memory(1, 1);
     for number in 0..200_000 {
         let first = if number % 10 == 0 { "a" } else { "b" };
@@ -149,7 +149,7 @@ fn a_long_count_compares_each_subject_once() {
 /// Subjects beyond the limit of what a count remembers.
 #[test]
 fn a_count_of_very_many_subjects_is_exact() {
-    let filter = Filter::new(crate::subject::Pattern::new(b"a.*"));
+    let filter = Filter::new(trunkline_configuration::subject::Pattern::new(b"a.*"));
     let mut log = Log::in_memory(1, 1);
     for number in 0..270_000 {
         store_at(&mut log, &format!("{}.{number}", ["a", "b"][number % 2]));

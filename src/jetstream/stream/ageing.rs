@@ -8,14 +8,14 @@ use super::checks::Origin;
 use super::job::Rest;
 use super::publish::Room;
 use super::{Publication, Stream};
-use crate::config::duration::GoDuration;
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::consumer::Removal as Why;
-use crate::jetstream::json::Nanos;
-use crate::jetstream::store::{Filter, Found, Lookup, Removal, Sequence};
-use crate::protocol::headers;
-use crate::subject::Subject;
+use crate::config::StreamConfig;
+use crate::consumer::Removal as Why;
+use crate::json::Nanos;
+use crate::store::{Filter, Found, Lookup, Removal, Sequence};
 use std::time::Duration;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::protocol::headers;
 
 impl StreamConfig {
     /// How many seconds delete markers stay, if the stream has them.

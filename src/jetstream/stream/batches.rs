@@ -12,15 +12,15 @@ use super::headers::{Name, Wishes, without_level};
 use super::publish::{Accepted, HEADERS_BYTES_MAX, Room};
 use super::view::View;
 use super::{Publication, Stream};
-use crate::jetstream::advisory::Abandonment;
-use crate::jetstream::api::needs_higher_level;
-use crate::jetstream::capacity::BatchPermit;
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::store::Storage;
-use crate::protocol::headers;
-use crate::subject::Subject;
+use crate::advisory::Abandonment;
+use crate::api::needs_higher_level;
+use crate::capacity::BatchPermit;
+use crate::errors::{self, ApiError};
+use crate::store::Storage;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::protocol::headers;
 
 /// The batches of a stream that are open, by their ids.
 #[derive(Debug, Default)]
@@ -287,7 +287,7 @@ impl Stream {
         let arrival = is_stored.then(|| Arrival {
             subject: message.subject.as_bytes(),
             bytes: message.payload.len() as u64,
-            rollup: rollup.or(wishes.has(Name::Schedule).then_some(Rollup::Subject)),
+            rollup: rollup.or_else(|| wishes.has(Name::Schedule).then_some(Rollup::Subject)),
             ends: wishes.ended_schedule(),
         });
         self.admit(arrival.as_slice(), room)?;

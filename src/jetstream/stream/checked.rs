@@ -7,11 +7,11 @@ use super::job::Job;
 use super::lifetimes::Lifetime;
 use super::purge::Purge;
 use super::{Publication, Stream};
-use crate::jetstream::json::Nanos;
-use crate::jetstream::store::{Filter, NewMessage, Sequence, Storage};
-use crate::protocol::headers as block;
-use crate::subject::Subject;
+use crate::json::Nanos;
+use crate::store::{Filter, NewMessage, Sequence, Storage};
 use std::borrow::Cow;
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::protocol::headers as block;
 
 /// A message that the stream takes.
 #[derive(Debug)]

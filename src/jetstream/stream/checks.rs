@@ -7,12 +7,12 @@ use super::headers::{Name, Wishes};
 use super::lifetimes::Lifetime;
 use super::schedules::{self, Schedules};
 use super::subject_walk::still_matches;
-use crate::base::budget::{Mark, price};
-use crate::base::go_text::go_quote;
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::store::{Filter, Log, Sequence};
-use crate::subject::{Pattern, is_pedantic_publish};
+use crate::config::StreamConfig;
+use crate::errors::{self, ApiError};
+use crate::store::{Filter, Log, Sequence};
+use trunkline_configuration::base::budget::{Mark, price};
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_configuration::subject::{Pattern, is_pedantic_publish};
 
 /// A message that is being checked, and what it is compared with.
 #[derive(Clone, Copy, Debug)]

@@ -2,21 +2,17 @@
 
 use super::job::{Job, Rest};
 use super::{Consumers, Request, Stream};
-use crate::base::secrets::Secrets;
-use crate::jetstream::api::{
+use crate::api::{
     self, Action, ConsumerInfo, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page,
     PauseRequest, Paused, Reset, ResetRequest, Success, UnpinRequest, needs_higher_level,
 };
-use crate::jetstream::config::{
-    ConsumerLimits, Retention, add_server, memory_of, set_required_level,
-};
-use crate::jetstream::consumer::config::{
-    self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings,
-};
-use crate::jetstream::consumer::{Consumer, Interest, Moment, OWN_BYTES};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::{self, Nanos, Time};
-use crate::jetstream::store::Sequence;
+use crate::config::{ConsumerLimits, Retention, add_server, memory_of, set_required_level};
+use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
+use crate::consumer::{Consumer, Interest, Moment, OWN_BYTES};
+use crate::errors::{self, ApiError};
+use crate::json::{self, Nanos, Time};
+use crate::store::Sequence;
+use trunkline_configuration::base::secrets::Secrets;
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;

@@ -10,22 +10,22 @@ use super::job::{Rest, Slice};
 use super::readers::Readers;
 use super::saved::config_of;
 use super::{Moment, Stream};
-use crate::base::budget::{Meter, price};
-use crate::base::clock::Now;
-use crate::base::slab::Slab;
-use crate::jetstream::api::ConsumerInfo;
-use crate::jetstream::buffers::shrink;
-use crate::jetstream::config::Retention;
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{
+use crate::api::ConsumerInfo;
+use crate::buffers::shrink;
+use crate::config::Retention;
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{
     self, Action, Consumer, Event, Interest, Output, ParentStream, SequenceSet, Status, Terms,
 };
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{Filter, Log, Position, Sequence};
+use crate::json::Time;
+use crate::store::{Filter, Log, Position, Sequence};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
+use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::slab::Slab;
 
 /// The consumers of one stream.
 #[derive(Debug, Default)]

@@ -7,14 +7,14 @@ use super::headers::{Name, Wishes};
 use super::job::Rest;
 use super::publish::Room;
 use super::{Publication, Stream};
-use crate::base::budget::{Meter, price};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::{self, UnknownFields};
-use crate::jetstream::store::{Lookup, Sequence};
-use crate::subject::Subject;
+use crate::errors::{self, ApiError};
+use crate::json::{self, UnknownFields};
+use crate::store::{Lookup, Sequence};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_configuration::subject::Subject;
 
 /// Messages that wait for the last value of a subject.
 #[derive(Debug, Default)]

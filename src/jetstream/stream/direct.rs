@@ -4,15 +4,15 @@ use super::Stream;
 use super::get::{Search, filter, nanos};
 use super::job::{Rest, Slice};
 use super::subject_walk::{SubjectWalk, Walked};
-use crate::base::budget::price;
-use crate::jetstream::api::MessageRequest;
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{
+use crate::api::MessageRequest;
+use crate::json::Time;
+use crate::store::{
     Count, Filter, Found, Lookup, Position, Sequence, Stored, SubjectId, SubjectState,
 };
-use crate::subject::Pattern;
 use std::collections::VecDeque;
 use std::io::Write as _;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::Pattern;
 
 #[derive(Debug)]
 pub(super) struct DirectGet {

@@ -4,10 +4,10 @@
 //! go on: the disk has a reserve for their records, and then they free space.
 
 use super::{Room, Stream};
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::errors::{ApiError, INSUFFICIENT_RESOURCES};
-use crate::jetstream::store::Storage;
+use crate::config::StreamConfig;
+use crate::consumer::config::ConsumerConfig;
+use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
+use crate::store::Storage;
 
 impl Stream {
     /// Whether the stream has files, and these are on a full disk.

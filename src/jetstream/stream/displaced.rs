@@ -8,12 +8,12 @@
 use super::Stream;
 use super::checks::Rollup;
 use super::publish::Room;
-use crate::base::budget::price;
-use crate::jetstream::capacity::Shortage;
-use crate::jetstream::config::{Discard, StreamConfig};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::store::{Log, Sequence, SubjectId, SubjectState};
+use crate::capacity::Shortage;
+use crate::config::{Discard, StreamConfig};
+use crate::errors::{self, ApiError};
+use crate::store::{Log, Sequence, SubjectId, SubjectState};
 use std::collections::BTreeMap;
+use trunkline_configuration::base::budget::price;
 
 /// A message that is about to be stored.
 #[derive(Clone, Copy, Debug)]

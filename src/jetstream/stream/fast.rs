@@ -12,15 +12,15 @@ use super::headers::{Name, Wishes, without_level};
 use super::publish::{Accepted, Room};
 use super::view::View;
 use super::{Publication, Stream};
-use crate::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
-use crate::jetstream::api::needs_higher_level;
-use crate::jetstream::capacity::BatchPermit;
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json;
-use crate::jetstream::store::{Sequence, Storage};
+use crate::api::needs_higher_level;
+use crate::capacity::BatchPermit;
+use crate::errors::{self, ApiError};
+use crate::json;
+use crate::store::{Sequence, Storage};
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
 
 /// The batches of a stream that are open, by their ids.
 #[derive(Debug, Default)]

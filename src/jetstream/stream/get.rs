@@ -3,11 +3,11 @@
 use super::Stream;
 use super::job::Rest;
 use super::subject_walk::still_matches;
-use crate::jetstream::api::{self, MessageRequest, MessageShown};
-use crate::jetstream::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
-use crate::subject::Pattern;
+use crate::api::{self, MessageRequest, MessageShown};
+use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
+use crate::json::Time;
+use crate::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
+use trunkline_configuration::subject::Pattern;
 
 /// The search for the message that a request means.
 #[derive(Debug)]

@@ -3,12 +3,12 @@
 //! Ids can be long, so 16 bytes stand for each: two hashes with different secret keys. A client
 //! cannot make two ids collide, and by chance it does not happen.
 
-use crate::base::key_table::KeyTable;
-use crate::base::keyed::Keyed;
-use crate::base::slab::Slab;
-use crate::jetstream::json::Nanos;
-use crate::jetstream::store::Sequence;
+use crate::json::Nanos;
+use crate::store::Sequence;
 use std::collections::VecDeque;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
 
 #[derive(Debug)]
 pub(super) struct MessageIds {

@@ -4,16 +4,14 @@ use super::Stream;
 use super::get::filter;
 use super::job::{Job, Rest};
 use super::subject_walk::{SubjectWalk, Walked};
-use crate::base::budget::price;
-use crate::jetstream::api::Lost;
-use crate::jetstream::api::{
-    self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState,
-};
-use crate::jetstream::config::add_server;
-use crate::jetstream::errors::STREAM_INFO_MAX_SUBJECTS;
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{Filter, Found, Sequence};
+use crate::api::Lost;
+use crate::api::{self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState};
+use crate::config::add_server;
+use crate::errors::STREAM_INFO_MAX_SUBJECTS;
+use crate::json::Time;
+use crate::store::{Filter, Found, Sequence};
 use std::collections::BTreeMap;
+use trunkline_configuration::base::budget::price;
 
 /// The answer to a request that shows the stream: it was created or updated, or only asked for.
 #[derive(Debug)]

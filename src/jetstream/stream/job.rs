@@ -7,8 +7,8 @@ use super::get::Get;
 use super::info::Show;
 use super::purge::{Purge, Release, TrimSubjects};
 use super::saved::Remember;
-use crate::base::budget::Mark;
-use crate::jetstream::store::Log;
+use crate::store::Log;
+use trunkline_configuration::base::budget::Mark;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

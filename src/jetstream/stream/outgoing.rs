@@ -1,12 +1,12 @@
 //! What a stream and its consumers say to clients, as messages. *Hot path.*
 
 use super::{FromConsumer, Stream};
-use crate::jetstream::answers::Answer;
-use crate::jetstream::buffers::{KEPT_BYTES, shrink};
-use crate::jetstream::consumer::{Action, Delivery, Event};
-use crate::jetstream::store::Lookup;
-use crate::protocol::headers;
+use crate::answers::Answer;
+use crate::buffers::{KEPT_BYTES, shrink};
+use crate::consumer::{Action, Delivery, Event};
+use crate::store::Lookup;
 use std::rc::Rc;
+use trunkline_protocols::protocol::headers;
 
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

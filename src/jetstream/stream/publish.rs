@@ -8,17 +8,15 @@ use super::headers::{self, Name, Wishes};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Stream};
 use super::{counters, fast};
-use crate::jetstream::capacity::Shortage;
-use crate::jetstream::config;
-use crate::jetstream::consumer::Moment;
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json;
-use crate::jetstream::store::{
-    FileError, MESSAGE_BYTES_MAX, NewMessage, Position, Sequence, Storage,
-};
-use crate::subject::Subject;
+use crate::capacity::Shortage;
+use crate::config;
+use crate::consumer::Moment;
+use crate::errors::{self, ApiError};
+use crate::json;
+use crate::store::{FileError, MESSAGE_BYTES_MAX, NewMessage, Position, Sequence, Storage};
 use serde::Serialize;
 use std::borrow::Cow;
+use trunkline_configuration::subject::Subject;
 
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;

@@ -3,10 +3,10 @@
 use super::Stream;
 use super::job::Rest;
 use super::subject_walk::{SubjectWalk, Walked};
-use crate::jetstream::api::{self, Purged};
-use crate::jetstream::config::{Retention, StreamConfig};
-use crate::jetstream::consumer::Removal as Why;
-use crate::jetstream::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, LogState, Removal, Sequence};
+use crate::api::{self, Purged};
+use crate::config::{Retention, StreamConfig};
+use crate::consumer::Removal as Why;
+use crate::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
 #[derive(Debug)]

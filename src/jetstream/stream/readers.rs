@@ -2,13 +2,13 @@
 //!
 //! Most consumers want all subjects or a single one. Only patterns with wildcards need a trie.
 
-use crate::base::budget::Meter;
-use crate::base::keyed::Keyed;
-use crate::jetstream::buffers::is_oversized;
-use crate::jetstream::patterns::Patterns;
-use crate::jetstream::store::Filter;
-use crate::subject::Pattern;
+use crate::buffers::is_oversized;
+use crate::patterns::Patterns;
+use crate::store::Filter;
 use hashbrown::HashMap;
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::subject::Pattern;
 
 /// Numbers of consumers, by what they want.
 #[derive(Debug, Default)]

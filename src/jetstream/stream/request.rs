@@ -6,15 +6,15 @@ use super::get::{Get, Search, filter};
 use super::info::Show;
 use super::job::Job;
 use super::purge::Purge;
-use crate::jetstream::api::{
+use crate::api::{
     self, Call, DeletionRequest, InfoRequest, Kind, MessageRequest, PurgeRequest, Purged, Success,
     needs_higher_level,
 };
-use crate::jetstream::config::Storage;
-use crate::jetstream::consumer::{Interest, Moment, Removal as Why};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::{self, UnknownFields};
-use crate::jetstream::store::{Filter, Removal, Sequence};
+use crate::config::Storage;
+use crate::consumer::{Interest, Moment, Removal as Why};
+use crate::errors::{self, ApiError};
+use crate::json::{self, UnknownFields};
+use crate::store::{Filter, Removal, Sequence};
 use serde::de::DeserializeOwned;
 
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";

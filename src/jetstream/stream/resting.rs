@@ -1,10 +1,10 @@
 //! Which streams may stay unread after a start. *At the start.*
 
 use super::saved::{Created, STREAM, config_of, progress, read};
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{LogState, SavedState};
+use crate::config::StreamConfig;
+use crate::consumer::config::ConsumerConfig;
+use crate::json::Time;
+use crate::store::{LogState, SavedState};
 use std::collections::BTreeMap;
 
 /// A stream in which nothing happens until a client asks for something.

@@ -2,12 +2,12 @@
 //! with. *Hot path.*
 
 use super::{Stream, headers};
-use crate::base::secrets::Secrets;
-use crate::jetstream::answers::Answer;
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::json::Time;
-use crate::jetstream::store::{NewMessage, Sequence};
-use crate::subject::{Subject, Transform, is_publishable};
+use crate::answers::Answer;
+use crate::config::StreamConfig;
+use crate::json::Time;
+use crate::store::{NewMessage, Sequence};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::subject::{Subject, Transform, is_publishable};
 
 /// The transforms of a stream.
 #[derive(Debug, Default)]

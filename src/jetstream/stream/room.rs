@@ -2,10 +2,10 @@
 
 use super::Stream;
 use super::job::{Rest, Slice};
-use crate::jetstream::config::{Discard, StreamConfig};
-use crate::jetstream::consumer::Removal as Why;
-use crate::jetstream::errors::{ApiError, STREAM_STORE_FAILED};
-use crate::jetstream::store::{NewMessage, Removal};
+use crate::config::{Discard, StreamConfig};
+use crate::consumer::Removal as Why;
+use crate::errors::{ApiError, STREAM_STORE_FAILED};
+use crate::store::{NewMessage, Removal};
 
 /// Messages that a limit removes in one slice: some 100 µs.
 pub(super) const REMOVED_AT_ONCE: usize = 1024;

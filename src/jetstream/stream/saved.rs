@@ -15,17 +15,17 @@ use super::lifetimes::Lifetime;
 use super::purge::TrimSubjects;
 use super::room::REMOVED_AT_ONCE;
 use super::{Moment, Stream};
-use crate::base::budget::price;
-use crate::jetstream::api::Server;
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{Consumer, ConsumerState};
-use crate::jetstream::json::{self, Time, UnknownFields};
-use crate::jetstream::store::{Filter, Found, Log, Lookup, SavedState, Sequence};
+use crate::api::Server;
+use crate::config::StreamConfig;
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{Consumer, ConsumerState};
+use crate::json::{self, Time, UnknownFields};
+use crate::store::{Filter, Found, Log, Lookup, SavedState, Sequence};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use trunkline_configuration::base::budget::price;
 
 /// A configuration, and when its stream or consumer was created.
 #[derive(Default, Serialize, Deserialize)]

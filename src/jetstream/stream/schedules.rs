@@ -12,16 +12,16 @@ use super::publish::Room;
 use super::purge::Purge;
 use super::timetable::Timetable;
 use super::{Publication, Stream};
-use crate::base::budget::price;
-use crate::jetstream::config::{StreamConfig, overlap};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::{Time, read_time};
-use crate::jetstream::schedule::Schedule;
-use crate::jetstream::store::{Filter, Log, Lookup, Sequence, Stored, SubjectId};
-use crate::protocol::headers;
-use crate::subject::{Subject, is_publishable};
+use crate::config::{StreamConfig, overlap};
+use crate::errors::{self, ApiError};
+use crate::json::{Time, read_time};
+use crate::schedule::Schedule;
+use crate::store::{Filter, Log, Lookup, Sequence, Stored, SubjectId};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::{Subject, is_publishable};
+use trunkline_protocols::protocol::headers;
 
 /// What the headers of a scheduled message say.
 #[derive(Debug)]

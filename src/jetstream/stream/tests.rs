@@ -1,11 +1,11 @@
 //! What single dialogues with nats-server cannot show: time, slices, and all limits together.
 
 use super::*;
-use crate::jetstream::api::Call;
-use crate::jetstream::config::{self, AccountLimits, ServerLimits};
-use crate::jetstream::consumer::{Action, DeliveryNumbers, Event, Interest};
-use crate::jetstream::json::UnknownFields;
-use crate::jetstream::store::SavedState;
+use crate::api::Call;
+use crate::config::{self, AccountLimits, ServerLimits};
+use crate::consumer::{Action, DeliveryNumbers, Event, Interest};
+use crate::json::UnknownFields;
+use crate::store::SavedState;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::time::Duration;

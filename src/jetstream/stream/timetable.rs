@@ -1,6 +1,6 @@
 //! A time for some messages of a stream. *Hot path.*
 
-use crate::jetstream::store::Sequence;
+use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Messages by sequence and by time, in nanoseconds since the epoch.

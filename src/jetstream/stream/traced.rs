@@ -4,10 +4,10 @@ use super::checks::Origin;
 use super::headers::{Name, Wishes};
 use super::publish::{Accepted, Room};
 use super::{Publication, Stream};
-use crate::base::go_text::go_quote;
-use crate::jetstream::consumer::Moment;
-use crate::jetstream::errors::{self, ApiError};
-use crate::tracing::StreamStep;
+use crate::consumer::Moment;
+use crate::errors::{self, ApiError};
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_protocols::events::trace::StreamStep;
 
 impl Stream {
     /// [`Stream::publish`] that says what has become of the message. One that is only traced is

@@ -8,8 +8,8 @@ use super::fast::FastBatches;
 use super::job::{Job, Rest};
 use super::purge::{Release, TrimSubjects};
 use super::rewrites::Rewrites;
-use crate::jetstream::config::StreamConfig;
-use crate::jetstream::store::Filter;
+use crate::config::StreamConfig;
+use crate::store::Filter;
 
 impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.

@@ -5,11 +5,11 @@ use super::checks::{Examination, Rollup};
 use super::counters::Number;
 use super::headers::Name;
 use super::lifetimes::Lifetime;
-use crate::base::budget::Mark;
-use crate::jetstream::config::{Discard, StreamConfig};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::store::{NewMessage, Storage};
+use crate::config::{Discard, StreamConfig};
+use crate::errors::{self, ApiError};
+use crate::store::{NewMessage, Storage};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_configuration::base::budget::Mark;
 
 #[derive(Debug, Default)]
 pub(super) struct View {

@@ -36,7 +36,7 @@ use trunkline::config::{Jetstream, Options};
 use trunkline::model::JetstreamLimits;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
-use trunkline::{base, jetstream};
+use trunkline::jetstream::store;
 use words::{Field, Value};
 
 #[derive(Arbitrary, Debug)]

@@ -68,6 +68,7 @@ fn a_cut_between_two_waves_is_reported() {
     });
 }
 
+#[expect(clippy::ptr_arg, reason = "other kinds of damage change the length")]
 fn flip_in_last_message(bytes: &mut Vec<u8>) {
     let place = place_of(bytes, 200);
     bytes[place] ^= 1;

@@ -183,7 +183,7 @@ impl<'a> Workload<'a> {
             let answer = self.client().request(subject, headers, body);
             let json: Value = serde_json::from_slice(answer.payload()).unwrap_or_default();
             let code = answer.status().map(u64::from);
-            let Some(code) = code.or(json["error"]["code"].as_u64()) else {
+            let Some(code) = code.or_else(|| json["error"]["code"].as_u64()) else {
                 return answer;
             };
             let may_fail = code >= 500 && (self.faults)() > 0 && begun.elapsed() < PATIENCE;

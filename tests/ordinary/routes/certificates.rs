@@ -1,6 +1,6 @@
 //! One self-signed certificate that is its own authority, as `openssl req -x509` makes it.
 
-use super::mesh::{Config, LONG, links, poll};
+use crate::cluster::mesh::{Config, LONG, links, poll};
 use crate::support::tokens::{token, unlimited};
 use crate::support::{Certificates, Folder, Launch, Server};
 use nkeys::KeyPair;

@@ -1,6 +1,6 @@
 //! Accounts that import the JetStream of another account.
 
-use super::mesh::{poll, say};
+use crate::cluster::mesh::{poll, say};
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, Message};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! What a server says on a link, and what it shows of its cluster.
 
-use super::mesh::{Config, LONG, QUIET, next_info, page, poll, say};
+use crate::cluster::mesh::{Config, LONG, QUIET, next_info, page, poll, say};
 use crate::support::peer::{Peer, info_line};
 use crate::support::{Launch, Server};
 use std::time::{Duration, Instant};
@@ -131,7 +131,9 @@ fn a_cluster_without_a_port_has_its_name(launch: Launch) {
 
 fn negative_numbers_mean_none(launch: Launch) {
     let server = start(launch, "s", "connect_retries: -1, pool_size: -2", &[]);
-    let greeting = next_info(&mut crate::support::RawClient::connect(server.route_port()).unwrap());
+    let greeting = next_info(
+        &mut crate::support::RawClient::connect(server.route_port()).expect("it listens"),
+    );
     assert!(
         greeting["route_pool_size"]
             .as_i64()

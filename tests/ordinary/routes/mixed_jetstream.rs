@@ -1,7 +1,7 @@
 //! A server without JetStream in a cluster of nats-servers that have it.
 
-use super::mesh::Kind::{self, NatsServer, Trunkline};
-use super::mesh::{Config, Mesh, poll, say};
+use crate::cluster::mesh::Kind::{self, NatsServer, Trunkline};
+use crate::cluster::mesh::{Config, Mesh, poll, say};
 use crate::support::Folder;
 use crate::support::jetstream::ApiClient;
 use crate::support::tokens::{free, token, unlimited};
@@ -104,7 +104,7 @@ fn clients_use_the_streams_of_other_servers(kind: Kind) {
     for _ in 1..40 {
         client.store("jobs.ann@acme", b"job");
     }
-    mesh.settle(super::mesh::QUIET);
+    mesh.settle(crate::cluster::mesh::QUIET);
     let push = r#""deliver_subject":"push","deliver_group":"q","ack_policy":"explicit""#;
     client.add_consumer("S", "push", push);
     let mut messages = Vec::new();

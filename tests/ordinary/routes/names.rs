@@ -1,7 +1,7 @@
 //! Routes by name, when DNS is slow or silent. Each test has a network and a name server of its
 //! own, which needs root.
 
-use super::mesh::{Config, Kind, links, poll};
+use crate::cluster::mesh::{Config, Kind, links, poll};
 use crate::support::{Folder, Server};
 use std::net::UdpSocket;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! A message for a queue group finds a member that takes it, on whichever server that is.
 
-use super::mesh::Kind::{self, NatsServer, Trunkline};
-use super::mesh::{Config, Mesh, QUIET, page, poll, received, say, user};
+use crate::cluster::mesh::Kind::{self, NatsServer, Trunkline};
+use crate::cluster::mesh::{Config, Mesh, QUIET, page, poll, received, say, user};
 use crate::support::RawClient;
 use std::time::Duration;
 

@@ -3,13 +3,13 @@
 
 use super::defaults::SOURCE_HEARTBEAT;
 use super::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, Surroundings};
-use crate::base::budget::Meter;
-use crate::config::duration::GoDuration;
-use crate::jetstream::config::{Retention, is_asset_name};
-use crate::jetstream::errors::{self, ApiError};
-use crate::jetstream::json::Nanos;
-use crate::jetstream::patterns::{self, Comparison, Patterns};
-use crate::subject::{Pattern, covers, has_white_space};
+use crate::config::{Retention, is_asset_name};
+use crate::errors::{self, ApiError};
+use crate::json::Nanos;
+use crate::patterns::{self, Comparison, Patterns};
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_configuration::subject::{Pattern, covers, has_white_space};
 
 const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
 const METADATA_BYTES_MAX: usize = 128 * 1024;

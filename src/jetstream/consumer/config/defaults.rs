@@ -1,8 +1,8 @@
 //! What a configuration gets where a request says nothing. *Control path.*
 
 use super::{AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
-use crate::jetstream::errors::{ApiError, PEDANTIC};
-use crate::jetstream::json::Nanos;
+use crate::errors::{ApiError, PEDANTIC};
+use crate::json::Nanos;
 
 const MAX_WAITING: i64 = 512;
 const MAX_ACK_PENDING: i64 = 1_000;

@@ -7,8 +7,8 @@ mod checks;
 mod defaults;
 mod update;
 
-use crate::jetstream::config::{AccountLimits, StreamConfig};
-use crate::jetstream::json::{Nanos, Time, is_default};
+use crate::config::{AccountLimits, StreamConfig};
+use crate::json::{Nanos, Time, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

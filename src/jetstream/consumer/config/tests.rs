@@ -1,9 +1,9 @@
 //! Configurations with the answers of nats-server 2.15.1, on streams with the subjects `a.>`.
 
 use super::*;
-use crate::base::budget::Meter;
-use crate::jetstream::config::ConsumerLimits;
-use crate::jetstream::json::{self, UnknownFields};
+use crate::config::ConsumerLimits;
+use crate::json::{self, UnknownFields};
+use trunkline_configuration::base::budget::Meter;
 
 const NONE: ConsumerLimits = ConsumerLimits {
     max_ack_pending: 0,

@@ -2,7 +2,7 @@
 
 use super::ConsumerConfig;
 use super::checks::check_backoff;
-use crate::jetstream::errors::{self, ApiError};
+use crate::errors::{self, ApiError};
 
 /// Metadata that the server adds. Clients send it back, but it is no part of what they ask for.
 const SERVERS_METADATA: &str = "_nats.";

@@ -6,12 +6,12 @@ mod texts;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::notes::Record;
 use super::*;
-use crate::jetstream::json::{Nanos, Time};
-use crate::jetstream::store::{self, NewMessage};
-use crate::subject::Subject;
+use crate::json::{Nanos, Time};
+use crate::store::{self, NewMessage};
 use model::{Model, Request, Seen, Settings, place};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_configuration::subject::Subject;
 
 /// What happens next. Numbers choose among what there is.
 #[derive(Clone, Debug)]

@@ -1,6 +1,6 @@
 //! A naive consumer: plain collections, everything searched for and counted anew.
 
-use crate::jetstream::consumer::config::AckPolicy;
+use crate::consumer::config::AckPolicy;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 //! What one client can make a home do at once, or keep: each limit at its edge.
 
 use super::*;
-use crate::jetstream::home::requests::REQUEST_BYTES_MAX;
-use crate::jetstream::patterns::TOKENS_MAX;
-use crate::jetstream::stream::BATCHES_BYTES_MAX;
+use crate::home::requests::REQUEST_BYTES_MAX;
+use crate::patterns::TOKENS_MAX;
+use crate::stream::BATCHES_BYTES_MAX;
 use serde_json::{Value, json};
 
 const IN_MEMORY: &str = r#","storage":"memory","allow_direct":true,"allow_atomic":true"#;

@@ -2,7 +2,7 @@
 //! or the end of the server.
 
 use super::*;
-use crate::jetstream::registrar::Claimed;
+use crate::registrar::Claimed;
 use serde_json::json;
 
 /// More than any slice handles.

@@ -8,10 +8,10 @@ use super::super::*;
 use super::change;
 use super::disk::Disk;
 use super::model::{Message, Model};
-use crate::base::rng::Rng;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
+use trunkline_configuration::base::rng::Rng;
 
 pub(super) struct Run {
     pub(super) log: Log,

@@ -3,10 +3,10 @@
 //! may vanish or come back, and orders fail. The simulator of the whole server has such disks, too
 //! (`tests/sim/streams`).
 
-use crate::base::rng::Rng;
-use crate::jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
+use crate::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use trunkline_configuration::base::rng::Rng;
 
 const SECTOR: usize = 512;
 

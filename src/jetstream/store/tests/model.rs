@@ -1,10 +1,10 @@
 //! The stupid log: a list of messages.
 
 use super::super::*;
-use crate::base::rng::Rng;
-use crate::subject::{Pattern, matches};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::subject::{Pattern, matches};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Model {

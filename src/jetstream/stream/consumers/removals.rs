@@ -8,23 +8,23 @@
 //!   has become.
 
 use super::{Consumers, Entry};
-use crate::base::budget::{Meter, price};
-use crate::jetstream::config::Retention;
-use crate::jetstream::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
-use crate::jetstream::store::{Filter, Found, Lookup, Sequence};
-use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::job::Job;
-use crate::jetstream::stream::purge::Release;
-use crate::subject::is_subset;
+use crate::config::Retention;
+use crate::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
+use crate::store::{Filter, Found, Lookup, Sequence};
+use crate::stream::Stream;
+use crate::stream::job::Job;
+use crate::stream::purge::Release;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_configuration::subject::is_subset;
 
 /// A message that is displaced at a greater age has waited for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
 
 impl Consumers {
     /// A message was removed.
-    pub(in crate::jetstream::stream) fn removed(
+    pub(in crate::stream) fn removed(
         &mut self,
         subject: &[u8],
         sequence: Sequence,
@@ -61,7 +61,7 @@ impl Consumers {
     }
 
     /// Whether a consumer must still deliver a message, or wait for its ack.
-    pub(in crate::jetstream::stream) fn need(
+    pub(in crate::stream) fn need(
         &self,
         subject: &[u8],
         sequence: Sequence,
@@ -75,7 +75,7 @@ impl Consumers {
     }
 
     /// Whether deliveries wait to leave.
-    pub(in crate::jetstream::stream) fn has_deliveries(&self) -> bool {
+    pub(in crate::stream) fn has_deliveries(&self) -> bool {
         self.has_deliveries
     }
 }
@@ -91,7 +91,7 @@ fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Rc<
 
 impl Stream {
     /// A newer message is about to displace this one: consumers that keep up get a copy.
-    pub(in crate::jetstream::stream) fn copy_for_consumers(&mut self, sequence: Sequence) {
+    pub(in crate::stream) fn copy_for_consumers(&mut self, sequence: Sequence) {
         let recent = self.time.wall.saturating_sub(RECENT_NANOS);
         if self.log.time_of(sequence).is_none_or(|time| time < recent) {
             return;
@@ -118,7 +118,7 @@ impl Stream {
 
     /// A purge or a rollup of these subjects is done: the consumers that it concerns go on behind
     /// what it has removed.
-    pub(in crate::jetstream::stream) fn purged(&mut self, purged: &Filter) {
+    pub(in crate::stream) fn purged(&mut self, purged: &Filter) {
         if self.consumers.is_empty() {
             return;
         }
@@ -154,7 +154,7 @@ impl Stream {
 
     /// A consumer may want fewer messages of this filter than before. A stream with interest
     /// retention removes those that no other one needs. A work queue keeps them.
-    pub(in crate::jetstream::stream) fn interest_ended(&mut self, filter: Filter) {
+    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter) {
         if self.config.retention == Retention::Interest {
             let state = self.state();
             self.release(filter, state.first, state.last);
@@ -163,7 +163,7 @@ impl Stream {
 
     /// All deliveries have left: releases the messages that no ack will release. Returns whether
     /// there were any.
-    pub(in crate::jetstream::stream) fn release_delivered(&mut self) -> bool {
+    pub(in crate::stream) fn release_delivered(&mut self) -> bool {
         let delivered = std::mem::take(&mut self.consumers.leaving);
         for (first, last) in delivered.ranges() {
             self.release(Filter::all(), first, last);

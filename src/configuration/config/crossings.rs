@@ -1,0 +1,427 @@
+//! Exports and imports between accounts: which imports are allowed, and what they mean for
+//! subjects.
+//!
+//! *Control path.* Pure. Accounts of a configuration file and those of tokens pass the same checks.
+//!
+//! - Every import in the options is allowed by its exporter, has subjects that fit each other, and
+//!   is not part of a cycle. No later code checks this again.
+//! - Exports of one account and kind have different subjects. Two with the same subject become one,
+//!   as in nats-server.
+//! - If an export has a list of accounts and a token position, an importer must satisfy both.
+//!   nats-server checks the token only.
+
+mod cycles;
+mod patterns;
+
+use super::file::shown;
+use super::subjects;
+use crate::base::ids::AccountId;
+use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
+use crate::subject::{Transform, numbered, tokens, unnumbered};
+use cycles::{Cycle, Cycles, Link};
+use patterns::{Effort, Exhausted, Patterns};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The exports of one account and kind, by subject. The values are positions in the account's list
+/// of exports.
+type Exported = Patterns<usize>;
+
+/// The exports of all accounts, by kind.
+#[derive(Debug)]
+pub struct Crossings {
+    streams: BTreeMap<AccountId, Exported>,
+    services: BTreeMap<AccountId, Exported>,
+    /// Bounds the search for the exports that decide about imports.
+    effort: Effort,
+    has_system_account: bool,
+}
+
+/// An import before it is checked.
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted<'a> {
+    pub importer: AccountId,
+    pub exporter: AccountId,
+    /// The subject in the exporting account.
+    pub subject: &'a str,
+    /// The tokens before the subject of a stream. Then the kind's `to` is `None`.
+    pub prefix: Option<&'a str>,
+    pub kind: &'a ImportKind,
+    pub allow_trace: bool,
+}
+
+impl Wanted<'_> {
+    /// The subjects that it reaches in the exporting account. For a service, a token such as `$1`
+    /// is a wildcard.
+    fn reach(&self) -> String {
+        match self.kind {
+            ImportKind::Stream { .. } => self.subject.to_owned(),
+            ImportKind::Service { .. } => unnumbered(self.subject),
+        }
+    }
+}
+
+/// An import without faults of its own.
+#[derive(Debug)]
+pub struct Resolved {
+    import: Import,
+    link: Link,
+}
+
+impl Crossings {
+    pub fn new(has_system_account: bool) -> Crossings {
+        Crossings {
+            streams: BTreeMap::new(),
+            services: BTreeMap::new(),
+            effort: Effort::new(EFFORT),
+            has_system_account,
+        }
+    }
+
+    /// Forgets the exports of an account.
+    pub fn forget(&mut self, account: AccountId) {
+        self.streams.remove(&account);
+        self.services.remove(&account);
+    }
+
+    /// Begins the work for another account, which must not pay for the one before.
+    pub fn renew_effort(&mut self) {
+        self.effort = Effort::new(EFFORT_OF_ACCOUNT);
+    }
+
+    /// Adds an export to its account.
+    ///
+    /// # Errors
+    /// nats-server's text. If the fault is in the latency measurements, the export is there without
+    /// them.
+    pub fn add_export(
+        &mut self,
+        accounts: &mut [Account],
+        account: AccountId,
+        export: Export,
+    ) -> Result<(), String> {
+        let is_stream = export.kind == ExportKind::Stream;
+        let subject = shown(&export.subject);
+        if let Err(reason) = check_token(&export) {
+            let what = if is_stream { "stream" } else { "service" };
+            return Err(format!("Error adding {what} export {subject}: {reason}"));
+        }
+        let exports = &mut accounts[account.index()].exports;
+        let (offered, effort) = match is_stream {
+            true => (&mut self.streams, &mut self.effort),
+            false => (&mut self.services, &mut self.effort),
+        };
+        let exported = offered.entry(account).or_default();
+        let place = match exported.get(&export.subject) {
+            [place, ..] => {
+                merge(&mut exports[*place], export);
+                *place
+            }
+            [] => {
+                exported.insert(&export.subject, exports.len());
+                exports.push(export);
+                exports.len() - 1
+            }
+        };
+        let checked = check_latency(&exports[place], exported, self.has_system_account, effort);
+        checked.map_err(|reason| {
+            if let ExportKind::Service { latency, .. } = &mut exports[place].kind {
+                *latency = None;
+            }
+            format!("Error adding service latency sampling for {subject}: {reason}")
+        })
+    }
+
+    /// The place of the export that decides about an import. If several fit, it is the most
+    /// specific one, token by token. nats-server takes any of them.
+    ///
+    /// # Errors
+    /// If there are too many exports to compare.
+    pub fn deciding(&mut self, wanted: &Wanted<'_>) -> Result<Option<usize>, String> {
+        let offered = match wanted.kind {
+            ImportKind::Stream { .. } => &self.streams,
+            ImportKind::Service { .. } => &self.services,
+        };
+        let Some(exported) = offered.get(&wanted.exporter) else {
+            return Ok(None);
+        };
+        if !subjects::is_pattern(wanted.subject) {
+            return Ok(None);
+        }
+        let reach = wanted.reach();
+        let places = match exported.get(&reach) {
+            [] => {
+                let covering = exported.covering(&reach, &mut self.effort);
+                covering.map_err(|Exhausted| TOO_MANY.to_owned())?
+            }
+            places => places,
+        };
+        Ok(places.first().copied())
+    }
+
+    /// Checks an import.
+    ///
+    /// # Errors
+    /// The reason why the account cannot have it.
+    pub fn resolve(
+        &mut self,
+        accounts: &[Account],
+        wanted: &Wanted<'_>,
+    ) -> Result<Resolved, String> {
+        let importer = &accounts[wanted.importer.index()].name;
+        let is_allowed = |place: usize| {
+            let export = &accounts[wanted.exporter.index()].exports[place];
+            allows(export, &wanted.reach(), wanted.importer, importer)
+        };
+        if !self.deciding(wanted)?.is_some_and(is_allowed) {
+            let what = what(wanted.kind);
+            return Err(format!("{what} import not authorized"));
+        }
+        let (to, local) = fit(wanted)?;
+        Ok(Resolved {
+            import: Import {
+                from: wanted.exporter,
+                subject: wanted.subject.to_owned(),
+                kind: match wanted.kind {
+                    ImportKind::Stream { .. } => ImportKind::Stream { to },
+                    ImportKind::Service { share, .. } => ImportKind::Service { to, share: *share },
+                },
+                allow_trace: wanted.allow_trace,
+            },
+            link: Link {
+                importer: wanted.importer,
+                exporter: wanted.exporter,
+                local,
+                remote: wanted.subject.to_owned(),
+            },
+        })
+    }
+}
+
+/// Stores imports in their accounts. Returns those that are duplicates or close a cycle, each with
+/// the reason.
+pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) -> Vec<(T, String)> {
+    let links = |of_streams: bool| -> Vec<Link> {
+        let all = resolved.iter().map(|(_, one)| one);
+        let of_kind = all.filter(|one| is_stream(&one.import) == of_streams);
+        of_kind.map(|one| one.link.clone()).collect()
+    };
+    let (streams, services) = (Cycles::new(&links(true)), Cycles::new(&links(false)));
+    Imports { streams, services }.add(accounts, resolved)
+}
+
+fn is_stream(import: &Import) -> bool {
+    matches!(import.kind, ImportKind::Stream { .. })
+}
+
+/// The imports of all accounts, by kind.
+#[derive(Debug, Default)]
+pub struct Imports {
+    streams: Cycles,
+    services: Cycles,
+}
+
+impl Imports {
+    /// As [`add_imports`], for one account, whose former imports go.
+    pub fn replace<T>(
+        &mut self,
+        accounts: &mut [Account],
+        importer: AccountId,
+        resolved: Vec<(T, Resolved)>,
+    ) -> Vec<(T, String)> {
+        accounts[importer.index()].imports.clear();
+        for cycles in [&mut self.streams, &mut self.services] {
+            cycles.forget(importer, Effort::new(EFFORT_OF_ACCOUNT));
+        }
+        self.add(accounts, resolved)
+    }
+
+    fn add<T>(
+        &mut self,
+        accounts: &mut [Account],
+        resolved: Vec<(T, Resolved)>,
+    ) -> Vec<(T, String)> {
+        let mut taken = BTreeSet::new();
+        let mut refused = Vec::new();
+        for (origin, Resolved { import, link }) in resolved {
+            let (importer, is_stream) = (link.importer, is_stream(&import));
+            // A stream can be imported once, and a service once for each subject.
+            let name = if is_stream { &link.remote } else { &link.local };
+            if !taken.insert((is_stream, importer, import.from, name.clone())) {
+                let reason = match is_stream {
+                    true => "stream import already exists".to_owned(),
+                    false => format!("duplicate service import subject {}", shown(name)),
+                };
+                refused.push((origin, reason));
+                continue;
+            }
+            let cycles = if is_stream {
+                &mut self.streams
+            } else {
+                &mut self.services
+            };
+            let reason = match cycles.add(link) {
+                Ok(()) => {
+                    accounts[importer.index()].imports.push(import);
+                    continue;
+                }
+                Err(Cycle::Found) => "import forms a cycle",
+                Err(Cycle::TooDeep) => "search cycle depth exhausted",
+            };
+            refused.push((origin, reason.to_owned()));
+        }
+        refused
+    }
+}
+
+pub fn what(kind: &ImportKind) -> &'static str {
+    match kind {
+        ImportKind::Stream { .. } => "stream",
+        ImportKind::Service { .. } => "service",
+    }
+}
+
+/// The token that names the importer must be a wildcard of the export.
+fn check_token(export: &Export) -> Result<(), &'static str> {
+    let Some(place) = export.account_token_position.checked_sub(1) else {
+        return Ok(());
+    };
+    match tokens(export.subject.as_bytes()).nth(place) {
+        Some(b"*") => Ok(()),
+        _ => Err("invalid subject"),
+    }
+}
+
+/// Merges an export with an earlier one of the same subject.
+fn merge(export: &mut Export, again: Export) {
+    if again.accounts.is_some() || again.account_token_position > 0 {
+        export.account_token_position = again.account_token_position;
+    }
+    if let Some(more) = again.accounts {
+        let accounts = export.accounts.get_or_insert_default();
+        let new = more.into_iter().filter(|id| !accounts.contains(id));
+        let new: Vec<AccountId> = new.collect();
+        accounts.extend(new);
+    }
+    export.allow_trace |= again.allow_trace;
+    if let (
+        ExportKind::Service {
+            responses,
+            response_threshold,
+            latency,
+        },
+        ExportKind::Service {
+            responses: new_responses,
+            response_threshold: new_threshold,
+            latency: new_latency,
+        },
+    ) = (&mut export.kind, again.kind)
+    {
+        if new_responses != ResponseKind::Singleton {
+            *responses = new_responses;
+        }
+        *response_threshold = new_threshold;
+        if new_latency.is_some() {
+            *latency = new_latency;
+        }
+    }
+}
+
+/// Latency can be measured if a service sends one response. The measurements must not be requests
+/// to the service itself.
+fn check_latency(
+    export: &Export,
+    exported: &Exported,
+    has_system_account: bool,
+    effort: &mut Effort,
+) -> Result<(), &'static str> {
+    let ExportKind::Service {
+        responses,
+        latency: Some(latency),
+        ..
+    } = &export.kind
+    else {
+        return Ok(());
+    };
+    if !has_system_account {
+        return Err("system account not setup");
+    }
+    if !subjects::is_literal(&latency.subject) {
+        return Err("invalid publish subject");
+    }
+    match exported.covering(&latency.subject, effort) {
+        Ok([]) => {}
+        Ok(_) => return Err("invalid publish subject"),
+        Err(Exhausted) => return Err(TOO_MANY),
+    }
+    if *responses != ResponseKind::Singleton {
+        return Err("bad service response type");
+    }
+    Ok(())
+}
+
+/// Whether the export allows this account to import this subject.
+fn allows(export: &Export, subject: &str, importer: AccountId, importer_name: &str) -> bool {
+    let is_listed = export
+        .accounts
+        .as_ref()
+        .is_none_or(|accounts| accounts.contains(&importer));
+    let is_named = export
+        .account_token_position
+        .checked_sub(1)
+        .is_none_or(|place| {
+            tokens(subject.as_bytes()).nth(place) == Some(importer_name.as_bytes())
+        });
+    is_listed && is_named
+}
+
+/// The subject in the importing account, as the options have it, and as a pattern.
+fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
+    let remote = wanted.subject;
+    let local = match (wanted.prefix, wanted.kind) {
+        (Some(prefix), _) if !subjects::is_literal(prefix.strip_suffix('.').unwrap_or(prefix)) => {
+            return Err("stream import prefix can not contain wildcard tokens".to_owned());
+        }
+        (Some(prefix), _) if prefix.ends_with('.') => format!("{prefix}{remote}"),
+        (Some(prefix), _) => format!("{prefix}.{remote}"),
+        (None, ImportKind::Stream { to } | ImportKind::Service { to, .. }) => {
+            to.clone().unwrap_or_else(|| remote.to_owned())
+        }
+    };
+    if local == remote {
+        return Ok((None, local));
+    }
+    if !subjects::is_pattern(&local) {
+        return Err("invalid subject".to_owned());
+    }
+    if subjects::is_literal(remote) {
+        // A stream's subject must not lose its wildcards. All requests to a service may go to one
+        // subject.
+        return match wanted.kind {
+            ImportKind::Stream { .. } if !subjects::is_literal(&local) => {
+                Err("invalid subject".to_owned())
+            }
+            _ => Ok((Some(local.clone()), local)),
+        };
+    }
+    let failed = |reason: &dyn std::fmt::Display| {
+        let what = what(wanted.kind);
+        let (remote, local) = (shown(remote), shown(&local));
+        format!(
+            "failed to create mapping transform for {what} import subject from {remote} to {local}: {reason}"
+        )
+    };
+    let transform = Transform::compile_strict(remote, &numbered(&local));
+    let transform = transform.map_err(|error| failed(&error))?;
+    if transform.reverse().is_none() {
+        return Err(failed(&"it cannot be turned round"));
+    }
+    let pattern = unnumbered(&local);
+    Ok((Some(local), pattern))
+}
+
+const TOO_MANY: &str = "there are too many exports with wildcards to compare";
+/// Bounds the time for all imports and latency settings to some seconds. Real configurations stay
+/// far below.
+const EFFORT: usize = 5_000_000;
+/// The same for the token of one account, which changes while the server runs.
+const EFFORT_OF_ACCOUNT: usize = 500_000;

@@ -1,0 +1,501 @@
+//! Turns the values of a configuration file into options, by the table.
+//!
+//! *Control path.* Pure: files and the environment come in through [`Surroundings`].
+//!
+//! - Flags win over the file, and the file wins over the defaults.
+//! - All mistakes of a file are reported at once, in the order of the file. Imports and exports are
+//!   compared only if everything else is right.
+//! - No key is ignored silently. An unknown key is a fault, with the nearest known key. A key that
+//!   Trunkline does not support yet is refused by name. Only keys that variables refer to need not
+//!   be options, as in nats-server.
+//! - A setting that nats-server starts with, and that has no effect here, gets a note: a warning
+//!   with which the file is still valid. An empty list that would allow everything is a fault.
+//! - Each type of block (users, accounts, …) has a reader in a file of its own. `Reader::parts`
+//!   gives it the known parts whose values have the right type. `gathered` keeps the results until
+//!   all blocks are read.
+
+mod accounts;
+mod addresses;
+mod blocks;
+mod callout;
+mod cluster;
+mod crossings;
+mod exports;
+mod gathered;
+mod imports;
+mod jetstream;
+mod labels;
+mod mappings;
+mod operators;
+mod permissions;
+mod proxies;
+mod tls;
+mod unused;
+mod users;
+mod values;
+mod websocket;
+
+use super::finish::Contradiction;
+use super::flags::Flags;
+use super::language::{
+    Document, Fault, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
+    digest, parse,
+};
+use super::source::ConfigFile;
+use super::table::{Draft, OptionKind, Options, Row, Shape, Sort, find_key, is_section, rows};
+use super::{subjects, system_names};
+use crate::base::go_text::go_quote;
+use crate::model::{self, Account};
+use gathered::Gathered;
+use std::fmt;
+use values::wrong_type;
+
+pub use values::shown;
+
+/// A configuration file, and the flags that win over it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileRequest {
+    /// As the operator wrote it.
+    pub path: String,
+    /// Only check whether the file is valid.
+    pub check_only: bool,
+    pub(super) flags: Flags,
+}
+
+/// The options of a configuration file.
+#[derive(Debug)]
+pub struct Configured {
+    pub options: Options,
+    /// Mistakes that nats-server reports and accepts, unless it only checks the file.
+    pub warnings: Vec<Fault>,
+}
+
+impl FileRequest {
+    /// A file without flags.
+    pub fn of(path: &str) -> FileRequest {
+        FileRequest {
+            path: path.to_owned(),
+            check_only: false,
+            flags: Flags::default(),
+        }
+    }
+
+    /// Reads the file at the start of a server.
+    ///
+    /// # Errors
+    /// All mistakes in the file, warnings first. If the file is only checked, warnings are errors
+    /// too.
+    pub fn configure(&self, surroundings: &dyn Surroundings) -> Result<Configured, Vec<Fault>> {
+        self.configure_again(surroundings, &model::predefined())
+    }
+
+    /// Reads the file for a server that has the accounts `known`. A known name keeps its number. An
+    /// account that is not in the file any more stays, without any contents.
+    ///
+    /// # Errors
+    /// As [`FileRequest::configure`].
+    pub fn configure_again(
+        &self,
+        surroundings: &dyn Surroundings,
+        known: &[Account],
+    ) -> Result<Configured, Vec<Fault>> {
+        let document = parse(&self.path, surroundings).map_err(|fault| vec![fault])?;
+        let mut reader = Reader::new(&document, known, surroundings);
+        if document.root.is_empty() {
+            let text = format!("{}: config has no values or is empty", self.path);
+            reader.warnings.push(Fault::general(text));
+        }
+        reader.section("", &document.root);
+        reader.settle();
+        self.flags.apply(&mut reader.draft);
+        reader.note_missing_jetstream();
+        let finished = std::mem::take(&mut reader.draft).finish();
+        if reader.faults.is_empty()
+            && let Err(contradiction) = &finished
+        {
+            reader.contradict(contradiction);
+        }
+        let Reader {
+            mut faults,
+            mut warnings,
+            notes,
+            ..
+        } = reader;
+        match finished {
+            Ok(mut options) if faults.is_empty() && (warnings.is_empty() || !self.check_only) => {
+                options.config_file = Some(ConfigFile {
+                    path: self.path.clone(),
+                    digest: digest(&document.root),
+                    notes: notes.iter().map(Fault::headline).collect(),
+                });
+                Ok(Configured { options, warnings })
+            }
+            _ => {
+                warnings.append(&mut faults);
+                Err(warnings)
+            }
+        }
+    }
+}
+
+/// Reads the values of one document.
+#[derive(Debug)]
+pub struct Reader<'a> {
+    document: &'a Document,
+    machine: Machine<'a>,
+    draft: Draft,
+    gathered: Gathered,
+    /// The rows that have a value, each with the position of its key.
+    seen: Vec<(&'static Row, Position)>,
+    faults: Vec<Fault>,
+    warnings: Vec<Fault>,
+    /// Settings without effect.
+    notes: Vec<Fault>,
+}
+
+/// The files of this machine.
+struct Machine<'a>(&'a dyn Surroundings);
+
+impl fmt::Debug for Machine<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Machine")
+    }
+}
+
+impl Machine<'_> {
+    /// The number of a user or group, by name or as text.
+    fn number(&self, text: &str, file: &str) -> Option<u32> {
+        let listed = self.0.read(file).unwrap_or_default();
+        system_names::number(text, &listed)
+    }
+
+    fn text(&self, path: &str) -> Result<String, String> {
+        let bytes = as_utf8(self.0.read(path)?).map_err(|why| format!("{path}: {why}"))?;
+        String::from_utf8(bytes).map_err(|_| format!("{path} is no text"))
+    }
+}
+
+/// A block, or a part of one, in the file. Its value has the type that its row asks for.
+pub struct Field<'a> {
+    row: &'static Row,
+    /// As the operator wrote it.
+    key: &'a str,
+    entry: &'a MapEntry,
+}
+
+impl<'a> Field<'a> {
+    /// The first key of the row, without its section.
+    fn name(&self) -> &'static str {
+        let name = self.row.name();
+        name.rsplit_once('.').map_or(name, |(_, name)| name)
+    }
+
+    fn position(&self) -> Position {
+        self.entry.position
+    }
+
+    fn value(&self) -> &'a Value {
+        &self.entry.value
+    }
+
+    /// The text of a field that takes a text.
+    fn text(&self) -> &'a str {
+        match self.value() {
+            Value::Text(text) => text,
+            _ => self.misshapen(),
+        }
+    }
+
+    /// The value of a field that takes true or false.
+    fn switch(&self) -> bool {
+        match self.value() {
+            Value::Boolean(on) => *on,
+            _ => self.misshapen(),
+        }
+    }
+
+    /// The map of a field that takes a map.
+    fn map(&self) -> &'a Map {
+        match self.value() {
+            Value::Map(map) => map,
+            _ => self.misshapen(),
+        }
+    }
+
+    /// The list of a field that takes a list.
+    fn list(&self) -> &'a List {
+        match self.value() {
+            Value::List(list) => list,
+            _ => self.misshapen(),
+        }
+    }
+
+    /// For readers: the row has no reader, or takes values that the reader does not expect. A test
+    /// gives every row a value of every type.
+    fn misshapen(&self) -> ! {
+        unreachable!("{} is not what its row says", self.row.name())
+    }
+}
+
+impl fmt::Debug for Field<'_> {
+    /// Without the value, which may be a password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.row.name())
+    }
+}
+
+/// A value with its position.
+#[derive(Debug)]
+struct Placed<T> {
+    position: Position,
+    value: T,
+}
+
+impl<'a> Reader<'a> {
+    fn new(
+        document: &'a Document,
+        known: &[Account],
+        surroundings: &'a dyn Surroundings,
+    ) -> Reader<'a> {
+        Reader {
+            document,
+            machine: Machine(surroundings),
+            draft: Draft::default(),
+            gathered: Gathered::new(known),
+            seen: Vec::new(),
+            faults: Vec::new(),
+            warnings: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    /// Reads all keys of a map of options. `section` is empty for the whole file.
+    fn section(&mut self, section: &str, map: &'a Map) {
+        for (key, entry) in map.in_order() {
+            let path = path(section, key);
+            if is_section(&path) {
+                match &entry.value {
+                    Value::Map(map) => self.section(&path, map),
+                    other => self.fault(entry.position, wrong_type(key, "a map", other)),
+                }
+            } else if let Some(row) = find_key(&path) {
+                if let OptionKind::Block(shape) = &row.kind {
+                    if let Some(field) = self.shaped(row, shape, key, entry) {
+                        self.seen.push((row, entry.position));
+                        blocks::read(self, &field);
+                    }
+                    continue;
+                }
+                self.refuse_empty_secret(row, key, entry);
+                match self.value(row, key, entry) {
+                    Ok(()) => self.seen.push((row, entry.position)),
+                    Err(reason) => self.fault(entry.position, reason),
+                }
+            } else {
+                self.unknown(section, &path, key, entry);
+            }
+        }
+    }
+
+    /// The parts of a block in the order of the file. Unknown parts, and parts with a value of the
+    /// wrong type, are faults and left out.
+    fn parts(&mut self, section: &str, map: &'a Map) -> Vec<Field<'a>> {
+        let mut parts = Vec::new();
+        for (key, entry) in map.in_order() {
+            let path = path(section, key);
+            match find_key(&path) {
+                None => self.unknown(section, &path, key, entry),
+                Some(row) => match &row.kind {
+                    OptionKind::Part(_) if self.refuse_empty_secret(row, key, entry) => {}
+                    OptionKind::Part(shape) => parts.extend(self.shaped(row, shape, key, entry)),
+                    _ => {
+                        if let Err(reason) = self.value(row, key, entry) {
+                            self.fault(entry.position, reason);
+                        }
+                    }
+                },
+            }
+        }
+        parts
+    }
+
+    /// Refuses an empty password or token unless the file says `""`. An empty secret would let
+    /// every client in. Returns whether it has refused the value.
+    fn refuse_empty_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
+        let name = row.name();
+        let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
+        let is_empty = matches!(&entry.value, Value::Text(text) if text.is_empty());
+        let unwritten = self.document.unwritten(entry.position);
+        let reason = match unwritten.filter(|_| is_secret && is_empty) {
+            None => return false,
+            Some(Unwritten::Variable(name)) => {
+                format!("{key}: the variable {} is empty", shown(name))
+            }
+            Some(Unwritten::Value) => format!("{key}: there is no value behind it"),
+        };
+        self.fault(entry.position, reason);
+        true
+    }
+
+    /// The maps of a list. Other elements are faults; `what` names the expected element.
+    fn maps(&mut self, list: &'a List, what: &str) -> Vec<Placed<&'a Map>> {
+        let mut maps = Vec::with_capacity(list.elements.len());
+        for (position, element) in &list.elements {
+            match element {
+                Value::Map(map) => maps.push(Placed {
+                    position: *position,
+                    value: &**map,
+                }),
+                other => {
+                    let reason = format!("{what} must be a map, not {}", other.kind());
+                    self.fault(*position, reason);
+                }
+            }
+        }
+        maps
+    }
+
+    /// The texts of a field that takes one text or a list of texts. Other elements are faults.
+    fn texts(&mut self, field: &Field<'a>) -> Vec<Placed<&'a str>> {
+        let list = match field.value() {
+            Value::Text(text) => {
+                return vec![Placed {
+                    position: field.position(),
+                    value: text,
+                }];
+            }
+            _ => field.list(),
+        };
+        let mut texts = Vec::with_capacity(list.elements.len());
+        for (position, element) in &list.elements {
+            match element {
+                Value::Text(text) => texts.push(Placed {
+                    position: *position,
+                    value: &**text,
+                }),
+                other => {
+                    let what = format!("an entry of {}", field.key);
+                    self.fault(*position, wrong_type(&what, "a text", other));
+                }
+            }
+        }
+        texts
+    }
+
+    /// The field, if its value has the right type. Otherwise a fault.
+    fn shaped(
+        &mut self,
+        row: &'static Row,
+        shape: &Shape,
+        key: &'a str,
+        entry: &'a MapEntry,
+    ) -> Option<Field<'a>> {
+        if sort(&entry.value).is_some_and(|sort| shape.sorts.contains(&sort)) {
+            return Some(Field { row, key, entry });
+        }
+        self.fault(entry.position, wrong_type(key, shape.shown, &entry.value));
+        None
+    }
+
+    fn unknown(&mut self, section: &str, path: &str, key: &str, entry: &MapEntry) {
+        // The nearest key is not searched for faults that are not reported.
+        if !entry.is_referred_to() && self.faults.len() <= FAULTS_MAX {
+            self.fault(entry.position, unknown_field(key, path, section));
+        }
+    }
+
+    fn contradict(&mut self, contradiction: &Contradiction) {
+        let part = self
+            .seen
+            .iter()
+            .rev()
+            .find(|(row, _)| contradiction.keys.contains(&row.name()));
+        match part {
+            Some((_, position)) => self.fault(*position, contradiction.text.clone()),
+            None => self
+                .faults
+                .push(Fault::general(contradiction.text.as_str())),
+        }
+    }
+
+    fn fault(&mut self, position: Position, reason: impl Into<String>) {
+        push(&mut self.faults, self.document, position, reason.into());
+    }
+
+    fn warn(&mut self, position: Position, reason: impl Into<String>) {
+        push(&mut self.warnings, self.document, position, reason.into());
+    }
+
+    fn note(&mut self, position: Position, text: impl Into<String>) {
+        push(&mut self.notes, self.document, position, text.into());
+    }
+
+    fn note_no_effect(&mut self, position: Position, key: &str, why: &str) {
+        self.note(position, format!("{key} has no effect: {why}"));
+    }
+}
+
+/// Adds a fault. After the last one that is reported, it only adds that there are more.
+fn push(faults: &mut Vec<Fault>, document: &Document, position: Position, reason: String) {
+    if faults.len() < FAULTS_MAX {
+        faults.push(document.fault(position, reason));
+    } else if faults.len() == FAULTS_MAX {
+        faults.push(Fault::general("and more"));
+    }
+}
+
+/// The key as rows have it: in lower case, with its section. A dot in the key itself names no
+/// section, so such a key has no row.
+fn path(section: &str, key: &str) -> String {
+    let key = key.to_lowercase().replace('.', " ");
+    match section {
+        "" => key,
+        section => format!("{section}.{key}"),
+    }
+}
+
+/// `None` for a date, which no option takes.
+fn sort(value: &Value) -> Option<Sort> {
+    Some(match value {
+        Value::Text(_) => Sort::Text,
+        Value::Boolean(_) => Sort::Boolean,
+        Value::Integer(_) => Sort::Integer,
+        Value::Float(_) => Sort::Float,
+        Value::Date(_) => return None,
+        Value::List(_) => Sort::List,
+        Value::Map(_) => Sort::Map,
+    })
+}
+
+fn unknown_field(key: &str, path: &str, section: &str) -> String {
+    let mut text = format!("unknown field {}", shown(key));
+    // Unsupported keys are suggested too. Then they are refused by their right names.
+    let in_section = |known: &&'static str| match known.rsplit_once('.') {
+        Some((of, _)) => of == section,
+        None => section.is_empty(),
+    };
+    let sections = rows()
+        .flat_map(|row| row.keys)
+        .filter_map(|key| Some(key.rsplit_once('.')?.0))
+        .filter(|section| is_section(section));
+    let nearest = rows()
+        .flat_map(|row| row.keys.iter().copied())
+        .chain(sections)
+        .filter(in_section)
+        .filter(|known| known.len().abs_diff(path.len()) <= known.len() / 3)
+        .map(|known| (strsim::damerau_levenshtein(path, known), known))
+        .filter(|(distance, known)| *distance <= known.len() / 3)
+        .min();
+    if let Some((_, known)) = nearest {
+        let known = known.rsplit_once('.').map_or(known, |(_, key)| key);
+        text.push_str(&format!("; did you mean {}?", go_quote(known)));
+    }
+    text
+}
+
+const FAULTS_MAX: usize = 20;
+/// Keys whose values must not come from an empty variable.
+const SECRETS: &[&str] = &["password", "token"];
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,263 @@
+//! How the server runs JetStream.
+//!
+//! *Control path.* Pure. `config::file` reads the block; `docs/jetstream.md` says what each option
+//! costs.
+
+use super::duration::GoDuration;
+use crate::model::{Destination, Mapping};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The server's own settings of JetStream. Accounts have [`crate::model::JetstreamLimits`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Jetstream {
+    /// `None` is a directory for temporary files.
+    pub store_dir: Option<PathBuf>,
+    /// Bytes for the memory streams of all accounts. `None` is a share of the machine's memory.
+    pub max_memory_store: Option<u64>,
+    /// Bytes for the file streams of all accounts. `None` is a share of the free space.
+    pub max_file_store: Option<u64>,
+    /// Bytes for messages of file streams in memory. `None` is a share of the machine's memory.
+    pub max_cache: Option<u64>,
+    /// Bytes for the indexes of all streams. `None` is a share of the machine's memory.
+    pub max_index: Option<u64>,
+    /// The same for streams and consumers themselves.
+    pub max_asset_memory: Option<u64>,
+    /// Those shares, as the server has found them at its start.
+    pub found: FoundStores,
+    /// Empty: none.
+    pub domain: String,
+    pub sync_interval: SyncInterval,
+    /// Whether requests with unknown fields are refused.
+    pub strict: bool,
+    /// Limits of each stream and consumer. Zero means none.
+    pub max_ack_pending: i64,
+    pub max_request_batch: i64,
+    pub duplicate_window: Duration,
+    /// Consumers of a stream, if neither the stream nor its account has a limit. -1 means none.
+    pub default_max_consumers: i64,
+    pub batch: BatchLimits,
+}
+
+/// The limits of atomic and of fast batches. Zero means the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BatchLimits {
+    /// Open batches of each of the two kinds.
+    pub max_inflight_per_stream: u64,
+    pub max_inflight_total: u64,
+    /// Messages of an atomic batch.
+    pub max_msgs: u64,
+    /// How long a batch waits for its next message.
+    pub timeout: Duration,
+}
+
+/// Bytes that the machine has for streams. Before the server has looked, there is no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FoundStores {
+    pub memory: u64,
+    pub files: u64,
+    pub cache: u64,
+    pub index: u64,
+    pub assets: u64,
+}
+
+impl Default for FoundStores {
+    fn default() -> FoundStores {
+        FoundStores {
+            memory: u64::MAX,
+            files: u64::MAX,
+            cache: u64::MAX,
+            index: u64::MAX,
+            assets: u64::MAX,
+        }
+    }
+}
+
+/// When written data goes to stable storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncInterval {
+    /// Before it is acknowledged.
+    Always,
+    /// This long after it was written, at the latest.
+    Every(Duration),
+}
+
+impl Jetstream {
+    /// The directory in which the server keeps its streams.
+    pub fn directory(&self) -> &Path {
+        let temporary = Path::new(TEMPORARY_DIRECTORY);
+        self.store_dir.as_deref().unwrap_or(temporary)
+    }
+}
+
+impl Jetstream {
+    /// Where the files are, as nats-server's log and pages show it.
+    pub fn shown_directory(&self) -> String {
+        self.directory().join("jetstream").display().to_string()
+    }
+
+    /// Bytes for the memory streams of all accounts.
+    pub fn memory_store(&self) -> u64 {
+        self.max_memory_store.unwrap_or(self.found.memory)
+    }
+
+    /// Bytes for the file streams of all accounts.
+    pub fn file_store(&self) -> u64 {
+        self.max_file_store.unwrap_or(self.found.files)
+    }
+
+    /// Bytes for messages of file streams in memory, of all accounts.
+    pub fn cache(&self) -> u64 {
+        self.max_cache.unwrap_or(self.found.cache)
+    }
+
+    /// Bytes for the indexes of the streams of all accounts.
+    pub fn index(&self) -> u64 {
+        self.max_index.unwrap_or(self.found.index)
+    }
+
+    /// Bytes for the streams and consumers of all accounts, without messages and indexes.
+    pub fn asset_memory(&self) -> u64 {
+        self.max_asset_memory.unwrap_or(self.found.assets)
+    }
+
+    /// What the log says about JetStream at the start.
+    pub fn announcement(&self) -> Vec<String> {
+        let mut lines = vec![
+            "Starting JetStream".to_owned(),
+            format!("  Strict:          {}", self.strict),
+            format!("  Max Memory:      {}", friendly_bytes(self.memory_store())),
+            format!("  Max Storage:     {}", friendly_bytes(self.file_store())),
+            format!("  Max Cache:       {}", friendly_bytes(self.cache())),
+            format!("  Max Index:       {}", friendly_bytes(self.index())),
+            format!("  Max Assets:      {}", friendly_bytes(self.asset_memory())),
+            format!("  Store Directory: {:?}", self.shown_directory()),
+        ];
+        if !self.domain.is_empty() {
+            lines.push(format!("  Domain:          {}", self.domain));
+        }
+        lines.push(match self.sync_interval {
+            SyncInterval::Always => "  Synced:          before each acknowledgement".to_owned(),
+            SyncInterval::Every(span) => format!("  Synced:          every {}", GoDuration(span)),
+        });
+        lines
+    }
+
+    /// Mappings for `$JS.<domain>.API`, by which clients reach the JetStream of a domain.
+    pub fn mappings_of_domain(&self) -> impl Iterator<Item = Mapping> + '_ {
+        let subjects = API_SUBJECTS.iter().filter(|_| !self.domain.is_empty());
+        subjects.map(|(beginning, subject)| Mapping {
+            source: format!("$JS.{}.API.{subject}", self.domain),
+            destinations: vec![Destination {
+                subject: format!("{beginning}{subject}"),
+                weight: 100,
+                cluster: None,
+            }],
+        })
+    }
+}
+
+/// The subjects behind `$JS.<domain>.API.`, and what stands before them without a domain.
+const API_SUBJECTS: &[(&str, &str)] = &[
+    ("$JS.API.", "INFO"),
+    ("$JS.API.", "STREAM.>"),
+    ("$JS.API.", "CONSUMER.>"),
+    ("$JS.API.", "DIRECT.>"),
+    ("$JS.API.", "META.>"),
+    ("$JS.API.", "SERVER.>"),
+    ("$JS.API.", "ACCOUNT.>"),
+    ("", "$KV.>"),
+    ("", "$OBJ.>"),
+];
+
+/// A size as nats-server's log shows it.
+pub(in crate::config) fn friendly_bytes(bytes: u64) -> String {
+    let (mut unit, mut power) = (1_u64, 0_usize);
+    while bytes / unit >= 1024 {
+        (unit, power) = (unit * 1024, power + 1);
+    }
+    let Some(letter) = power
+        .checked_sub(1)
+        .and_then(|place| "KMGTPE".chars().nth(place))
+    else {
+        return format!("{bytes} B");
+    };
+    #[allow(clippy::cast_precision_loss, reason = "two digits are shown")]
+    let size = bytes as f64 / unit as f64;
+    format!("{size:.2} {letter}B")
+}
+
+impl Default for Jetstream {
+    fn default() -> Jetstream {
+        Jetstream {
+            store_dir: None,
+            max_memory_store: None,
+            max_file_store: None,
+            max_cache: None,
+            max_index: None,
+            max_asset_memory: None,
+            found: FoundStores::default(),
+            domain: String::new(),
+            sync_interval: SyncInterval::Always,
+            strict: true,
+            max_ack_pending: 0,
+            max_request_batch: 0,
+            duplicate_window: Duration::ZERO,
+            default_max_consumers: DEFAULT_MAX_CONSUMERS,
+            batch: BatchLimits::default(),
+        }
+    }
+}
+
+/// nats-server's, without a configured one.
+pub(super) const DEFAULT_MAX_CONSUMERS: i64 = 1000;
+
+/// The same after each start, so that a restart finds the streams. nats-server uses `/tmp/nats`.
+const TEMPORARY_DIRECTORY: &str = "/tmp/trunkline";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_shown_like_nats_servers() {
+        for (bytes, shown) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1024, "1.00 KB"),
+            (1_610_612_736, "1.50 GB"),
+            (u64::MAX, "16.00 EB"),
+        ] {
+            assert_eq!(friendly_bytes(bytes), shown);
+        }
+    }
+
+    #[test]
+    fn the_log_tells_limits_directory_and_domain() {
+        let jetstream = Jetstream {
+            max_file_store: Some(1024),
+            found: FoundStores {
+                memory: 2048,
+                files: 4096,
+                cache: 512,
+                index: 256,
+                assets: 128,
+            },
+            domain: "hub".to_owned(),
+            ..Jetstream::default()
+        };
+        let lines = jetstream.announcement().join("\n");
+        for part in [
+            "2.00 KB",
+            "1.00 KB",
+            "512 B",
+            "256 B",
+            "128 B",
+            "\"/tmp/trunkline/jetstream\"",
+            "hub",
+            "before each",
+        ] {
+            assert!(lines.contains(part), "{lines}");
+        }
+    }
+}

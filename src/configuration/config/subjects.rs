@@ -1,0 +1,27 @@
+//! Checks whether a text is a subject or a pattern.
+//!
+//! *Control path.* Pure. `subject` does not check for white space, because clients cannot send any
+//! in a subject.
+
+use crate::subject::{Pattern, has_white_space};
+
+/// nats-server's `IsValidSubject`: no token is empty or has white space, and `>` is only at the
+/// end.
+pub fn is_pattern(text: &str) -> bool {
+    pattern(text).is_some()
+}
+
+/// nats-server's `IsValidPublishSubject`: a pattern without wildcards.
+pub fn is_literal(text: &str) -> bool {
+    pattern(text).is_some_and(Pattern::is_literal)
+}
+
+fn pattern(text: &str) -> Option<Pattern<'_>> {
+    if text.len() > SUBJECT_BYTES_MAX || has_white_space(text.as_bytes()) {
+        return None;
+    }
+    Pattern::new(text.as_bytes())
+}
+
+/// A longer subject does not fit a line of the protocol.
+const SUBJECT_BYTES_MAX: usize = 65_535;

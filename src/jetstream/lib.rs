@@ -1,0 +1,43 @@
+//! JetStream: streams, their consumers and their store, sans-IO.
+//!
+//! | folder | what is in it |
+//! |---|---|
+//! | `home` | all streams of an account, on one shard |
+//! | `registrar` | the names and subjects of an account's streams |
+//! | `stream` | one stream: publishes, and requests about its messages |
+//! | `consumer` | one consumer: deliveries, acks, and what comes next |
+//! | `store` | the log of a stream |
+//! | `account_directory` | the name of an account's directory |
+//! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
+//! | `capacity` | what all accounts together may store |
+//! | `answers` | what waits until the log is durable |
+//! | `buffers` | when a stream gives memory back |
+//! | `schedule` | when scheduled messages are due |
+//! | `advisory` | what the server tells of streams and consumers |
+//! | `api` | requests and answers, as types |
+//! | `config` | configurations of streams: defaults, checks, updates |
+//! | `json` | JSON by Go's rules |
+//! | `errors` | codes and texts |
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+pub mod account_directory;
+pub mod advisory;
+pub mod answers;
+pub mod api;
+mod buffers;
+pub mod capacity;
+pub mod config;
+pub mod consumer;
+pub mod errors;
+pub mod home;
+pub mod json;
+mod patterns;
+pub mod registrar;
+pub mod schedule;
+pub mod store;
+pub mod stream;
+
+#[cfg(test)]
+mod tests;

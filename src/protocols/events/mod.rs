@@ -1,0 +1,92 @@
+//! The parts that the JSON of all events has in common: which server, which client, and when.
+//! *Control path.*
+//!
+//! An event is a message that the server publishes about itself. The room that publishes it has its
+//! JSON: `tracing`, `services`, `session`, `system`. Field names, order and omissions are those of
+//! nats-server (`events.go`).
+
+pub mod client_info;
+pub mod trace;
+
+use crate::protocol::info::ServerInfo;
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::config::Labels;
+
+/// The server that sends an event.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct EventServer<'a> {
+    pub name: &'a str,
+    pub host: &'a str,
+    pub id: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub domain: &'a str,
+    #[serde(rename = "ver")]
+    pub version: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    pub tags: &'a [String],
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub metadata: &'a BTreeMap<String, String>,
+    pub jetstream: bool,
+    /// 1 with JetStream. The other flags of nats-server are for clusters.
+    pub flags: u64,
+    /// Counts the events of the server.
+    #[serde(rename = "seq")]
+    pub sequence: u64,
+    /// RFC 3339.
+    pub time: &'a str,
+}
+
+impl<'a> EventServer<'a> {
+    /// The server that sends `info` to its clients. `time` is RFC 3339.
+    pub fn new(info: &'a ServerInfo, sequence: u64, time: &'a str) -> EventServer<'a> {
+        let labels: &Labels = &info.labels;
+        EventServer {
+            name: &info.server_name,
+            host: &info.host,
+            id: &info.server_id,
+            cluster: &info.topology.cluster,
+            domain: &info.domain,
+            version: &info.version,
+            tags: labels.tags(),
+            metadata: &labels.metadata,
+            jetstream: info.jetstream,
+            flags: u64::from(info.jetstream),
+            sequence,
+            time,
+        }
+    }
+}
+
+/// The first fields of an event.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Heading<'a> {
+    /// Such as `io.nats.server.advisory.v1.client_connect`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    /// A new one for each event.
+    pub id: &'a str,
+    /// RFC 3339.
+    pub timestamp: &'a str,
+}
+
+/// Followed by a [`server_hash`], the subject on which a server gets the other half of the latency
+/// of a service.
+pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
+
+/// Stands for the name of a server in subjects (nats-server `getHash`).
+pub fn server_hash(name: &str) -> String {
+    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
+    Sha256::digest(name).iter().take(8).map(digit).collect()
+}
+
+/// A time since the Unix epoch, as the JSON of events has it.
+pub fn rfc3339(since_epoch: Duration) -> String {
+    let nanos = i128::try_from(since_epoch.as_nanos()).unwrap_or(i128::MAX);
+    jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
+}

@@ -1,0 +1,623 @@
+//! Parses bytes into operations. *Hot path.*
+//!
+//! The parser has no state. It gets the bytes from the start of an operation, and returns the
+//! operation, an error, or how many bytes it needs. The session keeps the bytes of an unfinished
+//! operation.
+//!
+//! `PUB` and `HPUB` in the usual form have a fast path, [`next_publish`]. For all other operations,
+//! [`parse`] splits the line at blanks and tabs, as nats-server does (`parser.go`).
+//!
+//! Invariants
+//! - An error is final: no further bytes make the operation valid. An unknown verb or a line that
+//!   is too long is an error before the line is complete.
+//! - No input makes the parser panic.
+//! - The bytes of an unfinished operation that the session must keep ([`essential`]) are limited.
+
+use super::message::{LooseMessage, Message, Run, narrow};
+use super::op::Op;
+use trunkline_configuration::base::bytes::same;
+use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+
+/// What a client may send.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The most bytes of arguments on a control line (`max_control_line`).
+    pub control_line: usize,
+    /// The most bytes of headers and payload together (`max_payload`).
+    pub payload: usize,
+    /// Whether the client may send `HPUB`.
+    pub headers: bool,
+}
+
+/// The result of parsing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step<'a> {
+    /// An operation, and its length in bytes.
+    Op(Op<'a>, usize),
+    /// The operation is unfinished. The parser needs at least this many bytes from its start.
+    More(usize),
+}
+
+/// What is wrong with the bytes of a client. Each of these errors closes the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ParseError {
+    /// The bytes do not begin with a verb.
+    UnknownOperation,
+    /// There is no CRLF after the payload. `at` is the offset of the first wrong byte in the
+    /// operation. `is_half` means that the carriage return is there, and the line feed is not.
+    MissingLineEnd { at: usize, is_half: bool },
+    /// More bytes of arguments than [`Limits::control_line`].
+    ControlLineTooLong,
+    /// The number of arguments is wrong, or a length is not a number. The text is nats-server's,
+    /// for the log. The client gets no `-ERR`, as in nats-server.
+    BadArguments(&'static str),
+    /// Headers and payload have more bytes than [`Limits::payload`].
+    PayloadTooLarge { size: usize, max: usize },
+    /// `HPUB` from a client that may not send it.
+    HeadersNotSupported,
+}
+
+type Parsed<'a> = Result<Step<'a>, ParseError>;
+
+/// Parses the operation at the start of `bytes`, which must not be empty.
+#[inline]
+pub fn parse<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
+    match next_publish(bytes, limits, &mut LineMemo::default()) {
+        Some((message, len)) => Ok(Step::Op(Op::Publish(message), len)),
+        None => parse_other(bytes, limits),
+    }
+}
+
+/// The message at the start of `bytes`, and its length in bytes. `None` if the operation is not a
+/// complete and valid message in the usual form. Then the caller asks [`parse`].
+///
+/// The function and all that it calls are always inlined. Otherwise the message would be returned
+/// through memory: stored field by field, then loaded at once in wider pieces. Each such load waits
+/// until the stores have reached the cache.
+#[inline(always)]
+pub fn next_publish<'a>(
+    bytes: &'a [u8],
+    limits: &Limits,
+    memo: &mut LineMemo<'a>,
+) -> Option<(Message<'a>, usize)> {
+    if !memo.is_repeated_by(bytes) {
+        let line = match bytes.first_chunk::<4>()? {
+            b"PUB " => Line::find(bytes, 4, false)?,
+            b"HPUB" if limits.headers && bytes.get(4) == Some(&b' ') => Line::find(bytes, 5, true)?,
+            _ => return None,
+        };
+        let is_allowed = line.body - 2 - line.subject <= limits.control_line
+            && line.size <= limits.payload
+            && line.header_len <= line.size;
+        if !is_allowed {
+            return None;
+        }
+        *memo = LineMemo {
+            text: &bytes[..line.body],
+            line,
+        };
+    }
+    let line = memo.line;
+    let end = line.body + line.size;
+    if bytes.get(end..end + 2)? != b"\r\n" {
+        return None;
+    }
+    let message = Message {
+        subject: &bytes[line.subject..line.subject_end],
+        tail: &bytes[line.subject_end + 1..end + 2],
+        line_len: narrow(line.body - line.subject_end - 1),
+        reply_len: narrow(line.reply_len),
+        header_len: (line.header_len > 0).then_some(narrow(line.header_len)),
+    };
+    Some((message, end + 2))
+}
+
+/// Like [`next_publish`], but returns a run. With `more`, the run includes the following messages
+/// that have exactly the same control line. A message with a reply subject is always a run of its
+/// own, and so is one that is large enough to be shared instead of copied.
+#[inline(always)]
+pub fn next_run<'a>(
+    bytes: &'a [u8],
+    limits: &Limits,
+    memo: &mut LineMemo<'a>,
+    more: bool,
+) -> Option<(Run<'a>, usize)> {
+    let (first, len) = next_publish(bytes, limits, memo)?;
+    let mut count = 1;
+    let more = more && bytes.len() >= 2 * len;
+    if more && first.reply_len == 0 && first.tail.len() < SHARED_TAIL_BYTES {
+        count += repetitions(&bytes[len..], len, memo.text);
+    }
+    let end = count * len;
+    let tails = &bytes[memo.line.subject_end + 1..end];
+    Some((Run::new(first, count, tails, len), end))
+}
+
+/// Counts the messages at the start of `bytes` that have `len` bytes, the control line `line`, and
+/// a CRLF at the end. The length of the line selects the comparison once for all of them.
+#[inline(always)]
+pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
+    match line.len() {
+        ..=16 => repetitions_by::<8>(bytes, len, line),
+        17..=32 => repetitions_by::<16>(bytes, len, line),
+        33..=64 => repetitions_by::<32>(bytes, len, line),
+        _ => {
+            let is_repeated = |next: &&[u8]| next.starts_with(line) && next.ends_with(b"\r\n");
+            bytes.chunks_exact(len).take_while(is_repeated).count()
+        }
+    }
+}
+
+/// Compares the first `N` and the last `N` bytes of the line. Together they cover the whole line.
+///
+/// Never inlined: among many other variables, the loop would keep some of its own on the stack.
+#[inline(never)]
+fn repetitions_by<const N: usize>(bytes: &[u8], len: usize, line: &[u8]) -> usize {
+    let (Some(first), Some(last)) = (line.first_chunk::<N>(), line.last_chunk::<N>()) else {
+        return 0;
+    };
+    let last_at = line.len() - N;
+    let is_repeated = |next: &&[u8]| {
+        next.first_chunk() == Some(first)
+            && next[last_at..].first_chunk() == Some(last)
+            && next.ends_with(b"\r\n")
+    };
+    bytes.chunks_exact(len).take_while(is_repeated).count()
+}
+
+/// The subjects of the messages at the start of `bytes`, up to the first operation that
+/// [`next_publish`] does not parse.
+pub fn subjects<'a>(bytes: &'a [u8], limits: &Limits) -> impl Iterator<Item = &'a [u8]> {
+    let mut memo = LineMemo::default();
+    let mut left = bytes;
+    std::iter::from_fn(move || {
+        let (message, len) = next_publish(left, limits, &mut memo)?;
+        left = &left[len..];
+        Some(message.subject)
+    })
+}
+
+/// The parsed control line of the last message. Most publishers send the same line again, and a
+/// comparison of bytes is cheaper than parsing.
+///
+/// The line was checked against the limits of its time. When they change, the caller must start
+/// with a new memo.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LineMemo<'a> {
+    text: &'a [u8],
+    line: Line,
+}
+
+impl LineMemo<'_> {
+    #[inline(always)]
+    fn is_repeated_by(&self, bytes: &[u8]) -> bool {
+        let len = self.text.len();
+        len > 0 && bytes.get(..len).is_some_and(|start| same(start, self.text))
+    }
+}
+
+/// The control line of a message in the usual form. Positions are offsets in the operation.
+#[derive(Clone, Copy, Debug, Default)]
+struct Line {
+    subject: usize,
+    subject_end: usize,
+    reply_len: usize,
+    /// 0 for `PUB`.
+    header_len: usize,
+    size: usize,
+    body: usize,
+}
+
+impl Line {
+    /// `None` if the line is unfinished, invalid, or in another form.
+    #[inline(always)]
+    fn find(bytes: &[u8], subject: usize, with_headers: bool) -> Option<Line> {
+        let subject_end = blank_from(bytes, subject)?;
+        let mut reply_end = subject_end;
+        let mut header_len = 0;
+        let mut number = number_from(bytes, subject_end + 1);
+        if number.is_none() {
+            reply_end = blank_from(bytes, subject_end + 1)?;
+            number = number_from(bytes, reply_end + 1);
+        }
+        let (mut size, mut end) = number?;
+        if with_headers {
+            // `HPUB` with 0 bytes of headers is a `PUB` in an unusual form.
+            header_len = Some(size).filter(|len| *len > 0)?;
+            if bytes.get(end) != Some(&b' ') {
+                return None;
+            }
+            (size, end) = number_from(bytes, end + 1)?;
+        }
+        let is_usual = subject_end > subject
+            && bytes[subject_end] == b' '
+            && (reply_end == subject_end
+                || reply_end > subject_end + 1 && bytes[reply_end] == b' ')
+            && bytes.get(end..end + 2)? == b"\r\n";
+        let reply_len = reply_end.saturating_sub(subject_end + 1);
+        is_usual.then_some(Line {
+            subject,
+            subject_end,
+            reply_len,
+            header_len,
+            size,
+            body: end + 2,
+        })
+    }
+}
+
+/// Finds the end of an argument: the first byte from `start` on that is a blank or a control
+/// character. Looks at eight bytes at a time.
+#[inline(always)]
+fn blank_from(bytes: &[u8], start: usize) -> Option<usize> {
+    const ONES: u64 = u64::from_ne_bytes([1; 8]);
+    let mut at = start;
+    while let Some(eight) = bytes.get(at..).and_then(|left| left.first_chunk::<8>()) {
+        let eight = u64::from_le_bytes(*eight);
+        // Sets the high bit of each byte below b'!'. The subtraction may borrow from the next
+        // bytes, so only the first mark is reliable.
+        let found = eight.wrapping_sub(ONES * 0x21) & !eight & (ONES * 0x80);
+        if found != 0 {
+            return Some(at + found.trailing_zeros() as usize / 8);
+        }
+        at += 8;
+    }
+    let rest = bytes.get(at..)?;
+    rest.iter()
+        .position(|byte| *byte < b'!')
+        .map(|found| at + found)
+}
+
+/// The number at `start`, and its end. `None` if the argument is not a number of one to nine
+/// digits.
+#[inline(always)]
+fn number_from(bytes: &[u8], start: usize) -> Option<(usize, usize)> {
+    let mut number = 0;
+    let mut at = start;
+    loop {
+        let byte = *bytes.get(at)?;
+        let digit = byte.wrapping_sub(b'0');
+        if digit > 9 {
+            return (at > start && at - start <= 9 && byte < b'!').then_some((number, at));
+        }
+        if at - start >= 9 {
+            return None;
+        }
+        number = number * 10 + usize::from(digit);
+        at += 1;
+    }
+}
+
+#[inline]
+fn check_publish(
+    args_len: usize,
+    header_len: Option<u32>,
+    size: usize,
+    limits: &Limits,
+) -> Result<(), ParseError> {
+    if args_len > limits.control_line {
+        return Err(ParseError::ControlLineTooLong);
+    }
+    if header_len.is_some_and(|len| len as usize > size) {
+        return Err(ParseError::BadArguments(
+            "processHeaderPub Header Size larger then TotalSize",
+        ));
+    }
+    if size > limits.payload {
+        let max = limits.payload;
+        return Err(ParseError::PayloadTooLarge { size, max });
+    }
+    Ok(())
+}
+
+/// The length of the whole operation. `None` if the body or the CRLF after it is unfinished. The
+/// body starts at `body` and has `size` bytes.
+#[inline]
+fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, ParseError> {
+    let end = body + size;
+    match bytes.get(end..end + 2) {
+        Some(b"\r\n") => Ok(Some(end + 2)),
+        found => match (bytes.get(end), found) {
+            (Some(b'\r'), Some(_)) => Err(ParseError::MissingLineEnd {
+                at: end + 1,
+                is_half: true,
+            }),
+            (Some(b'\r') | None, _) => Ok(None),
+            (Some(_), _) => Err(ParseError::MissingLineEnd {
+                at: end,
+                is_half: false,
+            }),
+        },
+    }
+}
+
+/// The bytes of an unfinished operation that the session must keep. `PING`, `PONG` and `+OK` may
+/// have any number of bytes before the line end, and arguments any number of blanks before them.
+/// nats-server ignores these bytes, so the session need not keep them.
+pub fn essential(unfinished: &[u8]) -> &[u8] {
+    match verb(unfinished) {
+        Ok(Some((Verb::Ping | Verb::Pong | Verb::Ok, len))) => &unfinished[..len],
+        Ok(Some((_, len))) if unfinished[len..].iter().all(|byte| is_blank(*byte)) => {
+            &unfinished[..len]
+        }
+        _ => unfinished,
+    }
+}
+
+/// The first word of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    Pub,
+    Hpub,
+    Sub,
+    Unsub,
+    Connect,
+    Ping,
+    Pong,
+    Ok,
+    Err,
+    Info,
+}
+
+impl Verb {
+    pub fn name(self) -> &'static str {
+        match self {
+            Verb::Pub => "PUB",
+            Verb::Hpub => "HPUB",
+            Verb::Sub => "SUB",
+            Verb::Unsub => "UNSUB",
+            Verb::Connect => "CONNECT",
+            Verb::Ping => "PING",
+            Verb::Pong => "PONG",
+            Verb::Ok => "+OK",
+            Verb::Err => "-ERR",
+            Verb::Info => "INFO",
+        }
+    }
+
+    /// The states of nats-server's parser after each letter.
+    fn states(self) -> &'static [u8] {
+        match self {
+            Verb::Pub => &[29, 30, 31],
+            Verb::Hpub => &[18, 19, 20, 21],
+            Verb::Sub => &[43, 44, 45],
+            Verb::Unsub => &[59, 60, 61, 62, 63],
+            Verb::Connect => &[10, 11, 12, 13, 14, 15, 16],
+            Verb::Ping => &[29, 34, 35, 36],
+            Verb::Pong => &[29, 37, 38, 39],
+            Verb::Ok => &[1, 2, 3],
+            Verb::Err => &[4, 5, 6, 7],
+            Verb::Info => &[71, 72, 73, 74],
+        }
+    }
+}
+
+/// Finds the first byte that fits no verb. Returns the state that nats-server's parser has there,
+/// and the offset of the byte.
+pub fn strays_at(bytes: &[u8]) -> (u8, usize) {
+    let common = |name: &[u8]| {
+        let pairs = name.iter().zip(bytes);
+        pairs.take_while(|(a, b)| a.eq_ignore_ascii_case(b)).count()
+    };
+    let verbs = VERBS.iter().map(|(name, verb, _)| (common(name), *verb));
+    match verbs.max_by_key(|(len, _)| *len) {
+        Some((len, verb)) if len > 0 => (verb.states()[len - 1], len),
+        _ => (0, 0),
+    }
+}
+
+/// The verb of a complete control line, and its arguments. As in nats-server, the first byte after
+/// the blanks belongs to the arguments even if it is a line end.
+pub fn control_line(bytes: &[u8]) -> Option<(Verb, &[u8])> {
+    let (verb, verb_len) = verb(bytes).ok()??;
+    let after = &bytes[verb_len..];
+    let blanks = after.iter().take_while(|byte| is_blank(**byte)).count();
+    let args = &after[blanks..];
+    let feed = memchr::memchr(b'\n', args.get(1..)?)?;
+    let args = &args[..=feed];
+    Some((
+        verb,
+        match args {
+            [start @ .., b'\r'] if !start.is_empty() => start,
+            args => args,
+        },
+    ))
+}
+
+/// All verbs, and whether a blank must follow.
+const VERBS: [(&[u8], Verb, bool); 10] = [
+    (b"PUB", Verb::Pub, true),
+    (b"HPUB", Verb::Hpub, true),
+    (b"SUB", Verb::Sub, true),
+    (b"UNSUB", Verb::Unsub, true),
+    (b"CONNECT", Verb::Connect, false),
+    (b"PING", Verb::Ping, false),
+    (b"PONG", Verb::Pong, false),
+    (b"+OK", Verb::Ok, false),
+    (b"-ERR", Verb::Err, true),
+    (b"INFO", Verb::Info, true),
+];
+
+/// Like [`parse`], for an operation that [`next_publish`] does not take.
+#[inline(never)]
+pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
+    let Some((verb, verb_len)) = verb(bytes)? else {
+        return Ok(Step::More(bytes.len() + 1));
+    };
+    let after = &bytes[verb_len..];
+    let blanks = after.iter().take_while(|byte| is_blank(**byte)).count();
+    let start = verb_len + blanks;
+    // As in nats-server, the first byte of the arguments may be a line feed.
+    let has_args = !matches!(verb, Verb::Ping | Verb::Pong | Verb::Ok);
+    let search = (start + usize::from(has_args)).min(bytes.len());
+    let feed = memchr::memchr(b'\n', &bytes[search..]).map(|feed| search + feed);
+    let text = &bytes[start..feed.unwrap_or(bytes.len())];
+    let args = text.strip_suffix(b"\r").unwrap_or(text);
+    if args.len() > limits.control_line && has_args {
+        return Err(ParseError::ControlLineTooLong);
+    }
+    let Some(feed) = feed else {
+        return Ok(Step::More(bytes.len() + 1));
+    };
+    let end = feed + 1;
+    let op = match verb {
+        Verb::Pub => return publish_loose(bytes, args, end, false, limits),
+        Verb::Hpub if !limits.headers => return Err(ParseError::HeadersNotSupported),
+        Verb::Hpub => return publish_loose(bytes, args, end, true, limits),
+        Verb::Sub => subscribe(args)?,
+        Verb::Unsub => unsubscribe(args)?,
+        Verb::Connect => Op::Connect(args),
+        Verb::Ping => Op::Ping,
+        Verb::Pong => Op::Pong,
+        Verb::Ok => Op::Ok,
+        Verb::Err => Op::Err(args),
+        Verb::Info => Op::Info(args),
+    };
+    Ok(Step::Op(op, end))
+}
+
+/// The verb, and its length. The length includes the blank if one must follow. `None` while the
+/// verb is unfinished.
+fn verb(bytes: &[u8]) -> Result<Option<(Verb, usize)>, ParseError> {
+    for (name, verb, wants_blank) in VERBS {
+        let common = name.len().min(bytes.len());
+        if !bytes[..common].eq_ignore_ascii_case(&name[..common]) {
+            continue;
+        }
+        if common < name.len() {
+            return Ok(None);
+        }
+        return match bytes.get(name.len()) {
+            _ if !wants_blank => Ok(Some((verb, name.len()))),
+            None => Ok(None),
+            Some(byte) if is_blank(*byte) => Ok(Some((verb, name.len() + 1))),
+            Some(_) => Err(ParseError::UnknownOperation),
+        };
+    }
+    Err(ParseError::UnknownOperation)
+}
+
+fn publish_loose<'a>(
+    bytes: &'a [u8],
+    args: &'a [u8],
+    end: usize,
+    with_headers: bool,
+    limits: &Limits,
+) -> Parsed<'a> {
+    let bad = |of_plain, with_header| {
+        ParseError::BadArguments(if with_headers { with_header } else { of_plain })
+    };
+    // nats-server leaves line ends in a subject, and writes them into the lines of other clients.
+    let (found, count) = split(args);
+    let numbers = 1 + usize::from(with_headers);
+    let (subject, reply, lengths) = match count.checked_sub(numbers) {
+        Some(1) => (found[0], &b""[..], &found[1..]),
+        Some(2) => (found[0], found[1], &found[2..]),
+        _ => {
+            return Err(bad(
+                "processPub Parse Error",
+                "processHeaderPub Parse Error",
+            ));
+        }
+    };
+    let mut header_len = None;
+    let mut digits = [&b""[..], lengths[0]];
+    if with_headers {
+        let number = parse_number(lengths[0]).ok_or(ParseError::BadArguments(
+            "processHeaderPub Bad or Missing Header Size",
+        ))?;
+        digits = [&b""[..], lengths[1]];
+        // With 0 bytes of headers, nats-server delivers a `MSG`.
+        if number > 0 {
+            header_len = Some(narrow(number));
+            digits[0] = lengths[0];
+        }
+    }
+    let size = parse_number(digits[1]).ok_or_else(|| {
+        bad(
+            "processPub Bad or Missing Size",
+            "processHeaderPub Bad or Missing Total Size",
+        )
+    })?;
+    check_publish(args.len(), header_len, size, limits)?;
+    let Some(op_len) = complete(bytes, end, size)? else {
+        return Ok(Step::More(end + size + 2));
+    };
+    let body = &bytes[end..op_len];
+    let message = LooseMessage {
+        subject,
+        reply,
+        header_len,
+        lengths: digits,
+        body,
+    };
+    Ok(Step::Op(Op::PublishLoose(message), op_len))
+}
+
+fn subscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
+    match split(args) {
+        ([subject, sid, ..], 2) => Ok(Op::Subscribe {
+            subject,
+            queue: b"",
+            sid,
+        }),
+        ([subject, queue, sid, ..], 3) => Ok(Op::Subscribe {
+            subject,
+            queue,
+            sid,
+        }),
+        _ => Err(ParseError::BadArguments("processSub Parse Error")),
+    }
+}
+
+fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
+    match split(args) {
+        ([sid, ..], 1) => Ok(Op::Unsubscribe { sid, max: None }),
+        ([sid, max, ..], 2) => Ok(Op::Unsubscribe {
+            sid,
+            max: parse_number(max).map(|max| max as u64),
+        }),
+        _ => Err(ParseError::BadArguments("processUnsub Parse Error")),
+    }
+}
+
+/// The most arguments that an operation has.
+const ARGS_MAX: usize = 4;
+
+/// The first [`ARGS_MAX`] arguments of a line, and the number of all.
+fn split(line: &[u8]) -> ([&[u8]; ARGS_MAX], usize) {
+    let mut found = [&b""[..]; ARGS_MAX];
+    let mut count = 0;
+    for argument in line
+        .split(|byte| is_white(*byte))
+        .filter(|part| !part.is_empty())
+    {
+        if let Some(place) = found.get_mut(count) {
+            *place = argument;
+        }
+        count += 1;
+    }
+    (found, count)
+}
+
+pub(super) fn is_blank(byte: u8) -> bool {
+    byte == b' ' || byte == b'\t'
+}
+
+pub(super) fn is_white(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
+}
+
+/// Parses a number of one to nine digits, like nats-server's `parseSize`.
+pub(super) fn parse_number(text: &[u8]) -> Option<usize> {
+    if text.is_empty() || text.len() > 9 || !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    Some(
+        text.iter()
+            .fold(0, |number, digit| number * 10 + usize::from(digit - b'0')),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,185 @@
+//! The JSON of `INFO` and `CONNECT` between servers. *Control path.*
+//!
+//! Names are nats-server's (`server.go`, `route.go`). Unknown fields are ignored.
+
+use serde::{Deserialize, Serialize};
+use trunkline_configuration::model::SubjectRules;
+
+/// The level of the protocol between servers that Trunkline speaks: the one with message traces.
+pub const ROUTE_PROTOCOL: i64 = 3;
+/// The lowest level on a route port: the one with accounts.
+pub const ROUTE_PROTOCOL_MIN: i64 = 2;
+
+/// What a server says of itself, or of a server that it has met.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteInfo {
+    pub server_id: String,
+    pub server_name: String,
+    pub version: String,
+    /// The version of Trunkline. Empty for nats-server, which also drops the field when it gossips.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline: String,
+    pub proto: i64,
+    pub go: String,
+    pub host: String,
+    pub port: u16,
+    pub headers: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub auth_required: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_required: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_verify: bool,
+    pub max_payload: i64,
+    /// The URL of its route port. A server that has met it fills this in, unless it advertises one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ip: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster_dynamic: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub connect_urls: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub ws_connect_urls: Vec<String>,
+    /// Lame duck mode.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ldm: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub compression: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub import: Option<Rules>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub export: Option<Rules>,
+    /// It takes `LS+` and `LMSG` with the origin of a leaf node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lnoc: bool,
+    /// It takes `LS-` with that origin, too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lnocu: bool,
+    /// 0 or less: it has one connection for all accounts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub route_pool_size: i64,
+    /// The place of this connection in the pool. The server that has dialled chooses it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub route_pool_idx: i64,
+    /// The pinned account of this connection.
+    #[serde(skip_serializing_if = "is_default")]
+    pub route_account: String,
+    /// A request to pin `route_account`, after a reload.
+    #[serde(skip_serializing_if = "is_default")]
+    pub route_acc_add_reqid: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub gossip_mode: GossipMode,
+    /// The `INFO` is about this gateway.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway: String,
+}
+
+/// Subjects that a server imports or exports.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rules {
+    #[serde(skip_serializing_if = "is_default")]
+    pub allow: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub deny: Vec<String>,
+}
+
+/// Whether a server that is met because of an `INFO` is gossiped about in turn.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+pub enum GossipMode {
+    #[default]
+    Default,
+    Disabled,
+    /// Even by the server that has learnt of it by gossip.
+    Override,
+}
+
+/// The login of a server that has dialled.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteConnect {
+    pub echo: bool,
+    pub verbose: bool,
+    pub pedantic: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub user: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub pass: String,
+    pub tls_required: bool,
+    pub headers: bool,
+    /// The id of the server.
+    pub name: String,
+    pub cluster: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster_dynamic: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub lnoc: bool,
+    /// Only clients have a language.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lang: String,
+    /// Only gateways have one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway: String,
+}
+
+impl RouteInfo {
+    /// `INFO {…}\r\n`.
+    pub fn line(&self) -> Vec<u8> {
+        line("INFO", self)
+    }
+}
+
+impl RouteConnect {
+    /// `CONNECT {…}\r\n`.
+    pub fn line(&self) -> Vec<u8> {
+        line("CONNECT", self)
+    }
+}
+
+/// Without the password.
+impl std::fmt::Debug for RouteConnect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = f.debug_struct("RouteConnect");
+        fields.field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Rules {
+    /// `None` for rules that allow everything.
+    pub fn of(rules: &SubjectRules) -> Option<Rules> {
+        let rules = Rules {
+            allow: rules.allow.clone().unwrap_or_default(),
+            deny: rules.deny.clone(),
+        };
+        (!is_default(&rules)).then_some(rules)
+    }
+}
+
+impl From<u8> for GossipMode {
+    fn from(number: u8) -> GossipMode {
+        match number {
+            1 => GossipMode::Disabled,
+            2 => GossipMode::Override,
+            _ => GossipMode::Default,
+        }
+    }
+}
+
+impl From<GossipMode> for u8 {
+    fn from(mode: GossipMode) -> u8 {
+        mode as u8
+    }
+}
+
+fn line(verb: &str, json: &impl Serialize) -> Vec<u8> {
+    let json = serde_json::to_string(json).expect("plain data turns into JSON");
+    format!("{verb} {json}\r\n").into_bytes()
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

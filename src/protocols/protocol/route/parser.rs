@@ -1,0 +1,304 @@
+//! Parses the bytes of another server into operations. *Hot path.*
+//!
+//! The parser has no state, like that for clients. Verbs may have any case.
+//!
+//! Invariants
+//! - An error is final, and no input makes the parser panic.
+//! - It asks for at most [`LINE_BYTES_MAX`] bytes before it knows the size of a message.
+
+use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
+use crate::protocol::message::{LooseMessage, Message, Run, narrow};
+use crate::protocol::parser::repetitions;
+use crate::protocol::parser::{is_blank, parse_number};
+use std::fmt;
+use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+
+/// What a connection may carry.
+#[derive(Clone, Copy, Debug)]
+pub struct RouteLimits {
+    /// Lines name an account. They do not on the connection of a pinned account.
+    pub names_accounts: bool,
+    /// The most bytes of headers and payload together.
+    pub payload: usize,
+    /// Whether equal messages are returned as one run.
+    pub takes_runs: bool,
+}
+
+/// The result of parsing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteStep<'a> {
+    /// An operation, and its length in bytes.
+    Op(RouteOp<'a>, usize),
+    /// The operation is unfinished. The parser needs at least this many bytes from its start.
+    More(usize),
+}
+
+/// What is wrong with the bytes of another server. Each of these errors closes the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteError {
+    UnknownOperation,
+    LineTooLong,
+    BadArguments,
+    PayloadTooLarge,
+    MissingLineEnd,
+}
+
+impl fmt::Display for RouteError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            RouteError::UnknownOperation => "Unknown Protocol Operation",
+            RouteError::LineTooLong => "maximum control line exceeded",
+            RouteError::BadArguments => "Parse Error",
+            RouteError::PayloadTooLarge => "Maximum Payload Violation",
+            RouteError::MissingLineEnd => "Missing CRLF after a message",
+        })
+    }
+}
+
+type Parsed<'a> = Result<RouteStep<'a>, RouteError>;
+
+/// Parses the operation at the start of `bytes`.
+///
+/// # Errors
+/// If no further bytes can make the operation valid.
+#[inline]
+pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
+    let searched = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
+    let Some(feed) = memchr::memchr(b'\n', searched) else {
+        return match bytes.len() < LINE_BYTES_MAX {
+            true => Ok(RouteStep::More(bytes.len() + 1)),
+            false => Err(RouteError::LineTooLong),
+        };
+    };
+    let line = &bytes[..=feed];
+    let text = &line[..feed];
+    let mut words = Words(without_last_blanks(
+        text.strip_suffix(b"\r").unwrap_or(text),
+    ));
+    let op = match &words.verb() {
+        b"RMSG\0\0\0\0" => return message(bytes, line, words, false, limits),
+        b"HMSG\0\0\0\0" => return message(bytes, line, words, true, limits),
+        b"LMSG\0\0\0\0" => {
+            words.first()?;
+            return message(bytes, line, words, true, limits);
+        }
+        b"RS+\0\0\0\0\0" => interest(b"", words, true, limits)?,
+        b"RS-\0\0\0\0\0" => interest(b"", words, false, limits)?,
+        b"LS+\0\0\0\0\0" => interest(words.first()?, words, true, limits)?,
+        b"LS-\0\0\0\0\0" => interest(words.first()?, words, false, limits)?,
+        b"PING\0\0\0\0" => RouteOp::Ping,
+        b"PONG\0\0\0\0" => RouteOp::Pong,
+        b"INFO\0\0\0\0" => RouteOp::Info(words.0),
+        b"CONNECT\0" => RouteOp::Connect(words.0),
+        b"-ERR\0\0\0\0" => RouteOp::Err(words.0),
+        b"+OK\0\0\0\0\0" | b"A+\0\0\0\0\0\0" | b"A-\0\0\0\0\0\0" => RouteOp::Ignored,
+        _ => return Err(RouteError::UnknownOperation),
+    };
+    Ok(RouteStep::Op(op, line.len()))
+}
+
+fn interest<'a>(
+    origin: &'a [u8],
+    mut words: Words<'a>,
+    is_wanted: bool,
+    limits: &RouteLimits,
+) -> Result<RouteOp<'a>, RouteError> {
+    let account = words.account(limits)?;
+    let pattern = words.first()?;
+    let queue = words.first().unwrap_or_default();
+    let weight = match is_wanted {
+        // A weight that is missing or no number counts as 1, as in nats-server 2.15.2.
+        true => words
+            .first()
+            .ok()
+            .and_then(parse_number)
+            .unwrap_or(1)
+            .max(1),
+        false => 0,
+    };
+    if !words.0.is_empty() {
+        return Err(RouteError::BadArguments);
+    }
+    Ok(RouteOp::Interest(Announced {
+        origin,
+        account,
+        pattern,
+        queue,
+        weight: narrow(weight).min(WEIGHT_MAX),
+    }))
+}
+
+/// A message whose `line` has `words` behind its verb.
+#[inline]
+fn message<'a>(
+    bytes: &'a [u8],
+    line: &'a [u8],
+    mut words: Words<'a>,
+    has_header_len: bool,
+    limits: &RouteLimits,
+) -> Parsed<'a> {
+    let account = words.account(limits)?;
+    let subject = words.first()?;
+    let written_len = words.0.len();
+    let size_text = words.last()?;
+    let size = parse_number(size_text).ok_or(RouteError::BadArguments)?;
+    let (mut header_text, mut header_len) = (&b""[..], 0);
+    if has_header_len {
+        header_text = words.last()?;
+        let len = parse_number(header_text).filter(|len| *len <= size);
+        header_len = len.ok_or(RouteError::BadArguments)?;
+    }
+    let (reply, groups) = reply_and_groups(words)?;
+    if size > limits.payload {
+        return Err(RouteError::PayloadTooLarge);
+    }
+    let len = line.len() + size + 2;
+    match bytes.get(len - 2..len) {
+        None => return Ok(RouteStep::More(len)),
+        Some(b"\r\n") => {}
+        Some(_) => return Err(RouteError::MissingLineEnd),
+    }
+    let header_len = (header_len > 0).then_some(narrow(header_len));
+    // Where the tail begins, if the line ends with CRLF right behind the size.
+    let tail_at = line.len().saturating_sub(written_len + 2);
+    let mut usual = &line[tail_at..];
+    let is_usual = groups.is_empty()
+        && header_len.is_some() == has_header_len
+        && skip_word(&mut usual, reply)
+        && skip_word(&mut usual, header_text)
+        && usual.strip_suffix(b"\r\n") == Some(size_text);
+    if !is_usual {
+        let message = LooseMessage {
+            subject,
+            reply,
+            header_len,
+            lengths: [header_len.map_or(b"", |_| header_text), size_text],
+            body: &bytes[line.len()..len],
+        };
+        let op = RouteOp::LooseMessage {
+            account,
+            groups,
+            message,
+        };
+        return Ok(RouteStep::Op(op, len));
+    }
+    let first = Message {
+        subject,
+        tail: &bytes[tail_at..len],
+        line_len: narrow(line.len() - tail_at),
+        reply_len: narrow(reply.len()),
+        header_len,
+    };
+    let mut count = 1;
+    if limits.takes_runs && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
+        count += repetitions(&bytes[len..], len, line);
+    }
+    let run = Run::new(first, count, &bytes[tail_at..count * len], len);
+    Ok(RouteStep::Op(
+        RouteOp::Messages { account, run },
+        count * len,
+    ))
+}
+
+/// Takes a word and one blank off `text`, unless the word is empty. Returns whether they are there.
+#[inline]
+fn skip_word(text: &mut &[u8], word: &[u8]) -> bool {
+    if word.is_empty() {
+        return true;
+    }
+    let rest = text.strip_prefix(word);
+    let rest = rest.and_then(|rest| rest.strip_prefix(b" "));
+    rest.inspect(|rest| *text = rest).is_some()
+}
+
+/// The arguments between the subject and the lengths. A single one is the reply, even if it is `+`
+/// or `|`.
+#[inline]
+fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], Groups<'_>), RouteError> {
+    let first = words.first().unwrap_or_default();
+    match first {
+        _ if words.0.is_empty() => Ok((first, Groups::default())),
+        b"|" => Ok((b"", Groups(words.0))),
+        b"+" => Ok((words.first()?, Groups(words.0))),
+        _ => Err(RouteError::BadArguments),
+    }
+}
+
+/// The rest of a line. It has no blank at either end once the verb is taken.
+///
+/// Only blanks separate them. nats-server also splits at a CR. But its clients can put one into a
+/// subject, and so could choose the arguments of a line.
+#[derive(Clone, Copy)]
+struct Words<'a>(&'a [u8]);
+
+impl<'a> Words<'a> {
+    /// The verb in upper case, filled up with zeros. JSON and texts need no blank before them.
+    #[inline]
+    fn verb(&mut self) -> [u8; 8] {
+        let mut verb = [0; 8];
+        let ends = |byte: u8| byte <= b' ' || matches!(byte, b'{' | b'\'');
+        let letters = self.0.iter().take_while(|byte| !ends(**byte));
+        let mut len = 0;
+        for (place, letter) in verb.iter_mut().zip(letters) {
+            *place = letter.to_ascii_uppercase();
+            len += 1;
+        }
+        self.0 = without_blanks(&self.0[len..]);
+        verb
+    }
+
+    #[inline]
+    fn account(&mut self, limits: &RouteLimits) -> Result<&'a [u8], RouteError> {
+        match limits.names_accounts {
+            true => self.first(),
+            false => Ok(b""),
+        }
+    }
+
+    #[inline]
+    fn first(&mut self) -> Result<&'a [u8], RouteError> {
+        let end = self.0.iter().position(|byte| is_blank(*byte));
+        let (word, rest) = self.0.split_at(end.unwrap_or(self.0.len()));
+        self.0 = without_blanks(rest);
+        present(word)
+    }
+
+    #[inline]
+    fn last(&mut self) -> Result<&'a [u8], RouteError> {
+        let blank = self.0.iter().rposition(|byte| is_blank(*byte));
+        let (rest, word) = self.0.split_at(blank.map_or(0, |blank| blank + 1));
+        self.0 = without_last_blanks(rest);
+        present(word)
+    }
+}
+
+#[inline]
+fn present(word: &[u8]) -> Result<&[u8], RouteError> {
+    match word {
+        [] => Err(RouteError::BadArguments),
+        _ => Ok(word),
+    }
+}
+
+#[inline]
+fn without_blanks(mut text: &[u8]) -> &[u8] {
+    while let [first, rest @ ..] = text
+        && is_blank(*first)
+    {
+        text = rest;
+    }
+    text
+}
+
+#[inline]
+fn without_last_blanks(mut text: &[u8]) -> &[u8] {
+    while let [rest @ .., last] = text
+        && is_blank(*last)
+    {
+        text = rest;
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests;

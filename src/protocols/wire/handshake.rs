@@ -1,0 +1,427 @@
+//! What happens on a connection before its session begins. *A few times per connection.*
+//!
+//! The order is nats-server's (`server.go`):
+//! 1. `INFO`, unless TLS comes first;
+//! 2. where connections with and without TLS are accepted, the first byte tells which one this is;
+//! 3. the PROXY header;
+//! 4. the TLS handshake;
+//! 5. the request for a WebSocket;
+//! 6. `INFO`, if it has not been sent yet.
+//!
+//! The driver passes bytes and the time, and does what each [`Step`] says.
+//!
+//! Invariants
+//! - No received byte is lost: [`Handshake::take_rest`] gives those that belong to the session.
+//! - Every phase that waits has a deadline.
+//! - Where TLS is required, only a finished TLS handshake leads to [`Step::Open`].
+
+mod websocket;
+
+use super::listener::{ListenerPolicy, TlsOffer};
+use super::proxy::{self, Header};
+use super::tls::handshake::{Progress, TlsHandshake};
+use super::tls::stream::Stream;
+use super::tls::{Failure, Secured};
+use super::websocket::framing::Framing;
+use super::websocket::upgrade::Introduction;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::tls::HandshakeFirst;
+use websocket::Upgrade;
+
+/// How long a PROXY header may take (nats-server `proxyProtoReadTimeout`).
+pub const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// What the first `INFO` of a connection says beside the usual.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Greeting {
+    pub tls: TlsOffer,
+    /// `tls_required` is true even where the listener does not require TLS: this client has begun
+    /// with TLS, or is about to.
+    pub insists_on_tls: bool,
+    /// `client_ip` is there. The address behind a proxy is known only after the PROXY header.
+    pub names_client: bool,
+}
+
+impl Greeting {
+    /// For connections without stages.
+    pub const PLAIN: Greeting = Greeting {
+        tls: TlsOffer::NONE,
+        insists_on_tls: false,
+        names_client: true,
+    };
+}
+
+/// What the driver has to do next.
+#[derive(Debug)]
+pub enum Step {
+    /// Send `INFO`.
+    Greet(Greeting),
+    /// Replace the client's address, which was the proxy's, by this one.
+    Source(SocketAddr),
+    /// Log that the TLS handshake begins.
+    TlsBegins,
+    /// Begin the session. This is the last step.
+    Open(Established),
+    /// Send what is in `outgoing` and close. This is the last step.
+    Refuse(Refusal),
+}
+
+/// The result of a handshake.
+#[derive(Debug)]
+pub struct Established {
+    /// `None` for a connection without TLS.
+    pub secure: Option<(Box<Stream>, Box<Secured>)>,
+    /// `None` for a connection without WebSocket.
+    pub websocket: Option<(Box<Framing>, Box<Introduction>)>,
+    /// The `INFO` to send now; `None` if it has been sent before.
+    pub greeting: Option<Greeting>,
+}
+
+/// What the handshake has told about the client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientFacts {
+    /// `None` for a connection without TLS.
+    pub secured: Option<Box<Secured>>,
+    /// `None` for a connection without WebSocket.
+    pub introduction: Option<Box<Introduction>>,
+}
+
+/// The result of a handshake that another thread has made. That thread keeps the client's socket
+/// and its TLS, and passes the bytes on.
+#[derive(Debug)]
+pub struct Relayed {
+    pub facts: ClientFacts,
+    /// For a WebSocket.
+    pub framing: Option<Box<Framing>>,
+}
+
+/// Why no session begins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    ProxyHeader(String),
+    /// More TLS handshakes than `connection_rate_limit` allows.
+    Throttled,
+    TlsTimeout,
+    Tls(Failure),
+    /// The request for a WebSocket is refused, for this reason.
+    Upgrade(String),
+}
+
+/// A connection whose session has not begun.
+#[derive(Debug)]
+pub struct Handshake {
+    listener_policy: Arc<ListenerPolicy>,
+    phase: Phase,
+    /// Received bytes that no phase has used yet.
+    kept: Vec<u8>,
+    deadline: Now,
+    /// When the request for a WebSocket must be there.
+    upgrade_by: Now,
+    /// `INFO` follows the TLS handshake.
+    is_tls_first: bool,
+    wants_tls: bool,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Start,
+    /// The client may begin with TLS. `INFO` follows if it has not done so at the deadline.
+    AwaitTlsFirst,
+    /// The first byte tells whether the client wants TLS. Without a byte until the deadline, it
+    /// does not.
+    DetectTls,
+    ProxyHeader {
+        is_recognized: bool,
+    },
+    /// As [`Phase::DetectTls`], for the first byte after the PROXY header.
+    DetectTlsAgain,
+    BeginTls,
+    Tls(Box<TlsHandshake>),
+    Upgrade(Box<Upgrade>),
+    Over,
+}
+
+/// The outcome of one look at the phase.
+#[derive(Debug)]
+enum Next {
+    Again,
+    Wait,
+    Do(Step),
+}
+
+impl Handshake {
+    pub fn new(listener_policy: Arc<ListenerPolicy>) -> Handshake {
+        Handshake {
+            wants_tls: listener_policy.tls.is_some() && !listener_policy.allow_non_tls,
+            listener_policy,
+            phase: Phase::Start,
+            kept: Vec::new(),
+            deadline: Now::ZERO,
+            upgrade_by: Now::ZERO,
+            is_tls_first: false,
+        }
+    }
+
+    /// Adds received bytes.
+    pub fn receive(&mut self, bytes: &[u8]) {
+        self.kept.extend_from_slice(bytes);
+    }
+
+    /// How many received bytes wait for [`Handshake::advance`].
+    pub fn waiting_bytes(&self) -> usize {
+        self.kept.len()
+    }
+
+    /// When to call [`Handshake::advance`] even if no byte has come.
+    pub fn deadline(&self) -> Now {
+        self.deadline
+    }
+
+    /// The received bytes that belong to the session.
+    pub fn take_rest(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.kept)
+    }
+
+    /// Gives the next step, or `None` when more bytes or time are needed. Appends what has to be
+    /// sent to `outgoing`.
+    pub fn advance(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Option<Step> {
+        loop {
+            match self.next(now, outgoing) {
+                Next::Again => {}
+                Next::Wait => return None,
+                Next::Do(step) => return Some(step),
+            }
+        }
+    }
+
+    /// Why the handshake has failed, now that the peer is gone. `None`: for no reason worth a line
+    /// in the log. `error` says why the socket could not be read, unless the peer has closed it.
+    pub fn cut_off(&self, error: Option<&str>) -> Option<Refusal> {
+        match &self.phase {
+            Phase::ProxyHeader { .. } => {
+                Some(Refusal::ProxyHeader(proxy::cut_off(&self.kept, error)))
+            }
+            Phase::AwaitTlsFirst | Phase::BeginTls | Phase::Tls(_) => {
+                let text = match error {
+                    Some(error) => error,
+                    None if self.kept.is_empty() => "EOF",
+                    None => "unexpected EOF",
+                };
+                Some(Refusal::Tls(Failure::new(text)))
+            }
+            Phase::Start
+            | Phase::DetectTls
+            | Phase::DetectTlsAgain
+            | Phase::Upgrade(_)
+            | Phase::Over => None,
+        }
+    }
+
+    fn next(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
+        match self.phase {
+            Phase::Start => self.start(now),
+            Phase::AwaitTlsFirst => self.await_tls_first(now),
+            Phase::DetectTls | Phase::DetectTlsAgain => self.detect_tls(now),
+            Phase::ProxyHeader { is_recognized } => self.read_header(is_recognized, now),
+            Phase::BeginTls => self.begin_tls(now),
+            Phase::Tls(_) => self.shake_hands(now, outgoing),
+            Phase::Upgrade(_) => self.upgrade(now, outgoing),
+            Phase::Over => Next::Wait,
+        }
+    }
+
+    fn start(&mut self, now: Now) -> Next {
+        if let Some(websocket) = &self.listener_policy.websocket {
+            self.upgrade_by = now.after(websocket.timeout());
+            return self.look_for_header(now);
+        }
+        let tls = self.listener_policy.tls.as_ref();
+        match tls.map_or(HandshakeFirst::No, |tls| tls.handshake_first()) {
+            HandshakeFirst::No => self.greet(now),
+            HandshakeFirst::Always => {
+                self.is_tls_first = true;
+                self.wants_tls = true;
+                self.look_for_header(now)
+            }
+            HandshakeFirst::Within(delay) => {
+                self.is_tls_first = true;
+                self.wants_tls = true;
+                self.wait(now, delay);
+                self.go_on(Phase::AwaitTlsFirst)
+            }
+        }
+    }
+
+    fn await_tls_first(&mut self, now: Now) -> Next {
+        if !self.kept.is_empty() {
+            self.look_for_header(now)
+        } else if now >= self.deadline {
+            self.is_tls_first = false;
+            self.greet(now)
+        } else {
+            Next::Wait
+        }
+    }
+
+    fn greet(&mut self, now: Now) -> Next {
+        match &self.listener_policy.tls {
+            Some(tls) if self.listener_policy.allow_non_tls => {
+                let timeout = tls.timeout();
+                self.wait(now, timeout);
+                self.phase = Phase::DetectTls;
+            }
+            _ => {
+                self.look_for_header(now);
+            }
+        }
+        Next::Do(Step::Greet(self.greeting(false)))
+    }
+
+    fn go_on(&mut self, phase: Phase) -> Next {
+        self.phase = phase;
+        Next::Again
+    }
+
+    fn greeting(&self, names_client: bool) -> Greeting {
+        Greeting {
+            tls: self.listener_policy.tls_offer(),
+            insists_on_tls: self.is_tls_first,
+            names_client: names_client || !self.listener_policy.proxy_protocol,
+        }
+    }
+
+    fn look_for_header(&mut self, now: Now) -> Next {
+        if !self.listener_policy.proxy_protocol {
+            return self.go_on(Phase::BeginTls);
+        }
+        self.wait(now, PROXY_TIMEOUT);
+        self.go_on(Phase::ProxyHeader {
+            is_recognized: false,
+        })
+    }
+
+    fn detect_tls(&mut self, now: Now) -> Next {
+        if self.kept.is_empty() && now < self.deadline {
+            return Next::Wait;
+        }
+        self.wants_tls = self.kept.first() == Some(&TLS_HANDSHAKE);
+        match self.phase {
+            Phase::DetectTls => self.look_for_header(now),
+            _ => self.go_on(Phase::BeginTls),
+        }
+    }
+
+    fn read_header(&mut self, was_recognized: bool, now: Now) -> Next {
+        match proxy::parse(&self.kept) {
+            Ok(Header::Partial { is_recognized }) => {
+                if is_recognized && !was_recognized {
+                    // nats-server's clock starts anew once it knows which version to read.
+                    self.wait(now, PROXY_TIMEOUT);
+                    self.phase = Phase::ProxyHeader { is_recognized };
+                }
+                if now < self.deadline {
+                    return Next::Wait;
+                }
+                let what = proxy::unfinished(&self.kept);
+                self.refuse(Refusal::ProxyHeader(format!("{what}: i/o timeout")))
+            }
+            Ok(Header::Absent) => self.go_on(Phase::BeginTls),
+            Ok(Header::Present { source, len }) => {
+                self.kept.drain(..len);
+                self.after_header(now);
+                source.map_or(Next::Again, |source| Next::Do(Step::Source(source)))
+            }
+            Err(error) => self.refuse(Refusal::ProxyHeader(error.to_string())),
+        }
+    }
+
+    fn after_header(&mut self, now: Now) {
+        self.phase = Phase::BeginTls;
+        if let Some(tls) = &self.listener_policy.tls
+            && self.listener_policy.allow_non_tls
+            && !self.is_tls_first
+        {
+            // The byte that was looked at belonged to the header.
+            let timeout = tls.timeout();
+            self.wait(now, timeout);
+            self.phase = Phase::DetectTlsAgain;
+        }
+    }
+
+    fn begin_tls(&mut self, now: Now) -> Next {
+        let tls = self.listener_policy.tls.clone().filter(|_| self.wants_tls);
+        let Some(tls) = tls else {
+            return self.after_tls(None);
+        };
+        if !tls.allow(now) {
+            return self.refuse(Refusal::Throttled);
+        }
+        match TlsHandshake::new(&tls) {
+            Ok(handshake) => {
+                self.wait(now, tls.timeout());
+                if self.listener_policy.websocket.is_some() {
+                    self.deadline = self.deadline.min(self.upgrade_by);
+                }
+                self.phase = Phase::Tls(Box::new(handshake));
+                Next::Do(Step::TlsBegins)
+            }
+            Err(failure) => self.refuse(Refusal::Tls(failure)),
+        }
+    }
+
+    fn shake_hands(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
+        let Phase::Tls(handshake) = &mut self.phase else {
+            return Next::Wait;
+        };
+        match handshake.advance(&mut self.kept, outgoing) {
+            Ok(Progress::Waiting) if now >= self.deadline => self.refuse(Refusal::TlsTimeout),
+            Ok(Progress::Waiting) => Next::Wait,
+            Ok(Progress::Finished) => self.finish(outgoing),
+            Err(failure) => self.refuse(Refusal::Tls(failure)),
+        }
+    }
+
+    fn finish(&mut self, outgoing: &mut Vec<u8>) -> Next {
+        let Phase::Tls(handshake) = std::mem::replace(&mut self.phase, Phase::Over) else {
+            return Next::Wait;
+        };
+        match handshake.into_stream(outgoing) {
+            Ok((stream, mut secured)) => {
+                secured.is_first = self.is_tls_first;
+                self.after_tls(Some((Box::new(stream), Box::new(secured))))
+            }
+            Err(failure) => self.refuse(Refusal::Tls(failure)),
+        }
+    }
+
+    /// The session begins, or the request for a WebSocket comes first.
+    fn after_tls(&mut self, secure: Option<(Box<Stream>, Box<Secured>)>) -> Next {
+        if self.listener_policy.websocket.is_some() {
+            self.deadline = self.upgrade_by;
+            return self.go_on(Phase::Upgrade(Box::new(Upgrade::new(secure))));
+        }
+        self.phase = Phase::Over;
+        Next::Do(Step::Open(Established {
+            greeting: self.is_tls_first.then(|| self.greeting(true)),
+            secure,
+            websocket: None,
+        }))
+    }
+
+    fn refuse(&mut self, refusal: Refusal) -> Next {
+        self.phase = Phase::Over;
+        Next::Do(Step::Refuse(refusal))
+    }
+
+    fn wait(&mut self, now: Now, time: Duration) {
+        self.deadline = now.after(time);
+    }
+}
+
+#[cfg(test)]
+mod tests;

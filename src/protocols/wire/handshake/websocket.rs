@@ -1,0 +1,103 @@
+//! The request for a WebSocket, behind TLS if there is any.
+
+use super::{Established, Handshake, Next, Phase, Refusal, Step};
+use crate::wire::tls::Secured;
+use crate::wire::tls::stream::{Opened, Stream, WornOut};
+use crate::wire::websocket::framing::Framing;
+use crate::wire::websocket::upgrade::{self, REQUEST_BYTES_MAX};
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+
+/// The request, as far as it has come.
+#[derive(Debug)]
+pub(super) struct Upgrade {
+    secure: Option<(Box<Stream>, Box<Secured>)>,
+    request: Vec<u8>,
+}
+
+impl Upgrade {
+    pub(super) fn new(secure: Option<(Box<Stream>, Box<Secured>)>) -> Upgrade {
+        Upgrade {
+            secure,
+            request: Vec::new(),
+        }
+    }
+
+    /// Takes received bytes from `kept`, and decrypts them.
+    ///
+    /// # Errors
+    /// When TLS has ended.
+    fn receive(&mut self, kept: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<(), String> {
+        let Some((stream, _)) = &mut self.secure else {
+            self.request.append(kept);
+            return Ok(());
+        };
+        let taken = stream.open(kept, outgoing, |record| {
+            if let Opened::Data(plain) = record {
+                self.request.extend_from_slice(plain);
+            }
+            self.request.len() < REQUEST_BYTES_MAX
+        });
+        let taken = taken.map_err(|_| "TLS has ended before the request".to_owned())?;
+        kept.drain(..taken);
+        Ok(())
+    }
+
+    fn respond(&mut self, response: &[u8], outgoing: &mut Vec<u8>) -> Result<(), WornOut> {
+        match &mut self.secure {
+            None => outgoing.extend_from_slice(response),
+            Some((stream, _)) => {
+                stream.seal(std::iter::once(response), response.len(), outgoing)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Handshake {
+    /// Answers the request for a WebSocket when it is whole.
+    pub(super) fn upgrade(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
+        let Phase::Upgrade(mut upgrade) = std::mem::replace(&mut self.phase, Phase::Over) else {
+            return Next::Wait;
+        };
+        let Some(policy) = &self.listener_policy.websocket else {
+            return Next::Wait;
+        };
+        let before = upgrade.request.len();
+        if let Err(why) = upgrade.receive(&mut self.kept, outgoing) {
+            return self.refuse(Refusal::Upgrade(why));
+        }
+        let is_secure = upgrade.secure.is_some();
+        let answer = match upgrade::may_be_answered(&upgrade.request, before) {
+            true => upgrade::answer(&upgrade.request, is_secure, policy),
+            false => Ok(None),
+        };
+        let accepted = match answer {
+            Ok(Some(accepted)) => accepted,
+            Ok(None) if now >= self.deadline => {
+                return self.refuse(Refusal::Upgrade("no request in time".to_owned()));
+            }
+            Ok(None) => {
+                self.phase = Phase::Upgrade(upgrade);
+                return Next::Wait;
+            }
+            Err(refused) => {
+                // The connection ends in any case.
+                let _ = upgrade.respond(&refused.response, outgoing);
+                if let Some((stream, _)) = &mut upgrade.secure {
+                    stream.close_notify(outgoing);
+                }
+                return self.refuse(Refusal::Upgrade(refused.reason));
+            }
+        };
+        if upgrade.respond(&accepted.response, outgoing).is_err() {
+            return self.refuse(Refusal::Upgrade("TLS keys are worn out".to_owned()));
+        }
+        let framing = Framing::new(Arc::clone(policy), accepted.agreement);
+        Next::Do(Step::Open(Established {
+            secure: upgrade.secure,
+            websocket: Some((Box::new(framing), Box::new(accepted.introduction))),
+            greeting: Some(self.greeting(true)),
+        }))
+    }
+}

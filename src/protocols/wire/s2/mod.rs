@@ -1,0 +1,258 @@
+//! The stage that compresses a connection between servers with S2. *Hot path* of such connections.
+//!
+//! S2 extends the framing format and the blocks of Snappy. This stage writes Snappy, which every
+//! reader of S2 takes, and reads both (`block`).
+//!
+//! ```text
+//! chunk: kind (1 byte), length (3 bytes) | masked CRC-32C of the plain bytes (4 bytes), data
+//! ```
+//!
+//! Invariants
+//! - No block is larger than `BLOCK_BYTES_MAX`, compressed or plain. A chunk that says otherwise
+//!   is refused before its bytes are kept.
+//! - Each block is paid for, and the next one is not decoded before the session has taken it all.
+
+mod block;
+
+use super::stages::{Intake, Reader, StreamEnd};
+use trunkline_configuration::base::budget::price;
+
+const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
+const COMPRESSED: u8 = 0;
+const STORED: u8 = 1;
+/// Chunks of this kind and above may be skipped. Identifiers and padding are among them.
+const SKIPPABLE: u8 = 0x80;
+const HEAD_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
+/// The largest block that S2 allows.
+const BLOCK_BYTES_MAX: usize = 4 << 20;
+/// The size of written blocks: that of a batch.
+const WRITTEN_BLOCK_BYTES: usize = 64 << 10;
+/// A larger buffer is given back when its chunk is done.
+const BUFFER_BYTES_KEPT: usize = 2 * WRITTEN_BLOCK_BYTES;
+
+/// Both directions of one connection.
+#[derive(Debug)]
+pub struct S2 {
+    /// `None`: written blocks are stored.
+    encoder: Option<Box<snap::raw::Encoder>>,
+    has_begun: bool,
+    /// The beginning of a chunk that has not come as a whole.
+    carry: Vec<u8>,
+    plain: Vec<u8>,
+}
+
+impl S2 {
+    /// Without `compresses`, the stage only frames what it writes.
+    pub fn new(compresses: bool) -> S2 {
+        let mut stage = S2 {
+            encoder: None,
+            has_begun: false,
+            carry: Vec::new(),
+            plain: Vec::new(),
+        };
+        stage.set_compression(compresses);
+        stage
+    }
+
+    /// Holds from the next block on. The reader needs no notice: each chunk names its kind.
+    pub fn set_compression(&mut self, compresses: bool) {
+        self.encoder = compresses.then(|| Box::new(snap::raw::Encoder::new()));
+    }
+
+    /// Appends the chunks for the bytes of `slices`.
+    pub fn wrap<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, into: &mut Vec<u8>) {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            into.extend_from_slice(IDENTIFIER);
+        }
+        for plain in slices.flat_map(|slice| slice.chunks(WRITTEN_BLOCK_BYTES)) {
+            self.write_chunk(plain, into);
+        }
+    }
+
+    fn write_chunk(&mut self, plain: &[u8], into: &mut Vec<u8>) {
+        let head_at = into.len();
+        into.extend_from_slice(&[STORED, 0, 0, 0]);
+        into.extend_from_slice(&checksum(plain));
+        let data_at = into.len();
+        let compressed = self.encoder.as_mut().and_then(|encoder| {
+            into.resize(data_at + snap::raw::max_compress_len(plain.len()), 0);
+            encoder.compress(plain, &mut into[data_at..]).ok()
+        });
+        if let Some(len) = compressed.filter(|len| *len < plain.len()) {
+            into[head_at] = COMPRESSED;
+            into.truncate(data_at + len);
+        } else {
+            into.truncate(data_at);
+            into.extend_from_slice(plain);
+        }
+        let len = (into.len() - head_at - HEAD_BYTES).to_le_bytes();
+        into[head_at + 1..head_at + HEAD_BYTES].copy_from_slice(&len[..3]);
+    }
+
+    /// Passes the content of whole chunks to the session, as far as the budget allows, and keeps
+    /// the beginning of a chunk that is not whole.
+    pub fn open(&mut self, bytes: &[u8], session: &mut impl Reader) -> Intake {
+        let mut intake = Intake::default();
+        while intake.taken < bytes.len() {
+            match self.open_next(&bytes[intake.taken..], session, &mut intake) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(why) => {
+                    intake.taken = bytes.len();
+                    intake.end = Some(StreamEnd::Malformed(format!("s2: {why}")));
+                }
+            }
+        }
+        intake
+    }
+
+    /// Takes bytes up to the end of the next chunk. Returns whether the budget allows more.
+    fn open_next(
+        &mut self,
+        bytes: &[u8],
+        session: &mut impl Reader,
+        intake: &mut Intake,
+    ) -> Result<bool, &'static str> {
+        let missing = chunk_len(&self.carry)? - self.carry.len();
+        let part = &bytes[..missing.min(bytes.len())];
+        self.carry.extend_from_slice(part);
+        intake.taken += part.len();
+        if self.carry.len() < chunk_len(&self.carry)? {
+            return Ok(true);
+        }
+        self.plain.clear();
+        decode(&self.carry, &mut self.plain)?;
+        let steps = price::RECORD + self.plain.len() / price::RECORD_BYTES;
+        if !self.plain.is_empty() {
+            let read = session.read(&mut self.plain);
+            intake.unread.extend_from_slice(&self.plain[read..]);
+        }
+        for buffer in [&mut self.carry, &mut self.plain] {
+            buffer.clear();
+            buffer.shrink_to(BUFFER_BYTES_KEPT);
+        }
+        Ok(session.pay(steps) && intake.unread.is_empty())
+    }
+}
+
+/// The length of the chunk that begins with `bytes`; that of a head until it is known.
+fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
+    let Some(&[_, low, middle, high]) = bytes.first_chunk() else {
+        return Ok(HEAD_BYTES);
+    };
+    let len = u32::from_le_bytes([low, middle, high, 0]) as usize;
+    // A block grows by a few bytes if it cannot be compressed.
+    if len > BLOCK_BYTES_MAX + 64 {
+        return Err("a block is too large");
+    }
+    Ok(HEAD_BYTES + len)
+}
+
+/// Writes the content of a whole chunk into the empty buffer `plain`.
+fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
+    let (kind, content) = (chunk[0], &chunk[HEAD_BYTES..]);
+    if kind >= SKIPPABLE {
+        return Ok(());
+    }
+    let (expected, data) = content.split_first_chunk().ok_or(block::CORRUPT)?;
+    match kind {
+        COMPRESSED => block::decode(data, BLOCK_BYTES_MAX, plain)?,
+        STORED => plain.extend_from_slice(data),
+        _ => return Err("unsupported input"),
+    }
+    match checksum(plain) == *expected {
+        true => Ok(()),
+        false => Err("corrupt input, crc mismatch"),
+    }
+}
+
+/// The masked CRC-32C of Snappy's framing format.
+fn checksum(plain: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    let masked = crc32c::crc32c(plain).rotate_right(15);
+    masked.wrapping_add(0xa282_ead8).to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::io::Read as _;
+
+    /// Takes at most so many bytes at a time.
+    struct Session(Vec<u8>, usize);
+
+    impl Reader for Session {
+        fn read(&mut self, bytes: &mut [u8]) -> usize {
+            let len = bytes.len().min(self.1);
+            self.0.extend_from_slice(&bytes[..len]);
+            len
+        }
+
+        fn pay(&mut self, _: usize) -> bool {
+            true
+        }
+
+        fn is_known(&self) -> bool {
+            true
+        }
+    }
+
+    fn opened(framed: &[u8], piece: usize, helping: usize) -> Result<Vec<u8>, StreamEnd> {
+        let (mut stage, mut session) = (S2::new(false), Session(Vec::new(), helping));
+        for mut bytes in framed.chunks(piece) {
+            while !bytes.is_empty() {
+                let mut intake = stage.open(bytes, &mut session);
+                session.0.append(&mut intake.unread);
+                intake.end.map_or(Ok(()), Err)?;
+                bytes = &bytes[intake.taken..];
+            }
+        }
+        Ok(session.0)
+    }
+
+    fn wrapped(plain: &[u8], compresses: bool) -> Vec<u8> {
+        let mut framed = Vec::new();
+        S2::new(compresses).wrap(std::iter::once(plain), &mut framed);
+        framed
+    }
+
+    proptest! {
+        #[test]
+        fn written_bytes_are_read_from_any_pieces(
+            word in "[a-c]{1,40}", times in 1..3000usize, compresses: bool,
+            piece in 1..9000usize, helping in 1..90_000usize,
+        ) {
+            let plain = word.repeat(times).into_bytes();
+            prop_assert_eq!(opened(&wrapped(&plain, compresses), piece, helping), Ok(plain));
+        }
+    }
+
+    #[test]
+    fn the_chunks_are_those_of_snappy() {
+        let plain = b"orders.new ".repeat(20_000);
+        let chunks = &wrapped(&plain, true)[IDENTIFIER.len()..];
+        assert!(chunks.len() < plain.len() / 10);
+        let snappy = [b"\xff\x06\x00\x00sNaPpY", chunks].concat();
+        let mut read = Vec::new();
+        let mut reader = snap::read::FrameDecoder::new(&snappy[..]);
+        reader.read_to_end(&mut read).unwrap();
+        assert_eq!(read, plain);
+    }
+
+    #[test]
+    fn damaged_and_oversized_chunks_end_the_stream() {
+        let mut damaged = wrapped(b"PING\r\n", false);
+        *damaged.last_mut().unwrap() ^= 1;
+        let bomb = b"\x00\x08\x00\x00....\x81\x80\x80\x02".to_vec();
+        for (framed, why) in [
+            (damaged, "corrupt input, crc mismatch"),
+            (b"\x01\xff\xff\xff".to_vec(), "a block is too large"),
+            (bomb, "a block is too large"),
+            (b"\x02\x04\x00\x00....".to_vec(), "unsupported input"),
+        ] {
+            let end = StreamEnd::Malformed(format!("s2: {why}"));
+            assert_eq!(opened(&framed, 3, 100), Err(end));
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The stages between one socket and its session. *Hot path* with TLS; a plain connection has none.
+//!
+//! Each stage has a slot, and the slots have a fixed order. An empty slot costs one check.
+//!
+//! ```text
+//! received bytes ─► handshake                 until the session begins
+//! received bytes ─► tls: decrypts in place ─► websocket: unmasks in place ─► session
+//!  session batch ─► websocket: frames ─► tls: encrypts ─► socket
+//!                    (between servers, s2 has the place of websocket)
+//! ```
+//!
+//! A new stage gets a slot here:
+//! - `handshake::Established` brings it, and [`Stages::establish`] puts it into its slot;
+//! - in [`Stages::open`] it gets what the stage before it has opened;
+//! - in [`Stages::seal`] it works on the batch before the other stages do;
+//! - in [`Stages::say_goodbye`] it closes before the others do.
+//!
+//! Invariants
+//! - What a session sends during the handshake (`INFO`) leaves as it is. Later batches leave
+//!   sealed.
+//! - `outgoing` leaves before every batch that is sealed after it.
+//! - The value belongs to no shard: it can move to another one with its socket.
+
+use super::handshake::{ClientFacts, Established, Handshake, Step};
+use super::listener::ListenerPolicy;
+use super::s2::S2;
+use super::tls::stream::{Ending, Opened, Stream, WornOut};
+use super::websocket::codec::Codec;
+use super::websocket::framing::Framing;
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+
+/// The stages of one connection.
+#[derive(Debug, Default)]
+pub struct Stages {
+    /// Until the session begins.
+    handshake: Option<Box<Handshake>>,
+    tls: Option<Box<Stream>>,
+    websocket: Option<Box<Framing>>,
+    s2: Option<Box<S2>>,
+    /// Bytes that the stages send by themselves: handshakes, alerts, key updates.
+    outgoing: Vec<u8>,
+}
+
+/// Where a stage puts the bytes that it has opened: the next stage, or the session.
+pub trait Reader {
+    /// Takes bytes, which it may change. Gives how many: all of them, unless the budget is spent.
+    fn read(&mut self, bytes: &mut [u8]) -> usize;
+
+    /// Pays for the work of a stage. Gives whether the budget allows more.
+    fn pay(&mut self, steps: usize) -> bool;
+
+    /// Whether the client has logged in. Stages keep little for one that has not.
+    fn is_known(&self) -> bool;
+}
+
+/// How far received bytes have come.
+#[derive(Debug, Default)]
+pub struct Intake {
+    /// How many of them have passed the stages. The others have to come again, before any later
+    /// ones.
+    pub taken: usize,
+    /// Opened bytes that the session has not taken. It has to get them before any others.
+    pub unread: Vec<u8>,
+    /// Decrypted bytes behind `unread`, for [`Stages::open_decrypted`].
+    pub decrypted: Vec<u8>,
+    /// The stream has ended behind `unread`.
+    pub end: Option<StreamEnd>,
+}
+
+/// How the stream of a stage has ended. The texts are for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StreamEnd {
+    /// The peer has closed it in order.
+    Closed,
+    Tls(String),
+    /// The peer breaks the rules of WebSocket or S2.
+    Malformed(String),
+}
+
+impl Stages {
+    /// For a new connection, with the policy of its listener.
+    pub fn new(listener_policy: Arc<ListenerPolicy>) -> Stages {
+        Stages {
+            handshake: Some(Box::new(Handshake::new(listener_policy))),
+            ..Stages::default()
+        }
+    }
+
+    /// For a WebSocket whose handshake another thread has made.
+    pub fn relayed(framing: Box<Framing>) -> Stages {
+        Stages {
+            websocket: Some(framing),
+            ..Stages::default()
+        }
+    }
+
+    /// For a route whose TLS handshake another thread has made.
+    pub fn encrypted(tls: Stream) -> Stages {
+        Stages {
+            tls: Some(Box::new(tls)),
+            ..Stages::default()
+        }
+    }
+
+    /// From now on, both directions of a route pass this stage.
+    pub fn compress(&mut self, s2: S2) {
+        self.s2 = Some(Box::new(s2));
+    }
+
+    /// The stage of a route that has agreed on compression.
+    pub fn s2(&mut self) -> Option<&mut S2> {
+        self.s2.as_deref_mut()
+    }
+
+    /// The handshake, until it is over.
+    pub fn handshake(&mut self) -> Option<&mut Handshake> {
+        self.handshake.as_deref_mut()
+    }
+
+    /// Gives the next step of the handshake, if more bytes or time are not needed for it.
+    pub fn advance(&mut self, now: Now) -> Option<Step> {
+        let handshake = self.handshake.as_mut()?;
+        handshake.advance(now, &mut self.outgoing)
+    }
+
+    /// Ends the handshake and fills the slots of the stages that it has agreed on. Gives what it
+    /// has told, and the bytes that have come after it. They have not passed those stages yet.
+    pub fn establish(&mut self, established: Established) -> (ClientFacts, Vec<u8>) {
+        let (tls, secured) = established.secure.unzip();
+        let (websocket, introduction) = established.websocket.unzip();
+        (self.tls, self.websocket) = (tls, websocket);
+        let handshake = self.handshake.take();
+        let rest = handshake.map_or_else(Vec::new, |mut handshake| handshake.take_rest());
+        let facts = ClientFacts {
+            secured,
+            introduction,
+        };
+        (facts, rest)
+    }
+
+    /// Whether all slots are empty: the connection needs no stages any more.
+    pub fn is_empty(&self) -> bool {
+        let has_framing = self.websocket.is_some() || self.s2.is_some();
+        self.handshake.is_none() && self.tls.is_none() && !has_framing
+    }
+
+    /// Passes received bytes through the stages to the session, as far as the budget allows.
+    pub fn open(
+        &mut self,
+        bytes: &mut [u8],
+        codec: &mut Codec,
+        session: &mut impl Reader,
+    ) -> Intake {
+        let Some(tls) = &mut self.tls else {
+            return self.open_decrypted(bytes, codec, session);
+        };
+        let mut intake = Intake::default();
+        let (websocket, s2) = (&mut self.websocket, &mut self.s2);
+        let opened = tls.open(bytes, &mut self.outgoing, |record| {
+            let price = record.price();
+            if let Opened::Data(plain) = record {
+                let inner = open_decrypted(websocket, s2, plain, codec, session);
+                intake.decrypted.extend_from_slice(&plain[inner.taken..]);
+                (intake.unread, intake.end) = (inner.unread, inner.end);
+            }
+            let has_more = intake.unread.is_empty() && intake.decrypted.is_empty();
+            session.pay(price) && has_more && intake.end.is_none()
+        });
+        match opened {
+            Ok(taken) => intake.taken = taken,
+            Err(ending) => {
+                intake.taken = bytes.len();
+                intake.end.get_or_insert(match ending {
+                    Ending::Closed => StreamEnd::Closed,
+                    Ending::Broken(text) => StreamEnd::Tls(text),
+                });
+            }
+        }
+        intake
+    }
+
+    /// The same for bytes that TLS has decrypted, if there is TLS.
+    pub fn open_decrypted(
+        &mut self,
+        bytes: &mut [u8],
+        codec: &mut Codec,
+        session: &mut impl Reader,
+    ) -> Intake {
+        open_decrypted(&mut self.websocket, &mut self.s2, bytes, codec, session)
+    }
+
+    /// Whether [`Stages::seal`] would deflate the next batch, which takes long.
+    #[inline]
+    pub fn would_deflate(&self, codec: &Codec) -> bool {
+        let websocket = self.websocket.as_ref();
+        websocket.is_some_and(|websocket| websocket.deflates(codec))
+    }
+
+    /// Whether a batch of `len` bytes can be sent unchanged, behind what this call appends to
+    /// `into`. If not, [`Stages::seal`] follows with the same `into`.
+    pub fn write_head(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
+        let (None, Some(websocket)) = (&self.tls, &mut self.websocket) else {
+            return false;
+        };
+        into.append(&mut self.outgoing);
+        websocket.begin_batch(len, codec, into)
+    }
+
+    /// Appends to `into` what has to be sent for a batch of the session: its `slices`, which have
+    /// `len` bytes in all, as the stages change them, and before them what the stages owe.
+    ///
+    /// # Errors
+    /// When the connection has to be closed. Then `into` is empty.
+    pub fn seal<'a>(
+        &mut self,
+        slices: impl Iterator<Item = &'a [u8]>,
+        len: usize,
+        codec: &mut Codec,
+        into: &mut Vec<u8>,
+    ) -> Result<(), WornOut> {
+        // What the handshake sends belongs behind the `INFO` that begins it.
+        if self.handshake.is_none() {
+            into.append(&mut self.outgoing);
+        }
+        if let Some(s2) = &mut self.s2 {
+            let mut framed = codec.take_buffer();
+            s2.wrap(slices, &mut framed);
+            let sealed = self.encrypt(std::iter::once(&framed[..]), framed.len(), into);
+            codec.give_back(framed);
+            return sealed;
+        }
+        let Some(websocket) = &mut self.websocket else {
+            return self.encrypt(slices, len, into);
+        };
+        let mut framed = codec.take_buffer();
+        let sealed = if websocket.begin_batch(len, codec, &mut framed) {
+            let whole = framed.len() + len;
+            #[expect(
+                clippy::map_identity,
+                reason = "the slices get the lifetime of the head"
+            )]
+            let slices = slices.map(|slice| slice);
+            self.encrypt(std::iter::once(&framed[..]).chain(slices), whole, into)
+        } else {
+            websocket.wrap(slices, codec, &mut framed);
+            self.encrypt(std::iter::once(&framed[..]), framed.len(), into)
+        };
+        codec.give_back(framed);
+        sealed
+    }
+
+    fn encrypt<'a>(
+        &mut self,
+        slices: impl Iterator<Item = &'a [u8]>,
+        len: usize,
+        into: &mut Vec<u8>,
+    ) -> Result<(), WornOut> {
+        let Some(tls) = &mut self.tls else {
+            into.reserve(len);
+            slices.for_each(|slice| into.extend_from_slice(slice));
+            return Ok(());
+        };
+        let sealed = tls.seal(slices, len, into);
+        if sealed.is_err() {
+            std::mem::swap(&mut self.outgoing, into);
+        }
+        sealed
+    }
+
+    /// Says why the session has ended, for the stages that tell the peer.
+    pub fn part(&mut self, code: u16, text: &str) {
+        if let Some(websocket) = &mut self.websocket {
+            websocket.part(code, text);
+        }
+    }
+
+    /// Adds the stages' last words to what they owe. Only the first call does anything.
+    pub fn say_goodbye(&mut self) {
+        if let Some(websocket) = &mut self.websocket {
+            let mut close = Vec::new();
+            websocket.say_goodbye(&mut close);
+            self.owe(&close);
+        }
+        if let Some(tls) = &mut self.tls {
+            tls.close_notify(&mut self.outgoing);
+        }
+    }
+
+    /// Adds a frame to `outgoing`.
+    fn owe(&mut self, frame: &[u8]) {
+        if frame.is_empty() {
+            return;
+        }
+        match &mut self.tls {
+            None => self.outgoing.extend_from_slice(frame),
+            Some(tls) => {
+                // With worn keys, the connection is about to end.
+                let _ = tls.seal(std::iter::once(frame), frame.len(), &mut self.outgoing);
+            }
+        }
+    }
+
+    /// Whether the stages have something to send by themselves.
+    pub fn owe_bytes(&self) -> bool {
+        let websocket = self.websocket.as_ref();
+        !self.outgoing.is_empty() || websocket.is_some_and(|websocket| websocket.owes_pong())
+    }
+
+    /// What the stages have to send by themselves.
+    pub fn take_outgoing(&mut self) -> Vec<u8> {
+        if let Some(websocket) = &mut self.websocket {
+            let mut pong = Vec::new();
+            websocket.answer_ping(&mut pong);
+            self.owe(&pong);
+        }
+        std::mem::take(&mut self.outgoing)
+    }
+}
+
+fn open_decrypted(
+    websocket: &mut Option<Box<Framing>>,
+    s2: &mut Option<Box<S2>>,
+    bytes: &mut [u8],
+    codec: &mut Codec,
+    session: &mut impl Reader,
+) -> Intake {
+    match (websocket, s2) {
+        (Some(websocket), _) => websocket.open(bytes, codec, session),
+        (None, Some(s2)) => s2.open(bytes, session),
+        (None, None) => {
+            let taken = session.read(bytes);
+            Intake {
+                taken: bytes.len(),
+                unread: bytes[taken..].to_vec(),
+                ..Intake::default()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

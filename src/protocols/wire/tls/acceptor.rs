@@ -1,0 +1,391 @@
+//! A `tls` block of the configuration file, ready for handshakes. All shards share it. *At start
+//! and on reload.*
+//!
+//! Invariants
+//! - It never changes. A reload makes a new one for new handshakes. Connections keep theirs.
+//! - It does everything that the block asks for. Otherwise there is an error that names the file or
+//!   the option.
+//! - A client can resume its session on any shard, because all shards encrypt tickets with the same
+//!   keys. rustls changes these keys every six hours behind a lock. A handshake takes the lock
+//!   once, a message never.
+
+use super::algorithms;
+use super::fault::Failure;
+use super::own::{self, Own};
+use super::peer::PeerCertificate;
+use super::rate::Rate;
+use super::resumption::{Memory, Resumption};
+use super::trust::{Authorities, ClientVerifier};
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::Ticketer;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
+use rustls::time_provider::TimeProvider;
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme, SupportedProtocolVersion,
+};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::Tls;
+use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
+
+/// Sessions that the server remembers for clients without tickets.
+const SESSIONS_MAX: usize = 1024;
+/// Tickets that a client of TLS 1.3 gets, as in Go. Each one costs time and bytes.
+const TICKETS: usize = 1;
+
+static ALL_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
+static TLS_1_3_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
+
+/// Files, authorities and time, for making an [`Acceptor`].
+pub trait World {
+    /// The contents of a file.
+    ///
+    /// # Errors
+    /// Why it cannot be read, with the file's name.
+    fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
+
+    /// The authorities that the operating system trusts.
+    ///
+    /// # Errors
+    /// When there are none.
+    fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String>;
+
+    fn clock(&self) -> Arc<dyn TimeProvider>;
+}
+
+/// Begins handshakes.
+#[derive(Debug)]
+pub struct Acceptor {
+    pub(super) parts: Parts,
+    /// For all connections, if clients need no certificate.
+    shared: Option<Arc<ServerConfig>>,
+    timeout: Duration,
+    handshake_first: HandshakeFirst,
+    verifies: bool,
+    pinned: Option<BTreeSet<[u8; 32]>>,
+    rate: Option<Rate>,
+    not_after: Option<i64>,
+    warnings: Vec<String>,
+}
+
+/// The parts of a rustls configuration.
+#[derive(Debug)]
+pub(super) struct Parts {
+    pub(super) provider: Arc<CryptoProvider>,
+    pub(super) versions: &'static [&'static SupportedProtocolVersion],
+    pub(super) own: Arc<Own>,
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    pub(super) clock: Arc<dyn TimeProvider>,
+    memory: Memory,
+}
+
+impl Acceptor {
+    /// Reads the files that `tls` names.
+    ///
+    /// # Errors
+    /// The first fault, with the name of its file or option.
+    pub fn new(tls: &Tls, world: &dyn World) -> Result<Acceptor, String> {
+        let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
+        let clock = world.clock();
+        let mut warnings = Vec::new();
+        let own = own_certificates(tls, world, &provider, &clock, &mut warnings)?;
+        let verifies = tls.verify || tls.map;
+        let verifier = if verifies {
+            Some(client_verifier(tls, world, &provider, &mut warnings)?)
+        } else {
+            // The file is not needed now. As in nats-server, a faulty one is an error all the same.
+            if let Some(path) = &tls.ca_file {
+                own::certificates((path, &world.read(path)?))?;
+            }
+            None
+        };
+        let parts = Parts {
+            provider,
+            versions: match tls.min_version {
+                TlsVersion::V1_2 => ALL_VERSIONS,
+                TlsVersion::V1_3 => TLS_1_3_ONLY,
+            },
+            own: Arc::new(own),
+            verifier,
+            clock,
+            memory: Memory {
+                tickets: Ticketer::new().map_err(|error| format!("no session tickets: {error}"))?,
+                sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
+            },
+        };
+        let any = parts.config(None).map_err(|error| error.to_string())?;
+        Ok(Acceptor {
+            not_after: parts.own.not_after(),
+            shared: (!verifies).then(|| Arc::new(any)),
+            timeout: tls.timeout,
+            handshake_first: tls.handshake_first,
+            verifies,
+            pinned: tls.pinned_certs.clone(),
+            rate: tls.connection_rate_limit.map(Rate::new),
+            warnings,
+            parts,
+        })
+    }
+
+    /// What an operator should know about it.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// When the first of its own certificates expires, in seconds since 1970.
+    pub fn not_after(&self) -> Option<i64> {
+        self.not_after
+    }
+
+    /// Whether clients must show a certificate.
+    pub fn verifies(&self) -> bool {
+        self.verifies
+    }
+
+    /// How long a handshake may take.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    pub fn handshake_first(&self) -> HandshakeFirst {
+        self.handshake_first
+    }
+
+    pub(super) fn pinned(&self) -> Option<&BTreeSet<[u8; 32]>> {
+        self.pinned.as_ref()
+    }
+
+    /// Counts a new handshake. Gives whether it may begin (`connection_rate_limit`).
+    pub fn allow(&self, now: Now) -> bool {
+        self.rate.as_ref().is_none_or(|rate| rate.allow(now))
+    }
+
+    /// How many handshakes were refused since the last call.
+    pub fn take_refused(&self) -> u64 {
+        self.rate.as_ref().map_or(0, Rate::take_refused)
+    }
+
+    /// The configuration for one handshake, and the verifier that knows afterwards why a
+    /// certificate was refused.
+    pub(super) fn begin(&self) -> Result<(Arc<ServerConfig>, Option<Arc<Witness>>), Error> {
+        if let Some(config) = &self.shared {
+            return Ok((Arc::clone(config), None));
+        }
+        let parts = &self.parts;
+        let witness = parts.verifier.as_ref().map(|inner| {
+            let resumption = Resumption::new(parts.memory.clone(), Arc::clone(&parts.clock));
+            Arc::new(Witness {
+                inner: Arc::clone(inner),
+                resumption: Arc::new(resumption),
+                refusal: OnceLock::new(),
+            })
+        });
+        let config = parts.config(witness.clone())?;
+        Ok((Arc::new(config), witness))
+    }
+
+    /// The configuration for one handshake of a client that speaks HTTP.
+    ///
+    /// # Errors
+    /// When rustls refuses the configuration.
+    pub fn for_http(&self) -> Result<ServerConfig, Error> {
+        let mut config = Arc::unwrap_or_clone(self.begin()?.0);
+        config.alpn_protocols = vec![super::HTTP2.to_vec(), super::HTTP1.to_vec()];
+        Ok(config)
+    }
+
+    /// For a listener without client certificates, such as the monitor's. It shares no sessions
+    /// with the others: a session without a certificate must not be resumed where one is required.
+    ///
+    /// # Errors
+    /// When rustls refuses the configuration.
+    pub fn without_client_certificates(&self) -> Result<ServerConfig, String> {
+        let config = self.parts.config_without_sessions(None);
+        config.map_err(|error| error.to_string())
+    }
+}
+
+impl Parts {
+    fn config(&self, witness: Option<Arc<Witness>>) -> Result<ServerConfig, Error> {
+        let Memory { tickets, sessions } = match &witness {
+            None => self.memory.clone(),
+            Some(witness) => Memory {
+                tickets: Arc::clone(&witness.resumption) as Arc<dyn ProducesTickets>,
+                sessions: Arc::clone(&witness.resumption) as Arc<dyn StoresServerSessions>,
+            },
+        };
+        let mut config = self.config_without_sessions(witness)?;
+        config.enable_secret_extraction = true;
+        config.send_tls13_tickets = TICKETS;
+        config.ticketer = tickets;
+        config.session_storage = sessions;
+        Ok(config)
+    }
+
+    fn config_without_sessions(
+        &self,
+        witness: Option<Arc<Witness>>,
+    ) -> Result<ServerConfig, Error> {
+        let builder =
+            ServerConfig::builder_with_details(Arc::clone(&self.provider), Arc::clone(&self.clock));
+        let builder = builder.with_protocol_versions(self.versions)?;
+        let builder = match witness {
+            Some(witness) => builder.with_client_cert_verifier(witness),
+            None => builder.with_no_client_auth(),
+        };
+        let own: Arc<Own> = Arc::clone(&self.own);
+        let mut config = builder.with_cert_resolver(own);
+        config.ignore_client_order = true;
+        Ok(config)
+    }
+}
+
+fn own_certificates(
+    tls: &Tls,
+    world: &dyn World,
+    provider: &CryptoProvider,
+    clock: &Arc<dyn TimeProvider>,
+    warnings: &mut Vec<String>,
+) -> Result<Own, String> {
+    if tls.certificates.is_empty() {
+        return Err(
+            "a tls block needs a certificate: cert_file and key_file are missing".to_owned(),
+        );
+    }
+    let mut all = Vec::new();
+    for files in &tls.certificates {
+        let (certificate, key) = (&files.certificate, &files.key);
+        let (certificate_text, key_text) = (world.read(certificate)?, world.read(key)?);
+        let files = own::Files {
+            certificate: (certificate, &certificate_text),
+            key: (key, &key_text),
+        };
+        let own = own::read(files, provider)?;
+        if let Some(now) = clock.current_time() {
+            warnings.extend(own::warning(certificate, &own, now));
+        }
+        all.push(own);
+    }
+    Ok(Own::new(all))
+}
+
+fn client_verifier(
+    tls: &Tls,
+    world: &dyn World,
+    provider: &Arc<CryptoProvider>,
+    warnings: &mut Vec<String>,
+) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let (roots, from) = authorities(tls, world, warnings)?;
+    let verifier = ClientVerifier::new(roots, provider)
+        .map_err(|error| format!("client certificates cannot be verified with {from}: {error}"))?;
+    Ok(Arc::new(verifier))
+}
+
+/// The authorities that a block trusts, and where they come from.
+pub(super) fn authorities(
+    tls: &Tls,
+    world: &dyn World,
+    warnings: &mut Vec<String>,
+) -> Result<(Authorities, String), String> {
+    let mut roots = Authorities::none();
+    let from = if let Some(path) = &tls.ca_file {
+        let text = world.read(path)?;
+        for certificate in own::certificates((path, &text))? {
+            if let Some(bits) = own::weak_rsa_bits(&certificate) {
+                warnings.push(format!(
+                    "An authority in {} has an RSA key of {bits} bits: what it has signed is refused",
+                    path.display()
+                ));
+            }
+            roots.add(certificate).map_err(|error| {
+                format!(
+                    "a certificate in {} is no authority: {error}",
+                    path.display()
+                )
+            })?;
+        }
+        path.display().to_string()
+    } else {
+        // As in Go, without a `ca_file` the authorities of the system count.
+        roots = Authorities::of_readable(world.system_authorities()?);
+        "the system".to_owned()
+    };
+    Ok((roots, from))
+}
+
+/// Verifies as its inner verifier does, and refuses certificates that cannot be read. It remembers
+/// for the log why it has refused a chain.
+#[derive(Debug)]
+pub(super) struct Witness {
+    inner: Arc<dyn ClientCertVerifier>,
+    resumption: Arc<Resumption>,
+    refusal: OnceLock<Failure>,
+}
+
+impl Witness {
+    /// Why the chain was refused, if it was.
+    pub(super) fn refusal(&self) -> Option<Failure> {
+        self.refusal.get().cloned()
+    }
+}
+
+impl ClientCertVerifier for Witness {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let chain: Vec<_> = std::iter::once(leaf).chain(others).cloned().collect();
+        // A handshake verifies one chain, so `refusal` is set once at most.
+        let read = match PeerCertificate::read_all(&chain) {
+            Ok(read) => read,
+            Err(error) => {
+                let _ = self.refusal.set(Failure::unreadable(error));
+                return Err(CertificateError::BadEncoding.into());
+            }
+        };
+        self.resumption.show(&read);
+        let verdict = self.inner.verify_client_cert(leaf, others, now);
+        if let Err(error) = &verdict {
+            let _ = self.refusal.set(Failure::of(error, &read));
+        }
+        verdict
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}

@@ -1,0 +1,279 @@
+//! One TLS handshake, from the ClientHello to the keys. *Once per connection, and expensive.*
+//!
+//! rustls gets one record at a time. So it never decrypts what comes after the handshake: those
+//! bytes are for the [`Stream`]. A handshake takes 0.3 ms with an RSA key of 2048 bits, and 0.1 ms
+//! with a P-256 key (docs/decisions/0007). The driver decides when there is time for it.
+
+use super::acceptor::Witness;
+use super::fault::Failure;
+use super::peer::{PeerCertificate, hex};
+use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
+use super::side::{Outcome, Side};
+use super::stream::Stream;
+use super::{Acceptor, Connector, Secured, algorithms};
+use rustls::client::UnbufferedClientConnection;
+use rustls::pki_types::ServerName;
+use rustls::server::UnbufferedServerConnection;
+use rustls::{AlertDescription, CommonState, ProtocolVersion};
+use std::sync::Arc;
+
+/// Received bytes that may wait before the handshake is finished. A long chain of certificates is
+/// shorter.
+pub const WAITING_BYTES_MAX: usize = 128 * 1024;
+
+/// Types and versions of a first record. With others, the peer does not speak TLS.
+const ALERT: u8 = 21;
+const HANDSHAKE: u8 = 22;
+const MAJOR_VERSION_MAX: u8 = 0x10;
+/// The first byte of SSL 2.
+const SSL2: u8 = 0x80;
+
+/// A handshake under way.
+pub struct TlsHandshake {
+    acceptor: Arc<Acceptor>,
+    connection: Side,
+    witness: Option<Arc<Witness>>,
+    has_begun: bool,
+    /// Something was sent, perhaps encrypted already.
+    has_answered: bool,
+    /// How many of the waiting bytes rustls has seen.
+    shown: usize,
+}
+
+/// How far it has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// More bytes are needed.
+    Waiting,
+    /// There are keys: [`TlsHandshake::into_stream`] follows. The remaining bytes are for the
+    /// stream.
+    Finished,
+}
+
+impl TlsHandshake {
+    /// # Errors
+    /// When rustls refuses the configuration.
+    pub fn new(acceptor: &Arc<Acceptor>) -> Result<TlsHandshake, Failure> {
+        let broken = |error: rustls::Error| Failure::of(&error, &[]);
+        let (config, witness) = acceptor.begin().map_err(broken)?;
+        let connection = UnbufferedServerConnection::new(config).map_err(broken)?;
+        let connection = Side::Server(Box::new(connection));
+        Ok(TlsHandshake::begun(acceptor, connection, witness))
+    }
+
+    /// A handshake with the server that was dialled as `host`. Appends its first message to
+    /// `outgoing`.
+    ///
+    /// # Errors
+    /// When `host` is neither a name nor an address.
+    pub fn dial(
+        connector: &Connector,
+        host: &str,
+        outgoing: &mut Vec<u8>,
+    ) -> Result<TlsHandshake, Failure> {
+        let name = ServerName::try_from(host.to_owned());
+        let name = name.map_err(|error| Failure::new(format!("tls: {error}")))?;
+        let connection = UnbufferedClientConnection::new(Arc::clone(&connector.config), name)
+            .map_err(|error| Failure::of(&error, &[]))?;
+        let connection = Side::Client(Box::new(connection));
+        let mut handshake = TlsHandshake::begun(&connector.acceptor, connection, None);
+        handshake.step(&mut Vec::new(), outgoing)?;
+        Ok(handshake)
+    }
+
+    fn begun(
+        acceptor: &Arc<Acceptor>,
+        connection: Side,
+        witness: Option<Arc<Witness>>,
+    ) -> TlsHandshake {
+        TlsHandshake {
+            acceptor: Arc::clone(acceptor),
+            connection,
+            witness,
+            has_begun: false,
+            has_answered: false,
+            shown: 0,
+        }
+    }
+
+    /// Takes whole records from the front of `incoming`, and appends what has to be sent to
+    /// `outgoing`: an alert, perhaps, after an error.
+    ///
+    /// # Errors
+    /// Why there will be no connection.
+    pub fn advance(
+        &mut self,
+        incoming: &mut Vec<u8>,
+        outgoing: &mut Vec<u8>,
+    ) -> Result<Progress, Failure> {
+        self.look_at_first(incoming, outgoing)?;
+        while self.show_more(incoming, outgoing)? {
+            if self.step(incoming, outgoing)? {
+                return Ok(Progress::Finished);
+            }
+        }
+        if incoming.len() > WAITING_BYTES_MAX {
+            return Err(Failure::new("tls: handshake messages are too long"));
+        }
+        Ok(Progress::Waiting)
+    }
+
+    /// Refuses a peer that does not speak TLS at all. As in Go, it gets no alert.
+    fn look_at_first(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<(), Failure> {
+        let Some([kind, major, ..]) = incoming.first_chunk::<HEADER_BYTES>() else {
+            return Ok(());
+        };
+        if std::mem::replace(&mut self.has_begun, true) {
+            return Ok(());
+        }
+        if *kind == SSL2 {
+            outgoing.extend(alert(AlertDescription::ProtocolVersion));
+            return Err(Failure::new("tls: unsupported SSLv2 handshake received"));
+        }
+        if !matches!(*kind, ALERT | HANDSHAKE) || *major >= MAJOR_VERSION_MAX {
+            let text = "tls: first record does not look like a TLS handshake";
+            return Err(Failure::probe(text));
+        }
+        Ok(())
+    }
+
+    /// Lets rustls see the next record, once it is whole.
+    fn show_more(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
+        let rest = &incoming[self.shown..];
+        let Some(len) = whole_len(rest) else {
+            return Ok(false);
+        };
+        if len > HEADER_BYTES + SEALED_BYTES_MAX {
+            if !self.has_answered {
+                outgoing.extend(alert(AlertDescription::RecordOverflow));
+            }
+            let len = len - HEADER_BYTES;
+            let text = format!("tls: oversized record received with length {len}");
+            return Err(Failure::new(text));
+        }
+        let is_whole = rest.len() >= len;
+        if is_whole {
+            self.shown += len;
+        }
+        Ok(is_whole)
+    }
+
+    /// Lets rustls work on the records that it has seen. Gives whether the handshake is finished.
+    fn step(&mut self, incoming: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
+        loop {
+            let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
+            let (outcome, used) = stepped.map_err(|error| {
+                self.take_alert(outgoing);
+                let refusal = self.witness.as_ref().and_then(|witness| witness.refusal());
+                refusal.unwrap_or_else(|| Failure::of(&error, &[]))
+            })?;
+            incoming.drain(..used);
+            self.shown -= used;
+            match outcome {
+                Outcome::Wrote => self.has_answered = true,
+                Outcome::GoesOn => {}
+                Outcome::Blocked => return Ok(!self.connection.state().is_handshaking()),
+                Outcome::Closed => return Err(Failure::new("EOF")),
+            }
+        }
+    }
+
+    /// Appends the alert for an error. rustls gives all that it has to send before it looks at
+    /// received bytes again.
+    fn take_alert(&mut self, outgoing: &mut Vec<u8>) {
+        while self.connection.state().wants_write() {
+            let Ok((Outcome::Wrote, _)) = self.connection.step(&mut [], outgoing) else {
+                return;
+            };
+            self.has_answered = true;
+        }
+        if !self.has_answered {
+            // rustls sends no alert for a message that it cannot parse.
+            outgoing.extend(alert(AlertDescription::DecodeError));
+        }
+    }
+
+    /// Turns a finished handshake into a stream. After an error, `outgoing` may have an alert.
+    ///
+    /// # Errors
+    /// When the server does not accept the client's certificate.
+    pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, Secured), Failure> {
+        let secured = secured(self.connection.state())?;
+        let (secrets, keys) = self
+            .connection
+            .into_keys()
+            .map_err(|error| Failure::of(&error, &[]))?;
+        let mut stream = Stream::new(secrets, keys)
+            .ok_or_else(|| Failure::new("tls: keys of an unknown cipher suite"))?;
+        if let Err(failure) = examine(&self.acceptor, &secured.peer) {
+            stream.close(AlertDescription::BadCertificate, outgoing);
+            return Err(failure);
+        }
+        Ok((stream, secured))
+    }
+}
+
+/// Judges a handshake that was made elsewhere, with [`Acceptor::for_http`].
+///
+/// # Errors
+/// When the server does not accept the client's certificate.
+pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<Secured, Failure> {
+    let secured = secured(connection)?;
+    examine(acceptor, &secured.peer)?;
+    Ok(secured)
+}
+
+fn secured(connection: &CommonState) -> Result<Secured, Failure> {
+    let suite = connection.negotiated_cipher_suite();
+    let chain = connection.peer_certificates().unwrap_or_default();
+    Ok(Secured {
+        version: match connection.protocol_version() {
+            Some(ProtocolVersion::TLSv1_3) => "1.3",
+            _ => "1.2",
+        },
+        cipher_suite: suite.map_or("unknown", algorithms::name),
+        is_first: false,
+        leaf: chain.first().map(|leaf| leaf.as_ref().into()),
+        // The verifier has read the chain of a full handshake. That of a resumed session comes from
+        // a ticket.
+        peer: PeerCertificate::read_all(chain).map_err(Failure::unreadable)?,
+    })
+}
+
+/// Checks what rustls does not check: pinned certificates.
+fn examine(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure> {
+    let leaf = peer.first();
+    if acceptor.verifies() && leaf.is_none() {
+        return Err(Failure::new("tls: client didn't provide a certificate"));
+    }
+    let Some(pinned) = acceptor.pinned() else {
+        return Ok(());
+    };
+    let note = match leaf {
+        None => "Failed pinned cert test as client did not provide a certificate".to_owned(),
+        Some(leaf) if pinned.contains(&leaf.key_sha256) => return Ok(()),
+        Some(leaf) => {
+            format!(
+                "Failed pinned cert test for key id: {}",
+                hex(&leaf.key_sha256)
+            )
+        }
+    };
+    Err(Failure {
+        note: Some(note),
+        ..Failure::new("certificate not pinned")
+    })
+}
+
+/// A fatal alert before there are keys.
+fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
+    [ALERT, 3, 1, 0, 2, 2, u8::from(description)]
+}
+
+impl std::fmt::Debug for TlsHandshake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TlsHandshake")
+            .field("has_begun", &self.has_begun)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,230 @@
+//! Compression of messages (RFC 7692), without anything that one message leaves for the next.
+//!
+//! So one codec serves all connections of a shard. A connection holds an inflater only while it is
+//! in the middle of a message. The codec takes no memory before the first compressed message.
+//!
+//! To deflate a byte costs as much as to deliver a small message, and each subscriber needs its own
+//! compressed copy. So the codec has a budget for each turn of the shard.
+
+use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
+use trunkline_configuration::base::budget::{Budget, price};
+
+/// What every compressed message ends with. It is left out on the wire.
+const TAIL: &[u8] = &[0, 0, 0xff, 0xff];
+/// Inflated bytes come in pieces of this size.
+const PIECE_BYTES: usize = 32 * 1024;
+/// The budget of a turn for deflating: 128 KiB, or some 200 small messages.
+const DEFLATE_STEPS: u32 = 256 * 1024;
+
+#[derive(Debug, Default)]
+pub struct Codec {
+    deflater: Option<Compress>,
+    /// For deflating. A session pays for inflating.
+    budget: Budget,
+    inflater: Option<Box<Decompress>>,
+    piece: Vec<u8>,
+    /// An empty buffer for frames that are put together.
+    spare: Vec<u8>,
+}
+
+/// A larger buffer is not kept.
+const SPARE_BYTES_MAX: usize = 256 * 1024;
+
+/// Why a message cannot be inflated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unreadable {
+    Damaged,
+    TooLong,
+}
+
+/// A compressed message that has arrived in part. It takes some 45 KiB at any length.
+#[derive(Debug)]
+pub struct Inflation {
+    inflater: Box<Decompress>,
+    /// A sender may end its stream with the message. The bytes after that mean nothing.
+    has_ended: bool,
+}
+
+impl Codec {
+    /// Grants the budget of a new turn.
+    pub fn begin_turn(&mut self) {
+        self.budget = Budget::of(DEFLATE_STEPS);
+    }
+
+    /// Whether the budget of this turn allows another [`Codec::deflate`].
+    #[inline]
+    pub fn may_deflate(&self) -> bool {
+        !self.budget.is_spent()
+    }
+
+    /// An empty buffer. [`Codec::give_back`] follows.
+    pub fn take_buffer(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.spare)
+    }
+
+    pub fn give_back(&mut self, mut buffer: Vec<u8>) {
+        if buffer.capacity() <= SPARE_BYTES_MAX {
+            buffer.clear();
+            self.spare = buffer;
+        }
+    }
+
+    /// Appends the compressed `slices` to `into`.
+    pub fn deflate<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, into: &mut Vec<u8>) {
+        let deflater = self
+            .deflater
+            .get_or_insert_with(|| Compress::new(Compression::fast(), false));
+        deflater.reset();
+        self.budget.charge(price::DEFLATION);
+        for slice in slices {
+            self.budget.charge(slice.len() * price::DEFLATED_BYTE);
+            deflate_some(deflater, slice, FlushCompress::None, into);
+        }
+        deflate_some(deflater, &[], FlushCompress::Sync, into);
+        if into.ends_with(TAIL) {
+            into.truncate(into.len() - TAIL.len());
+        }
+    }
+
+    /// Begins to inflate a message.
+    pub fn begin(&mut self) -> Inflation {
+        let spare = self.inflater.take();
+        let mut inflater = spare.unwrap_or_else(|| Box::new(Decompress::new(false)));
+        inflater.reset(false);
+        Inflation {
+            inflater,
+            has_ended: false,
+        }
+    }
+
+    /// Inflates the next `part` of a message, and gives the result to `take` in pieces.
+    ///
+    /// # Errors
+    /// If the message is damaged, or inflates to more than `max` bytes. Pieces may come first.
+    pub fn inflate_part(
+        &mut self,
+        message: &mut Inflation,
+        mut part: &[u8],
+        max: usize,
+        mut take: impl FnMut(&mut [u8]),
+    ) -> Result<(), Unreadable> {
+        let inflater = &mut message.inflater;
+        let count = |before: u64, now: u64| usize::try_from(now - before).unwrap_or(0);
+        self.piece.resize(PIECE_BYTES, 0);
+        while !message.has_ended {
+            let (read, written) = (inflater.total_in(), inflater.total_out());
+            let status = inflater.decompress(part, &mut self.piece, FlushDecompress::None);
+            message.has_ended = status.map_err(|_| Unreadable::Damaged)? == Status::StreamEnd;
+            if inflater.total_out() > max as u64 {
+                return Err(Unreadable::TooLong);
+            }
+            let read = count(read, inflater.total_in());
+            let written = count(written, inflater.total_out());
+            take(&mut self.piece[..written]);
+            part = &part[read..];
+            if part.is_empty() && written < PIECE_BYTES {
+                break;
+            }
+            if read == 0 && written == 0 && !message.has_ended {
+                return Err(Unreadable::Damaged);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a message after its last part.
+    ///
+    /// # Errors
+    /// As for [`Codec::inflate_part`].
+    pub fn finish(
+        &mut self,
+        mut message: Inflation,
+        max: usize,
+        take: impl FnMut(&mut [u8]),
+    ) -> Result<(), Unreadable> {
+        let inflated = self.inflate_part(&mut message, TAIL, max, take);
+        self.inflater = Some(message.inflater);
+        inflated
+    }
+
+    /// Inflates a whole message at once, as a client may. A shard must not: it can take long.
+    ///
+    /// # Errors
+    /// As for [`Codec::inflate_part`].
+    pub fn inflate(
+        &mut self,
+        message: &[u8],
+        max: usize,
+        mut take: impl FnMut(&mut [u8]),
+    ) -> Result<(), Unreadable> {
+        let mut inflation = self.begin();
+        self.inflate_part(&mut inflation, message, max, &mut take)?;
+        self.finish(inflation, max, take)
+    }
+}
+
+fn deflate_some(deflater: &mut Compress, bytes: &[u8], flush: FlushCompress, into: &mut Vec<u8>) {
+    let mut left = bytes;
+    loop {
+        into.reserve(left.len() / 2 + 64);
+        let (read, room) = (deflater.total_in(), into.capacity() - into.len());
+        let before = into.len();
+        if deflater.compress_vec(left, into, flush).is_err() {
+            unreachable!("bytes can be compressed at any time");
+        }
+        let read = usize::try_from(deflater.total_in() - read).unwrap_or(0);
+        left = &left[read..];
+        if left.is_empty() && into.len() - before < room {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn inflated(codec: &mut Codec, message: &[u8], max: usize) -> Result<Vec<u8>, Unreadable> {
+        let mut plain = Vec::new();
+        codec.inflate(message, max, |piece| plain.extend_from_slice(piece))?;
+        Ok(plain)
+    }
+
+    proptest! {
+        #[test]
+        fn messages_survive(
+            parts in prop::collection::vec(prop::collection::vec(0..4_u8, 0..90_000), 0..4),
+        ) {
+            let mut codec = Codec::default();
+            let plain = parts.concat();
+            for _ in 0..2 {
+                let mut message = Vec::new();
+                codec.deflate(parts.iter().map(Vec::as_slice), &mut message);
+                let read = inflated(&mut codec, &message, plain.len());
+                prop_assert_eq!(read.as_ref(), Ok(&plain));
+            }
+        }
+
+        #[test]
+        fn any_bytes_end(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+            let _ = inflated(&mut Codec::default(), &bytes, 100_000);
+        }
+    }
+
+    #[test]
+    fn a_bomb_ends_at_the_limit() {
+        let mut codec = Codec::default();
+        let mut message = Vec::new();
+        codec.deflate(std::iter::once(&vec![0; 10_000_000][..]), &mut message);
+        assert!(message.len() < 100_000);
+        let mut len = 0;
+        let read = codec.inflate(&message, 1_000_000, |piece| len += piece.len());
+        assert_eq!(read, Err(Unreadable::TooLong));
+        assert!(len <= 1_000_000);
+        assert_eq!(
+            inflated(&mut codec, &message, 10_000_000).map(|all| all.len()),
+            Ok(10_000_000)
+        );
+    }
+}

@@ -1,0 +1,401 @@
+//! The frames of one connection. *Hot path.*
+//!
+//! Inwards, frames become the byte stream of the session; plain ones are unmasked where they stand.
+//! Outwards, each batch becomes one message.
+//!
+//! Invariants
+//! - A frame is charged for, also an empty one.
+//! - Compressed bytes are inflated and charged for as they come, in small parts.
+//! - A batch is deflated only while the codec has budget. Otherwise it leaves uncompressed, which
+//!   RFC 7692 allows for each message.
+//! - What a client can make the stage keep is limited: one inflater, the payload of one control
+//!   frame, and one answer to a ping. Only the newest ping is answered.
+//! - After the close frame, no other one is sent.
+
+use super::Policy;
+use super::codec::{Codec, Inflation, Unreadable};
+use super::head::{CONTROL_BYTES_MAX, Head, Opcode, PartialHead, Violation, unmask};
+use crate::wire::stages::{Intake, Reader, StreamEnd};
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+
+/// Batches up to this size are not worth the compression (nats-server).
+const COMPRESSED_MIN: usize = 64;
+/// Browsers get nothing longer in one frame (nats-server).
+const BROWSER_FRAME_MAX: usize = 4096;
+/// The budget is checked after so many compressed bytes. They give at most 258 KiB.
+const COMPRESSED_PART_MAX: usize = 256;
+/// The longest inflated message of a client that has not logged in.
+const UNKNOWN_BYTES_MAX: usize = 16 * 1024;
+
+/// What the request of a connection has settled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Agreement {
+    pub compresses: bool,
+    /// The client need not mask its frames.
+    pub without_masks: bool,
+    pub browser: Option<Browser>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Browser {
+    /// It cannot read a compressed message in several frames.
+    Safari,
+    Other,
+}
+
+/// The state of one connection between two reads.
+#[derive(Debug)]
+pub struct Framing {
+    policy: Arc<Policy>,
+    agreement: Agreement,
+    head: PartialHead,
+    /// The frame whose payload is coming.
+    frame: Option<Frame>,
+    /// The message whose last frame has not come.
+    message: Option<Message>,
+    /// The payload of the control frame that is coming.
+    control: Vec<u8>,
+    /// The payload of a ping that has not been answered.
+    ping: Option<Vec<u8>>,
+    farewell: Farewell,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Frame {
+    head: Head,
+    /// Bytes of the payload that have come.
+    taken: u64,
+}
+
+#[derive(Debug)]
+enum Message {
+    Plain,
+    Compressed(Inflation),
+}
+
+/// The payload of the close frame.
+#[derive(Debug)]
+enum Farewell {
+    Unknown,
+    Settled(Vec<u8>),
+    Said,
+}
+
+/// Why reading ends.
+enum End {
+    Closed,
+    Broken(Violation),
+}
+
+impl From<Violation> for End {
+    fn from(text: Violation) -> End {
+        End::Broken(text)
+    }
+}
+
+impl From<Unreadable> for End {
+    fn from(why: Unreadable) -> End {
+        let text = match why {
+            Unreadable::TooLong => "compressed message is too long",
+            Unreadable::Damaged => "invalid compressed message",
+        };
+        End::Broken(text.to_owned())
+    }
+}
+
+impl Framing {
+    pub fn new(policy: Arc<Policy>, agreement: Agreement) -> Framing {
+        Framing {
+            policy,
+            agreement,
+            head: PartialHead::default(),
+            frame: None,
+            message: None,
+            control: Vec::new(),
+            ping: None,
+            farewell: Farewell::Unknown,
+        }
+    }
+
+    /// Passes the payloads of frames to the session, until the budget is spent.
+    pub fn open(
+        &mut self,
+        bytes: &mut [u8],
+        codec: &mut Codec,
+        session: &mut impl Reader,
+    ) -> Intake {
+        let mut intake = Intake::default();
+        while intake.taken < bytes.len() {
+            let rest = &mut bytes[intake.taken..];
+            match self.open_some(rest, codec, session, &mut intake.unread) {
+                Ok(taken) => intake.taken += taken,
+                Err(end) => {
+                    intake.taken = bytes.len();
+                    intake.end = Some(self.end(end));
+                }
+            }
+            if !session.pay(price::OPERATION) || !intake.unread.is_empty() {
+                break;
+            }
+        }
+        intake
+    }
+
+    /// Reads a head or a part of a payload. Gives how many bytes that were.
+    fn open_some(
+        &mut self,
+        bytes: &mut [u8],
+        codec: &mut Codec,
+        session: &mut impl Reader,
+        unread: &mut Vec<u8>,
+    ) -> Result<usize, End> {
+        let Some(mut frame) = self.frame.take() else {
+            let (taken, head) = self.head.read(bytes)?;
+            if let Some(head) = head {
+                self.begin(head, codec)?;
+                let frame = Frame { head, taken: 0 };
+                self.go_on(frame, codec, session, unread)?;
+            }
+            return Ok(taken);
+        };
+        let left = usize::try_from(frame.head.len - frame.taken).unwrap_or(usize::MAX);
+        let mut part = left.min(bytes.len());
+        if matches!(self.message, Some(Message::Compressed(_))) {
+            part = part.min(COMPRESSED_PART_MAX);
+        }
+        let part = &mut bytes[..part];
+        if let Some(mask) = frame.head.mask {
+            unmask(part, mask, frame.taken);
+        }
+        frame.taken += part.len() as u64;
+        if frame.head.opcode.is_control() {
+            self.control.extend_from_slice(part);
+        } else if let Some(Message::Compressed(message)) = &mut self.message {
+            let max = longest(&self.policy, session.is_known());
+            codec.inflate_part(message, part, max, |piece| pass_on(piece, session, unread))?;
+            session.pay(part.len() * price::COMPRESSED_BYTE);
+        } else {
+            let taken = session.read(part);
+            unread.extend_from_slice(&part[taken..]);
+        }
+        let taken = part.len();
+        self.go_on(frame, codec, session, unread)?;
+        Ok(taken)
+    }
+
+    /// Checks whether a frame may come now.
+    fn begin(&mut self, head: Head, codec: &mut Codec) -> Result<(), Violation> {
+        let fault = if head.mask.is_none() && !self.agreement.without_masks {
+            "mask bit missing"
+        } else if head.opcode.is_control() {
+            self.control.clear();
+            return Ok(());
+        } else if head.is_compressed && !self.agreement.compresses {
+            "compressed frame received without negotiated permessage-deflate"
+        } else {
+            match (head.opcode, &self.message) {
+                (Opcode::Continuation, Some(_)) if !head.is_compressed => return Ok(()),
+                (Opcode::Continuation, _) => "invalid continuation frame",
+                (_, Some(_)) => {
+                    "new message started before final frame for previous message was received"
+                }
+                (_, None) => {
+                    self.message = Some(match head.is_compressed {
+                        true => Message::Compressed(codec.begin()),
+                        false => Message::Plain,
+                    });
+                    return Ok(());
+                }
+            }
+        };
+        Err(fault.to_owned())
+    }
+
+    /// Waits for the rest of a frame, or does what the whole frame asks for.
+    fn go_on(
+        &mut self,
+        frame: Frame,
+        codec: &mut Codec,
+        session: &mut impl Reader,
+        unread: &mut Vec<u8>,
+    ) -> Result<(), End> {
+        if frame.taken < frame.head.len {
+            self.frame = Some(frame);
+            return Ok(());
+        }
+        match frame.head.opcode {
+            Opcode::Ping => self.ping = Some(std::mem::take(&mut self.control)),
+            Opcode::Pong => {}
+            Opcode::Close => return Err(self.hear_close()),
+            _ if !frame.head.is_final => {}
+            _ => {
+                if let Some(Message::Compressed(message)) = self.message.take() {
+                    let max = longest(&self.policy, session.is_known());
+                    codec.finish(message, max, |piece| pass_on(piece, session, unread))?;
+                    session.pay(price::RECORD);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The peer closes the connection. It gets its own words back.
+    fn hear_close(&mut self) -> End {
+        let payload = std::mem::take(&mut self.control);
+        let Some((code, text)) = payload.split_first_chunk::<2>() else {
+            if !payload.is_empty() {
+                return End::Broken("close frame payload cannot be 1 byte".to_owned());
+            }
+            self.settle(payload);
+            return End::Closed;
+        };
+        let code = u16::from_be_bytes(*code);
+        if !matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
+            return End::Broken(format!("invalid close status code {code}"));
+        }
+        let answer = match str::from_utf8(text) {
+            Ok(_) => payload,
+            Err(_) => close_payload(1007, "invalid utf8 body in close frame"),
+        };
+        self.settle(answer);
+        End::Closed
+    }
+
+    fn end(&mut self, end: End) -> StreamEnd {
+        match end {
+            End::Closed => StreamEnd::Closed,
+            End::Broken(text) => {
+                self.settle(close_payload(1002, &text));
+                StreamEnd::Malformed(text)
+            }
+        }
+    }
+
+    /// Says what the close frame will have. The first call counts.
+    pub fn part(&mut self, code: u16, text: &str) {
+        self.settle(close_payload(code, text));
+    }
+
+    fn settle(&mut self, payload: Vec<u8>) {
+        if matches!(self.farewell, Farewell::Unknown) {
+            self.farewell = Farewell::Settled(payload);
+        }
+    }
+
+    /// Appends the close frame to `into`. Only the first call does anything.
+    pub fn say_goodbye(&mut self, into: &mut Vec<u8>) {
+        let payload = match std::mem::replace(&mut self.farewell, Farewell::Said) {
+            Farewell::Unknown => Vec::new(),
+            Farewell::Settled(payload) => payload,
+            Farewell::Said => return,
+        };
+        write_frame(Opcode::Close, &payload, into);
+    }
+
+    /// Whether a ping waits for its answer.
+    pub fn owes_pong(&self) -> bool {
+        self.ping.is_some()
+    }
+
+    /// Appends the answer to a ping to `into`, if one is owed.
+    pub fn answer_ping(&mut self, into: &mut Vec<u8>) {
+        if let Some(payload) = self.ping.take() {
+            write_frame(Opcode::Pong, &payload, into);
+        }
+    }
+
+    /// Whether the next batch is compressed, unless it is very short.
+    #[inline]
+    pub fn deflates(&self, codec: &Codec) -> bool {
+        self.agreement.compresses && codec.may_deflate()
+    }
+
+    /// Appends what comes before a batch of this length: an owed pong, and the head of the frame if
+    /// the batch leaves as it is. Returns whether it does. If not, [`Framing::wrap`] follows.
+    #[inline]
+    pub fn begin_batch(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
+        self.answer_ping(into);
+        let is_split = self.agreement.browser.is_some() && len > BROWSER_FRAME_MAX;
+        let is_deflated = self.deflates(codec) && len > COMPRESSED_MIN;
+        let is_plain = !is_split && !is_deflated;
+        if is_plain {
+            Head::of(Opcode::Binary, len).write(into);
+        }
+        is_plain
+    }
+
+    /// Appends a batch that does not leave as it is.
+    pub fn wrap<'a>(
+        &self,
+        slices: impl Iterator<Item = &'a [u8]>,
+        codec: &mut Codec,
+        into: &mut Vec<u8>,
+    ) {
+        let mut whole = Vec::new();
+        if !self.deflates(codec) {
+            slices.for_each(|slice| whole.extend_from_slice(slice));
+            for part in whole.chunks(BROWSER_FRAME_MAX) {
+                write_frame(Opcode::Binary, part, into);
+            }
+            return;
+        }
+        codec.deflate(slices, &mut whole);
+        let frame_max = match self.agreement.browser {
+            Some(Browser::Other) => BROWSER_FRAME_MAX,
+            Some(Browser::Safari) | None => whole.len(),
+        };
+        let count = whole.len().div_ceil(frame_max);
+        for (index, part) in whole.chunks(frame_max).enumerate() {
+            let is_first = index == 0;
+            let opcode = match is_first {
+                true => Opcode::Binary,
+                false => Opcode::Continuation,
+            };
+            let head = Head {
+                is_final: index + 1 == count,
+                is_compressed: is_first,
+                ..Head::of(opcode, part.len())
+            };
+            head.write(into);
+            into.extend_from_slice(part);
+        }
+    }
+}
+
+/// The most bytes that a compressed message may inflate to.
+fn longest(policy: &Policy, is_known: bool) -> usize {
+    match is_known {
+        true => policy.payload_max.max(UNKNOWN_BYTES_MAX),
+        false => UNKNOWN_BYTES_MAX,
+    }
+}
+
+/// Gives inflated bytes to the session, and keeps what it has no budget for.
+fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
+    let has_room = session.pay(piece.len() / price::INFLATED_BYTES);
+    let taken = match !piece.is_empty() && unread.is_empty() && has_room {
+        true => session.read(piece),
+        false => 0,
+    };
+    unread.extend_from_slice(&piece[taken..]);
+}
+
+fn write_frame(opcode: Opcode, payload: &[u8], into: &mut Vec<u8>) {
+    Head::of(opcode, payload.len()).write(into);
+    into.extend_from_slice(payload);
+}
+
+/// The payload of a close frame. A long text is cut.
+fn close_payload(code: u16, text: &str) -> Vec<u8> {
+    let mut payload = code.to_be_bytes().to_vec();
+    let mut end = text.len().min(CONTROL_BYTES_MAX - payload.len());
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    payload.extend_from_slice(&text.as_bytes()[..end]);
+    payload
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,458 @@
+//! The HTTP request by which a connection becomes a WebSocket, and the answer to it.
+//!
+//! *Once per connection.* Checks, their order and their texts are nats-server's (`websocket.go`).
+
+use super::Policy;
+use super::framing::{Agreement, Browser};
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use data_encoding::BASE64;
+use httparse::{EMPTY_HEADER, Request, Status};
+use memchr::memmem;
+use std::net::IpAddr;
+use trunkline_configuration::config::websocket::{CookieCredentials, CookieNames, Origin};
+use trunkline_configuration::model::Secret;
+
+/// Longest head of a request, on every port that speaks HTTP. A browser sends all cookies of the
+/// host, whichever application has set them, and each may have 4 KiB.
+pub const REQUEST_BYTES_MAX: usize = 64 * 1024;
+/// Most headers of a request, on every port too. With HTTP/2, each cookie is a header.
+pub const HEADERS_MAX: usize = 1000;
+/// A request up to this length is parsed whenever a piece of it arrives.
+const SHORT_BYTES_MAX: usize = 2048;
+/// RFC 6455.
+const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const COMPRESSION: &str = "permessage-deflate";
+
+/// What the request says about the client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Introduction {
+    /// The address behind a proxy. It is for the log only, because any client can write it.
+    pub forwarded_for: Option<IpAddr>,
+    pub cookies: CookieCredentials,
+}
+
+/// A request that was accepted.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Accepted {
+    pub response: Vec<u8>,
+    pub agreement: Agreement,
+    pub introduction: Introduction,
+}
+
+/// A request that was refused.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Refused {
+    pub status: u16,
+    pub response: Vec<u8>,
+    /// For the log.
+    pub reason: String,
+}
+
+/// The headers of a request.
+struct Headers<'a>(&'a [httparse::Header<'a>]);
+
+impl<'a> Headers<'a> {
+    /// The first value of a header. Empty if it is missing.
+    fn first(&self, name: &str) -> &'a str {
+        self.all(name).next().unwrap_or_default()
+    }
+
+    /// A value that is not UTF-8 is there, but equals no word that a check knows.
+    fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
+        self.bytes(name)
+            .map(|value| str::from_utf8(value).unwrap_or("\u{fffd}"))
+    }
+
+    fn bytes(&self, name: &str) -> impl Iterator<Item = &'a [u8]> {
+        let found = self.0.iter();
+        let found = found.filter(move |header| header.name.eq_ignore_ascii_case(name));
+        found.map(|header| header.value)
+    }
+
+    /// Whether a header has this word in its list.
+    fn lists(&self, name: &str, word: &str) -> bool {
+        let mut words = self.all(name).flat_map(|value| value.split(','));
+        words.any(|one| one.trim().eq_ignore_ascii_case(word))
+    }
+}
+
+/// Whether [`answer`] may have an answer, now that the request has grown from `before` bytes. A
+/// long request that arrives in many pieces is parsed only at its end.
+pub fn may_be_answered(bytes: &[u8], before: usize) -> bool {
+    let fresh = &bytes[before.saturating_sub(2)..];
+    !(SHORT_BYTES_MAX..REQUEST_BYTES_MAX).contains(&bytes.len())
+        || memmem::find(fresh, b"\n\r\n").is_some()
+        || memmem::find(fresh, b"\n\n").is_some()
+}
+
+/// Answers the request in `bytes`. `None` if it is not whole yet.
+///
+/// # Errors
+/// With the response that refuses it.
+pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<Accepted>, Refused> {
+    let lines = memchr::memchr_iter(b'\n', bytes).count();
+    let mut headers = vec![EMPTY_HEADER; lines.min(HEADERS_MAX)];
+    let mut request = Request::new(&mut headers);
+    let len = match request.parse(bytes) {
+        Ok(Status::Complete(len)) if len <= REQUEST_BYTES_MAX => len,
+        Ok(Status::Partial) if bytes.len() < REQUEST_BYTES_MAX => return Ok(None),
+        Ok(Status::Partial | Status::Complete(_)) | Err(httparse::Error::TooManyHeaders) => {
+            return Err(refused(431, "request header is too long"));
+        }
+        Err(error) => return Err(refused(400, &format!("malformed request: {error}"))),
+    };
+    let is_get = request.method == Some("GET");
+    let path = request.path.unwrap_or_default();
+    let path = path.split('?').next().unwrap_or_default().to_owned();
+    let headers = Headers(request.headers);
+    check(is_get, &path, &headers)?;
+    check_origin(&headers, is_secure, policy)?;
+    if len < bytes.len() {
+        return Err(refused(
+            400,
+            "client sent data before handshake is complete",
+        ));
+    }
+    let mut extensions = headers
+        .all("Sec-WebSocket-Extensions")
+        .flat_map(|value| value.split(','));
+    let is_compression = |one: &str| {
+        let name = one.split(';').next().unwrap_or_default();
+        name.trim().eq_ignore_ascii_case(COMPRESSION)
+    };
+    let agreement = Agreement {
+        compresses: policy.options.compression && extensions.any(is_compression),
+        without_masks: headers
+            .first("Nats-No-Masking")
+            .eq_ignore_ascii_case("true"),
+        browser: headers.bytes("User-Agent").next().and_then(browser),
+    };
+    Ok(Some(Accepted {
+        response: accept(headers.first("Sec-WebSocket-Key"), agreement, policy),
+        agreement,
+        introduction: Introduction {
+            forwarded_for: headers.first("X-Forwarded-For").parse().ok(),
+            cookies: credentials(&headers, &policy.options.cookies),
+        },
+    }))
+}
+
+fn check(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Refused> {
+    let key = headers.first("Sec-WebSocket-Key");
+    let is_key = BASE64
+        .decode(key.as_bytes())
+        .is_ok_and(|key| key.len() == 16);
+    let (status, reason) = if !is_get {
+        (405, "request method must be GET")
+    } else if path.ends_with("/mqtt") {
+        (404, "mqtt websocket endpoint not enabled")
+    } else if path.ends_with("/leafnode") {
+        (404, "leafnode websocket endpoint not enabled")
+    } else if headers.first("Host").is_empty() {
+        (400, "'Host' missing in request")
+    } else if !headers.lists("Upgrade", "websocket") {
+        (400, "invalid value for header 'Upgrade'")
+    } else if !headers.lists("Connection", "Upgrade") {
+        (400, "invalid value for header 'Connection'")
+    } else if key.is_empty() {
+        (400, "key missing")
+    } else if !is_key {
+        (400, "invalid websocket key")
+    } else if !headers.lists("Sec-WebSocket-Version", "13") {
+        (400, "invalid version")
+    } else {
+        return Ok(());
+    };
+    Err(refused(status, reason))
+}
+
+/// Programs other than browsers send no origin. They may come from anywhere.
+fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Result<(), Refused> {
+    let options = &policy.options;
+    let given = match headers.first("Origin") {
+        "" => headers.first("Sec-WebSocket-Origin"),
+        given => given,
+    };
+    let is_limited = options.same_origin || !options.allowed_origins.is_empty();
+    if given.is_empty() || !is_limited {
+        return Ok(());
+    }
+    let origin = Origin::parse(given);
+    let origin = origin.map_err(|why| refused(403, &format!("origin not allowed: {why}")))?;
+    let own = || Origin::of_host(headers.first("Host"), is_secure);
+    if options.same_origin && own().as_ref() != Some(&origin) {
+        return Err(refused(403, "origin not allowed: not same origin"));
+    }
+    let allowed = &options.allowed_origins;
+    if !allowed.is_empty() && !allowed.contains(&origin) {
+        return Err(refused(403, "origin not allowed: not in the allowed list"));
+    }
+    Ok(())
+}
+
+fn browser(agent: &[u8]) -> Option<Browser> {
+    let agent = String::from_utf8_lossy(agent);
+    let is_safari = agent.contains("Version/") && agent.contains("Safari/");
+    agent.starts_with("Mozilla/").then_some(match is_safari {
+        true => Browser::Safari,
+        false => Browser::Other,
+    })
+}
+
+/// What the cookies with these names say. Of several with one name the last counts, as in
+/// nats-server.
+fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials {
+    let find = |name: &str| {
+        if name.is_empty() {
+            return "";
+        }
+        let lists = headers.bytes("Cookie");
+        let cookies = lists.flat_map(|list| list.split(|byte| *byte == b';'));
+        let values = cookies.filter_map(|cookie| value_of(cookie, name));
+        values.last().unwrap_or_default()
+    };
+    CookieCredentials {
+        jwt: Secret::new(find(&names.jwt)),
+        user: find(&names.user).to_owned(),
+        password: Secret::new(find(&names.password)),
+        token: Secret::new(find(&names.token)),
+    }
+}
+
+/// The value of a cookie, if it has this name. A cookie with bytes that no value may have does not
+/// count, and does not affect the others.
+fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
+    let cookie = str::from_utf8(cookie).ok()?.trim_ascii();
+    let (own, value) = cookie.split_once('=').unwrap_or((cookie, ""));
+    let unquoted = value
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    let value = unquoted.unwrap_or(value);
+    let is_allowed = |byte: u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
+    (own.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
+}
+
+/// The response that turns the connection into a WebSocket.
+fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
+    let hash = digest(
+        &SHA1_FOR_LEGACY_USE_ONLY,
+        format!("{key}{KEY_SUFFIX}").as_bytes(),
+    );
+    let mut lines = vec![
+        "HTTP/1.1 101 Switching Protocols".to_owned(),
+        "Upgrade: websocket".to_owned(),
+        "Connection: Upgrade".to_owned(),
+        format!("Sec-WebSocket-Accept: {}", BASE64.encode(hash.as_ref())),
+    ];
+    let own = agreed_headers(agreement, policy);
+    lines.extend(own.map(|(name, value)| format!("{name}: {value}")));
+    (lines.join("\r\n") + "\r\n\r\n").into_bytes()
+}
+
+/// The headers of an accepting response that do not depend on the version of HTTP.
+pub fn agreed_headers(agreement: Agreement, policy: &Policy) -> impl Iterator<Item = (&str, &str)> {
+    let extension = "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
+    let agreed = [
+        agreement
+            .compresses
+            .then_some(("Sec-WebSocket-Extensions", extension)),
+        agreement
+            .without_masks
+            .then_some(("Nats-No-Masking", "true")),
+    ];
+    let configured = policy
+        .options
+        .headers
+        .iter()
+        .map(|(name, value)| (&**name, &**value));
+    agreed.into_iter().flatten().chain(configured)
+}
+
+fn refused(status: u16, reason: &str) -> Refused {
+    let text = match status {
+        403 => "Forbidden",
+        404 => "Not Found",
+        405 => "Method Not Allowed",
+        431 => "Request Header Fields Too Large",
+        _ => "Bad Request",
+    };
+    let len = text.len() + 1;
+    let response = format!(
+        "HTTP/1.1 {status} {text}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
+         X-Content-Type-Options: nosniff\r\nConnection: close\r\nContent-Length: {len}\r\n\r\n{text}\n"
+    );
+    Refused {
+        status,
+        response: response.into_bytes(),
+        reason: reason.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::config::Websocket;
+
+    const REQUEST: &str = "GET /any?x=/mqtt HTTP/1.1\r\nHost: example.com:8080\r\nUpgrade: WebSocket\r\n\
+        Connection: keep-alive, Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n";
+
+    fn policy(options: Websocket) -> Policy {
+        Policy {
+            options,
+            payload_max: 1 << 20,
+        }
+    }
+
+    /// The answer to the request with these lines behind it, or the reason why it is refused.
+    fn ask(options: Websocket, more: &str) -> Result<Accepted, String> {
+        answer_to(options, &format!("{REQUEST}{more}\r\n"))
+    }
+
+    fn answer_to(options: Websocket, request: &str) -> Result<Accepted, String> {
+        let answer = answer(request.as_bytes(), false, &policy(options));
+        let answer = answer.map_err(|refused| refused.reason)?;
+        Ok(answer.expect("the request is whole"))
+    }
+
+    #[test]
+    fn the_example_of_the_standard() {
+        let accepted = ask(Websocket::default(), "").expect("a request");
+        let response = String::from_utf8(accepted.response).expect("a text");
+        assert!(response.contains("\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"));
+        assert_eq!(accepted.agreement, Agreement::default());
+    }
+
+    #[test]
+    fn a_request_may_come_in_pieces() {
+        let request = format!("{REQUEST}\r\n");
+        for cut in 0..request.len() {
+            let some = answer(
+                &request.as_bytes()[..cut],
+                false,
+                &policy(Websocket::default()),
+            );
+            assert_eq!(some, Ok(None), "{cut}");
+        }
+    }
+
+    #[test]
+    fn invalid_requests_are_refused_with_the_texts_of_nats_server() {
+        let without = |header: &str| {
+            let lines = REQUEST.split_inclusive("\r\n");
+            let kept = lines.filter(|line| !line.starts_with(header));
+            kept.collect::<String>() + "\r\n"
+        };
+        for (request, reason) in [
+            (
+                REQUEST.replace("GET", "POST") + "\r\n",
+                "request method must be GET",
+            ),
+            (
+                REQUEST.replace("/any", "/x/mqtt") + "\r\n",
+                "mqtt websocket endpoint not enabled",
+            ),
+            (without("Host"), "'Host' missing in request"),
+            (without("Upgrade"), "invalid value for header 'Upgrade'"),
+            (
+                without("Connection"),
+                "invalid value for header 'Connection'",
+            ),
+            (without("Sec-WebSocket-Key"), "key missing"),
+            (without("Sec-WebSocket-Version"), "invalid version"),
+            (
+                REQUEST.replace("dGhl", "") + "\r\n",
+                "invalid websocket key",
+            ),
+            (
+                format!("{REQUEST}\r\nPING"),
+                "client sent data before handshake is complete",
+            ),
+            ("\0".to_owned(), "malformed request: invalid token"),
+        ] {
+            let refused = answer_to(Websocket::default(), &request);
+            assert_eq!(refused, Err(reason.to_owned()), "{request}");
+        }
+    }
+
+    #[test]
+    fn a_request_has_a_longest_length() {
+        let long = format!("{REQUEST}X: {}", "x".repeat(REQUEST_BYTES_MAX));
+        let longest = &long.as_bytes()[..REQUEST_BYTES_MAX - 1];
+        assert_eq!(
+            answer(longest, false, &policy(Websocket::default())),
+            Ok(None)
+        );
+        let longer = answer(
+            &long.as_bytes()[..REQUEST_BYTES_MAX],
+            false,
+            &policy(Websocket::default()),
+        );
+        assert_eq!(
+            longer.map_err(|refused| refused.reason),
+            Err("request header is too long".to_owned())
+        );
+    }
+
+    #[test]
+    fn the_end_of_a_long_request_is_noticed_wherever_it_is_cut() {
+        for end in ["\r\n\r\n", "\n\n"] {
+            let request = format!("{REQUEST}X: {}{end}", "x".repeat(SHORT_BYTES_MAX));
+            let (bytes, len) = (request.as_bytes(), request.len());
+            assert!((0..len).all(|before| may_be_answered(bytes, before)));
+            assert!(!may_be_answered(&bytes[..len - 1], 0));
+        }
+    }
+
+    #[test]
+    fn pages_from_other_places_can_be_refused() {
+        let same = || Websocket {
+            same_origin: true,
+            ..Websocket::default()
+        };
+        let listed = || Websocket {
+            allowed_origins: vec![Origin::parse("https://a.example").expect("an origin")],
+            ..Websocket::default()
+        };
+        let is_let_in = |options, line: &str| ask(options, line).is_ok();
+        assert!(is_let_in(same(), "") && is_let_in(listed(), ""));
+        assert!(is_let_in(same(), "Origin: http://EXAMPLE.com:8080\r\n"));
+        assert!(!is_let_in(same(), "Origin: https://example.com:8080\r\n"));
+        assert!(!is_let_in(same(), "Origin: http://example.com\r\n"));
+        assert!(is_let_in(listed(), "Origin: https://a.example:443\r\n"));
+        assert!(!is_let_in(listed(), "Origin: https://a.example.org\r\n"));
+        assert!(!is_let_in(listed(), "Origin: null\r\n"));
+        assert!(is_let_in(Websocket::default(), "Origin: null\r\n"));
+    }
+
+    #[test]
+    fn cookies_and_headers_introduce_the_client() {
+        let options = Websocket {
+            cookies: CookieNames {
+                user: "u".to_owned(),
+                token: "t".to_owned(),
+                ..CookieNames::default()
+            },
+            compression: true,
+            ..Websocket::default()
+        };
+        let more = "Cookie: a=1; u=\"bob\"\r\nCookie: t=x=y\r\nX-Forwarded-For: 192.0.2.7\r\nUser-Agent: Mozilla/5.0 Version/17 Safari/6\r\n\
+            Sec-WebSocket-Extensions: x, permessage-deflate; client_max_window_bits\r\nNats-No-Masking: true\r\n";
+        let accepted = ask(options, more).expect("a request");
+        let introduction = accepted.introduction;
+        assert_eq!(introduction.forwarded_for, "192.0.2.7".parse().ok());
+        assert_eq!(
+            (
+                &*introduction.cookies.user,
+                introduction.cookies.token.expose()
+            ),
+            ("bob", "x=y")
+        );
+        assert!(introduction.cookies.password.is_empty());
+        let agreement = Agreement {
+            compresses: true,
+            without_masks: true,
+            browser: Some(Browser::Safari),
+        };
+        assert_eq!(accepted.agreement, agreement);
+    }
+}

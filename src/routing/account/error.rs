@@ -1,0 +1,29 @@
+//! The error of invalid accounts, as a text for the operator.
+
+use std::fmt;
+use trunkline_configuration::model;
+use trunkline_configuration::model::Import;
+
+/// An account is invalid. The text names the account and the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccountError(String);
+
+impl AccountError {
+    pub(super) fn new(account: &model::Account, import: &Import, why: &str) -> AccountError {
+        let (name, subject) = (&account.name, &import.subject);
+        AccountError(format!("account {name:?} cannot import {subject:?}: {why}"))
+    }
+
+    pub(super) fn in_mapping(account: &model::Account, source: &str, why: &str) -> AccountError {
+        let name = &account.name;
+        AccountError(format!("account {name:?} cannot map {source:?}: {why}"))
+    }
+}
+
+impl fmt::Display for AccountError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for AccountError {}

@@ -1,0 +1,70 @@
+//! The JetStream of other servers. *Control path.*
+//!
+//! A nats-server listens to the requests of all accounts in the system account. So in a cluster,
+//! each account with JetStream imports the API from there, and its requests say who asks. This
+//! holds on a server that stores no streams itself, as in nats-server.
+
+use super::export::{ExportId, Exports, ServiceExport};
+use super::service::{ServiceImport, ServiceImports};
+use super::{Account, Accounts};
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
+use trunkline_configuration::subject::matches;
+
+const API: &str = "$JS.API.>";
+const ACCOUNT_INFO: &[u8] = b"$JS.API.INFO";
+
+/// Adds the API to the exports of the system account.
+pub(super) fn export(exports: &mut Exports) {
+    let service = ServiceExport {
+        responses: ResponseKind::Singleton,
+        response_threshold: RESPONSE_THRESHOLD,
+        latency: None,
+        allow_trace: false,
+    };
+    exports.add_service(API, 0, service);
+}
+
+impl Account {
+    /// Whether it uses the JetStream of another account. As in nats-server, that is so if it
+    /// imports the request about the account. Requests that it does not import have no responder.
+    pub fn imports_jetstream(&self) -> bool {
+        let mut imports = self.services.iter();
+        imports.any(|import| matches(import.here(), ACCOUNT_INFO))
+    }
+}
+
+impl Accounts {
+    /// The import that brings the requests of an account to other servers, if it needs one beside
+    /// its `own` imports.
+    pub(super) fn import_of_jetstream(
+        &self,
+        id: AccountId,
+        account: &model::Account,
+        own: &ServiceImports,
+    ) -> Option<ServiceImport> {
+        let is_it =
+            |import: &ServiceImport| import.from == self.system && import.here() == API.as_bytes();
+        let is_needed = self.has_routes && id != self.system && self.has_jetstream(id, account);
+        if !is_needed || own.iter().any(is_it) {
+            return None;
+        }
+        let exports = &self.get(self.system)?.exports;
+        let export = exports.any_service_for(API, id, &account.name)?;
+        let export = ExportId::new(self.system, export, exports);
+        Some(ServiceImport::of_pattern(API, export))
+    }
+
+    /// Whether an account has JetStream on the servers that store streams.
+    fn has_jetstream(&self, id: AccountId, account: &model::Account) -> bool {
+        if let Some(token) = &account.token {
+            // Also with limits for replicated streams only.
+            return token.claims.claims.limits.has_jetstream();
+        }
+        let is_configured = |(other, account): (AccountId, &Account)| {
+            other > AccountId::SYSTEM && other != self.system && !account.model.is_former
+        };
+        let is_only_one = || !self.iter_from(AccountId::GLOBAL).any(is_configured);
+        account.jetstream.is_some() || id == AccountId::GLOBAL && is_only_one()
+    }
+}

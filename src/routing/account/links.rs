@@ -1,0 +1,78 @@
+//! Lists the accounts that import from an account. *Control path*, except for stream imports: a
+//! message through a service import may need them.
+
+use super::Account;
+use super::pages::Pages;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_configuration::base::ids::AccountId;
+
+/// The accounts that import from one account. The lists are sorted, so they do not depend on the
+/// order of changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Importers {
+    /// Each stream import: the account, and the index in its `streams`.
+    pub(super) streams: Vec<(AccountId, usize)>,
+    /// The accounts with service imports.
+    pub(super) services: Vec<AccountId>,
+}
+
+impl Importers {
+    /// All accounts that import something.
+    pub(super) fn accounts(&self) -> impl Iterator<Item = AccountId> {
+        let streams = self.streams.iter().map(|(importer, _)| *importer);
+        streams.chain(self.services.iter().copied())
+    }
+}
+
+/// Updates `importers` after the accounts `changed` have changed. `before` and `now` have all
+/// accounts.
+pub(super) fn relink(
+    importers: &mut Pages<Importers>,
+    before: &Pages<Account>,
+    now: &Pages<Account>,
+    changed: &BTreeSet<AccountId>,
+) {
+    // Grouped by exporter, so that each list changes only once.
+    let mut links: BTreeMap<AccountId, Importers> = BTreeMap::new();
+    for importer in changed {
+        for exporter in before.get(importer.index()).into_iter().flat_map(exporters) {
+            links.entry(exporter).or_default();
+        }
+        let Some(account) = now.get(importer.index()) else {
+            continue;
+        };
+        for (place, stream) in account.streams.iter().enumerate() {
+            let of_exporter = links.entry(stream.from).or_default();
+            of_exporter.streams.push((*importer, place));
+        }
+        let services: BTreeSet<AccountId> = account
+            .services
+            .iter()
+            .map(|service| service.from)
+            .collect();
+        for exporter in services {
+            links.entry(exporter).or_default().services.push(*importer);
+        }
+    }
+    for (exporter, new) in links {
+        let old = importers.get(exporter.index());
+        let mut all = old.cloned().unwrap_or_default();
+        all.streams
+            .retain(|(importer, _)| !changed.contains(importer));
+        all.services.retain(|importer| !changed.contains(importer));
+        all.streams.extend(new.streams);
+        all.services.extend(new.services);
+        all.streams.sort_unstable();
+        all.services.sort_unstable();
+        if old != Some(&all) {
+            importers.set(exporter.index(), all);
+        }
+    }
+}
+
+/// The accounts that an account imports from.
+fn exporters(account: &Account) -> BTreeSet<AccountId> {
+    let streams = account.streams.iter().map(|stream| stream.from);
+    let services = account.services.iter().map(|service| service.from);
+    streams.chain(services).collect()
+}

@@ -1,0 +1,163 @@
+//! Service imports. A message to the subject of an import is a request to another account.
+
+use super::export::ExportId;
+use super::stream::{no_random, reversed};
+use hashbrown::HashMap;
+use std::borrow::Cow;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::model::Import;
+use trunkline_configuration::subject::{
+    Pattern, Transform, TransformError, matches, numbered, unnumbered,
+};
+
+/// The service imports of one account.
+#[derive(Debug, Default)]
+pub struct ServiceImports {
+    all: Vec<ServiceImport>,
+    /// Imports without wildcards, by subject.
+    literals: HashMap<Box<[u8]>, Vec<usize>, Keyed>,
+    wildcards: Vec<usize>,
+}
+
+/// One import of a service.
+#[derive(Debug)]
+pub struct ServiceImport {
+    /// The exporting account.
+    pub from: AccountId,
+    pub export: ExportId,
+    /// Whether the exporting account learns which client sends a request.
+    pub share: bool,
+    pub allow_trace: bool,
+    here: Box<[u8]>,
+    there: Box<[u8]>,
+    names: Names,
+}
+
+/// How the subject in the exporting account follows from that in the importing account.
+#[derive(Debug)]
+enum Names {
+    Same,
+    /// The exporting account has a single subject.
+    Literal,
+    Changed(Transform),
+}
+
+impl ServiceImports {
+    pub(super) fn add(&mut self, import: ServiceImport) {
+        let index = self.all.len();
+        if Pattern::new(&import.here).is_some_and(Pattern::is_literal) {
+            let here = import.here.clone();
+            self.literals.entry(here).or_default().push(index);
+        } else {
+            self.wildcards.push(index);
+        }
+        self.all.push(import);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Whether there is an import with exactly this subject.
+    pub(super) fn has_literal(&self, here: &[u8]) -> bool {
+        self.literals.contains_key(here)
+    }
+
+    pub fn get(&self, index: usize) -> Option<&ServiceImport> {
+        self.all.get(index)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &ServiceImport> {
+        self.all.iter()
+    }
+
+    /// The steps of a budget that [`ServiceImports::matching`] takes.
+    pub fn price(&self) -> usize {
+        self.wildcards.len() * price::NODE
+    }
+
+    /// Calls `found` for each import that matches `subject`, with the index of the import and the
+    /// subject in the exporting account.
+    pub fn matching(&self, subject: &[u8], found: &mut impl FnMut(usize, &[u8])) {
+        let literals = self.literals.get(subject).into_iter().flatten();
+        let takes = |index: &&usize| matches(&self.all[**index].here, subject);
+        for index in literals.chain(self.wildcards.iter().filter(takes)) {
+            found(*index, &self.all[*index].subject_there(subject));
+        }
+    }
+}
+
+impl ServiceImport {
+    pub(super) fn compile(
+        import: &Import,
+        to: Option<&str>,
+        share: bool,
+        export: ExportId,
+    ) -> Result<ServiceImport, TransformError> {
+        let here = to.unwrap_or(&import.subject);
+        let there = unnumbered(&import.subject);
+        let is_literal = Pattern::new(there.as_bytes()).is_some_and(Pattern::is_literal);
+        let names = if is_literal {
+            Names::Literal
+        } else if here == import.subject {
+            Names::Same
+        } else {
+            // As in nats-server: the reverse of a strict transform. So only the importer's subject
+            // may have the wildcards in another order.
+            let to_here = Transform::compile_strict(&there, &numbered(here))?;
+            Names::Changed(reversed(&to_here, here)?)
+        };
+        Ok(ServiceImport {
+            from: import.from,
+            export,
+            share,
+            allow_trace: import.allow_trace,
+            here: unnumbered(here).into_bytes().into(),
+            there: there.into_bytes().into(),
+            names,
+        })
+    }
+
+    /// An import that all accounts have. `there` has a wildcard for the name of the importing
+    /// account.
+    pub(super) fn of_all(here: &str, there: &str, share: bool, export: ExportId) -> ServiceImport {
+        ServiceImport {
+            from: export.account,
+            export,
+            share,
+            allow_trace: false,
+            here: here.as_bytes().into(),
+            there: there.as_bytes().into(),
+            names: Names::Literal,
+        }
+    }
+
+    /// An import of the server's, with the same pattern in both accounts. The exporting account
+    /// learns which client asks.
+    pub(super) fn of_pattern(pattern: &str, export: ExportId) -> ServiceImport {
+        ServiceImport {
+            names: Names::Same,
+            ..ServiceImport::of_all(pattern, pattern, true, export)
+        }
+    }
+
+    /// The pattern in the importing account.
+    pub fn here(&self) -> &[u8] {
+        &self.here
+    }
+
+    /// The pattern in the exporting account.
+    pub fn there(&self) -> &[u8] {
+        &self.there
+    }
+
+    fn subject_there<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
+        match &self.names {
+            Names::Same => subject.into(),
+            Names::Literal => (&*self.there).into(),
+            Names::Changed(transform) => transform.rewrite(subject, &mut no_random).into(),
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Services that every account may use without configuration. The system account exports them, and
+//! all accounts import them. nats-server does the same in `addSystemAccountExports` and
+//! `registerSystemImports`.
+//!
+//! Invariants
+//! - An import or export in the operator's configuration replaces that of the server.
+//! - An account can only ask about itself: the server puts the name of the account into the
+//!   subject.
+//! - All accounts share the list of imports. Only subjects that begin with `$` need it.
+
+use super::export::{ExportId, Exports, ServiceExport};
+use super::service::ServiceImport;
+use super::{Account, Accounts};
+use std::sync::Arc;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
+use trunkline_configuration::subject::Pattern;
+
+/// The imports that all accounts have. Their numbers begin at [`FIRST`], after all numbers of an
+/// account's own imports.
+#[derive(Debug)]
+pub(super) struct SystemServices(Vec<(&'static Service, ServiceImport)>);
+
+/// A service of the system account.
+#[derive(Debug)]
+pub(super) struct Service {
+    /// The subject in the system account, with a wildcard for the name of the asking account.
+    exported: &'static str,
+    responses: ResponseKind,
+    /// The position of the wildcard. 0 if the export does not check the name.
+    account_token_position: usize,
+    /// The subjects in the importing accounts. Empty if the operator must configure the import.
+    local: &'static [&'static str],
+    /// Whether the service learns which client asks.
+    share: bool,
+}
+
+static SERVICES: [Service; 5] = [
+    Service {
+        exported: "$SYS.REQ.ACCOUNT.*.CONNZ",
+        responses: ResponseKind::Stream,
+        account_token_position: 4,
+        local: &["$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.SERVER.PING.CONNZ"],
+        share: false,
+    },
+    Service {
+        exported: "$SYS.REQ.ACCOUNT.*.STATZ",
+        responses: ResponseKind::Stream,
+        account_token_position: 4,
+        local: &["$SYS.REQ.ACCOUNT.PING.STATZ"],
+        share: false,
+    },
+    Service {
+        exported: "$SYS.DEBUG.SUBSCRIBERS",
+        responses: ResponseKind::Singleton,
+        account_token_position: 0,
+        local: &[],
+        share: false,
+    },
+    Service {
+        exported: "$SYS.REQ.USER.*.INFO",
+        responses: ResponseKind::Singleton,
+        account_token_position: 0,
+        local: &[USER_INFO],
+        share: true,
+    },
+    // Only Trunkline has it, and only in a cluster.
+    Service {
+        exported: "$SYS.REQ.FLUSH.*",
+        responses: ResponseKind::Singleton,
+        account_token_position: 0,
+        local: &[FLUSH],
+        share: true,
+    },
+];
+/// The only two of these services that the system account imports too.
+const FLUSH: &str = "$TRUNKLINE.FLUSH";
+const USER_INFO: &str = "$SYS.REQ.USER.INFO";
+/// The beginning of all subjects in the importing accounts.
+const PREFIX: &[u8] = b"$";
+/// The number of the first import.
+const FIRST: usize = 1 << 32;
+
+impl SystemServices {
+    /// Adds the services to the exports of the system account.
+    pub(super) fn new(
+        system: AccountId,
+        exports: &mut Exports,
+        is_clustered: bool,
+    ) -> SystemServices {
+        let mut imports = Vec::new();
+        for service in SERVICES
+            .iter()
+            .filter(|one| is_clustered || one.local != [FLUSH])
+        {
+            let export = exports.add_service(
+                service.exported,
+                service.account_token_position,
+                ServiceExport {
+                    responses: service.responses,
+                    response_threshold: RESPONSE_THRESHOLD,
+                    latency: None,
+                    allow_trace: false,
+                },
+            );
+            let export = ExportId::new(system, export, exports);
+            imports.extend(service.local.iter().map(|local| {
+                let import = ServiceImport::of_all(local, service.exported, service.share, export);
+                (service, import)
+            }));
+        }
+        SystemServices(imports)
+    }
+}
+
+impl Accounts {
+    /// Adds the services to a server with a system account.
+    #[must_use]
+    pub fn with_system_services(mut self) -> Accounts {
+        let system = self.system;
+        if self.system_services.is_none()
+            && let Some(exporter) = self.accounts.get_mut(system.index())
+        {
+            let exports = Arc::make_mut(&mut exporter.exports);
+            self.system_services = Some(Arc::new(SystemServices::new(
+                system,
+                exports,
+                self.has_routes,
+            )));
+        }
+        self
+    }
+
+    /// The imports that all accounts have.
+    fn system_imports(&self) -> &[(&'static Service, ServiceImport)] {
+        let services = self.system_services.as_ref();
+        services.map_or(&[], |services| &services.0)
+    }
+
+    /// Calls `found` for each service import of `account` that matches `subject`, with the number
+    /// of the import and the subject in the exporting account.
+    pub fn services_for(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        found: &mut impl FnMut(usize, &[u8]),
+    ) {
+        let Some(asking) = self.get(account) else {
+            return;
+        };
+        asking.services.matching(subject, found);
+        if !subject.starts_with(PREFIX) {
+            return;
+        }
+        for (index, (_, import)) in self.system_imports().iter().enumerate() {
+            if import.here() == subject
+                && let Some(there) = self.system_subject(account, asking, import)
+            {
+                found(FIRST + index, &there);
+            }
+        }
+    }
+
+    /// The service import of an account with this number.
+    pub fn service(&self, account: AccountId, number: usize) -> Option<&ServiceImport> {
+        match number.checked_sub(FIRST) {
+            None => self.get(account)?.services.get(number),
+            Some(index) => self.system_imports().get(index).map(|(_, import)| import),
+        }
+    }
+
+    /// The services that an account may use without configuration. For each: the subject in the
+    /// system account, the subject in the account, and whether the service learns which client
+    /// asks.
+    pub fn system_services_of(&self, account: AccountId) -> Vec<(String, &'static str, bool)> {
+        let Some(asking) = self.get(account) else {
+            return Vec::new();
+        };
+        let all = self.system_imports().iter();
+        let asked = all.filter_map(|(service, import)| {
+            let local = service
+                .local
+                .iter()
+                .find(|local| local.as_bytes() == import.here())?;
+            let there = self.system_subject(account, asking, import)?;
+            let there = String::from_utf8(there).ok()?;
+            Some((there, *local, service.share))
+        });
+        asked.collect()
+    }
+
+    /// The services that the server has added to the exports of the system account, and how many
+    /// responses each request gets.
+    pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
+        let system = self.get(self.system);
+        SERVICES.iter().filter_map(move |service| {
+            let has = system?.exports.has_added(service.exported);
+            has.then_some((service.exported, service.responses))
+        })
+    }
+
+    /// The subject in the system account for a request of `asking`. `None` if the account may not
+    /// use the service, has its own import with that subject, or has a name that is not a valid
+    /// token.
+    fn system_subject(
+        &self,
+        account: AccountId,
+        asking: &Account,
+        import: &ServiceImport,
+    ) -> Option<Vec<u8>> {
+        let here = import.here();
+        let is_asked =
+            account != self.system || [USER_INFO, FLUSH].map(str::as_bytes).contains(&here);
+        if !is_asked || asking.services.has_literal(here) || !is_token(&asking.name) {
+            return None;
+        }
+        let there = std::str::from_utf8(import.there()).ok()?;
+        let there = there.replacen('*', &asking.name, 1);
+        let exports = &self.get(self.system)?.exports;
+        let export = exports.any_service_for(&there, account, &asking.name)?;
+        // An export of the operator may cover the subject, and allow it to a few accounts only.
+        (ExportId::new(self.system, export, exports) == import.export).then(|| there.into_bytes())
+    }
+}
+
+/// The services that an account may also import under a subject of its own choice.
+pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
+    let importable = SERVICES.iter().filter(|service| service.local != [FLUSH]);
+    importable.map(|service| model::Export {
+        subject: service.exported.to_owned(),
+        accounts: None,
+        account_token_position: service.account_token_position,
+        kind: model::ExportKind::Service {
+            responses: service.responses,
+            response_threshold: RESPONSE_THRESHOLD,
+            latency: None,
+        },
+        allow_trace: false,
+    })
+}
+
+fn is_token(name: &str) -> bool {
+    let is_plain = !name.contains(|c: char| c == '.' || c.is_whitespace());
+    is_plain && Pattern::new(name.as_bytes()).is_some_and(Pattern::is_literal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind};
+
+    fn compiled(names: &[&str], change: impl FnOnce(&mut Vec<model::Account>)) -> Accounts {
+        let mut list = model::predefined();
+        list.extend(names.iter().map(|name| model::Account {
+            name: (*name).to_owned(),
+            ..model::Account::default()
+        }));
+        change(&mut list);
+        let accounts = Accounts::compile(&list, AccountId::SYSTEM).expect("valid");
+        accounts.with_system_services()
+    }
+
+    fn there(accounts: &Accounts, account: u32, subject: &str) -> Vec<String> {
+        let mut all = Vec::new();
+        accounts.services_for(
+            AccountId(account),
+            subject.as_bytes(),
+            &mut |number, there| {
+                let import = accounts.service(AccountId(account), number);
+                assert_eq!(import.expect("the import exists").from, AccountId::SYSTEM);
+                all.push(String::from_utf8_lossy(there).into_owned());
+            },
+        );
+        all
+    }
+
+    fn export(subject: &str, accounts: Option<Vec<AccountId>>) -> Export {
+        Export {
+            subject: subject.to_owned(),
+            accounts,
+            account_token_position: 0,
+            kind: ExportKind::Service {
+                responses: ResponseKind::Singleton,
+                response_threshold: RESPONSE_THRESHOLD,
+                latency: None,
+            },
+            allow_trace: false,
+        }
+    }
+
+    #[test]
+    fn accounts_can_ask_only_about_themselves() {
+        let accounts = compiled(&["A"], |_| {});
+        for (account, subject, expected) in [
+            (2, "$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.ACCOUNT.A.CONNZ"),
+            (2, "$SYS.REQ.SERVER.PING.CONNZ", "$SYS.REQ.ACCOUNT.A.CONNZ"),
+            (2, "$SYS.REQ.ACCOUNT.PING.STATZ", "$SYS.REQ.ACCOUNT.A.STATZ"),
+            (2, "$SYS.REQ.USER.INFO", "$SYS.REQ.USER.A.INFO"),
+            (0, "$SYS.REQ.USER.INFO", "$SYS.REQ.USER.$G.INFO"),
+            (1, "$SYS.REQ.USER.INFO", "$SYS.REQ.USER.$SYS.INFO"),
+        ] {
+            assert_eq!(there(&accounts, account, subject), [expected], "{subject}");
+        }
+        for (account, subject) in [
+            (1, "$SYS.REQ.ACCOUNT.PING.CONNZ"),
+            (1, "$SYS.REQ.SERVER.PING.CONNZ"),
+            (2, "$SYS.REQ.ACCOUNT.$G.CONNZ"),
+            (2, "$SYS.REQ.SERVER.PING.VARZ"),
+            (2, "$SYS.DEBUG.SUBSCRIBERS"),
+            (9, "$SYS.REQ.USER.INFO"),
+        ] {
+            assert_eq!(there(&accounts, account, subject), [""; 0], "{subject}");
+        }
+        assert_eq!(accounts.system_services_of(AccountId(2)).len(), 4);
+        assert_eq!(accounts.system_exports().count(), 4);
+    }
+
+    #[test]
+    fn configured_imports_and_exports_replace_those_of_the_server() {
+        let few = Some(vec![AccountId(2)]);
+        let accounts = compiled(&["A", "B"], |list| {
+            list[1].exports = vec![export("$SYS.REQ.ACCOUNT.*.*", few), export("mine", None)];
+            list[2].imports.push(Import {
+                from: AccountId::SYSTEM,
+                subject: "mine".to_owned(),
+                kind: ImportKind::Service {
+                    to: Some(USER_INFO.to_owned()),
+                    share: false,
+                },
+                allow_trace: false,
+            });
+        });
+        assert_eq!(there(&accounts, 2, USER_INFO), ["mine"]);
+        assert_eq!(
+            there(&accounts, 2, "$SYS.REQ.ACCOUNT.PING.STATZ"),
+            ["$SYS.REQ.ACCOUNT.A.STATZ"]
+        );
+        assert_eq!(there(&accounts, 3, "$SYS.REQ.ACCOUNT.PING.STATZ"), [""; 0]);
+        assert_eq!(there(&accounts, 3, USER_INFO), ["$SYS.REQ.USER.B.INFO"]);
+    }
+
+    #[test]
+    fn accounts_need_a_name_that_is_a_token_and_a_server_with_the_services() {
+        let accounts = compiled(&["a.b", "a b", "*", ">"], |_| {});
+        for account in 2..6 {
+            assert_eq!(there(&accounts, account, USER_INFO), [""; 0]);
+        }
+        let list = model::predefined();
+        let accounts = Accounts::compile(&list, AccountId::SYSTEM).expect("valid");
+        assert_eq!(there(&accounts, 0, USER_INFO), [""; 0]);
+        assert_eq!(accounts.system_exports().count(), 0);
+    }
+}

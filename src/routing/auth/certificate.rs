@@ -1,0 +1,366 @@
+//! Finds the user that a client certificate names. With `verify_and_map`, the certificate replaces
+//! name and password.
+//!
+//! It compares the names of users with these texts, in this order (nats-server's
+//! `checkClientTLSCertSubject`):
+//! 1. the subject's alternative names: e-mail addresses, DNS names, URIs;
+//! 2. the subject as a distinguished name, also with its parts in another order;
+//! 3. the subject as Go prints it, with domain components and without;
+//! 4. the subject as older releases of Go printed it, with domain components and without.
+//!
+//! The certificate was verified before.
+
+use super::distinguished_name::{Attribute, DOMAIN_COMPONENT, DistinguishedName};
+use std::fmt::Write;
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_protocols::wire::tls::peer::{self, PeerCertificate};
+use trunkline_protocols::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
+
+/// The names in a client's own certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CertificateFacts {
+    /// From the subject's alternative names, like the next two fields.
+    pub emails: Vec<String>,
+    pub dns_names: Vec<String>,
+    pub uris: Vec<String>,
+    /// The relative names of the subject in the order of the certificate, the most general first.
+    pub subject: Vec<Vec<Attribute>>,
+}
+
+const COMMON_NAME: &str = "2.5.4.3";
+const SERIAL_NUMBER: &str = "2.5.4.5";
+
+/// The order in which Go prints the parts of a subject, the last one first.
+type Order = [(&'static str, &'static str); 9];
+
+/// The order of older releases of Go, and so of nats-server before 2.15. Configuration files of
+/// that time use it.
+const OLDER_ORDER: Order = [
+    ("2.5.4.6", "C"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.17", "POSTALCODE"),
+    (COMMON_NAME, "CN"),
+    (SERIAL_NUMBER, "SERIALNUMBER"),
+];
+
+impl From<&PeerCertificate> for CertificateFacts {
+    fn from(own: &PeerCertificate) -> CertificateFacts {
+        let attribute = |part: &peer::Attribute| Attribute {
+            oid: part.oid.clone(),
+            value: part.value.clone(),
+        };
+        CertificateFacts {
+            emails: own.emails.clone(),
+            dns_names: own.dns_names.clone(),
+            uris: own.uris.clone(),
+            subject: own
+                .subject
+                .iter()
+                .map(|set| set.iter().map(attribute).collect())
+                .collect(),
+        }
+    }
+}
+
+impl CertificateFacts {
+    /// The user that the certificate names.
+    ///
+    /// `by_text` finds a user by its name. `by_subject` finds a user by the subject, and gives its
+    /// name too. `tell` gets nats-server's log lines about the search.
+    pub(super) fn find<'d, U>(
+        &self,
+        by_text: impl Fn(&str) -> Option<&'d U>,
+        by_subject: impl Fn(&DistinguishedName) -> Option<(&'d str, &'d U)>,
+        tell: &mut dyn FnMut(String),
+    ) -> Option<&'d U> {
+        if *self == CertificateFacts::default() {
+            tell("User required in cert, none found".to_owned());
+            return None;
+        }
+        for (kind, names) in [
+            ("email", &self.emails),
+            ("SAN", &self.dns_names),
+            ("URI", &self.uris),
+        ] {
+            let named = names.iter().find_map(|name| Some((name, by_text(name)?)));
+            if let Some((name, user)) = named {
+                tell(format!(
+                    "Using {kind} found in cert for auth [{}]",
+                    go_quote(name)
+                ));
+                return Some(user);
+            }
+        }
+        let text = self.subject_text(&KNOWN_ATTRIBUTES);
+        if let Some(subject) = DistinguishedName::of_subject(&self.subject) {
+            if let Some((name, user)) = by_subject(&subject) {
+                tell(format!(
+                    "Using DistinguishedNameMatch for auth [{}]",
+                    go_quote(name)
+                ));
+                return Some(user);
+            }
+            tell(format!(
+                "DistinguishedNameMatch could not be used for auth [{}]",
+                go_quote(&text)
+            ));
+        }
+        let user = self.find_printed(&text, &by_text, tell);
+        if user.is_some() {
+            return user;
+        }
+        let older = self.subject_text(&OLDER_ORDER);
+        let mut told = Vec::new();
+        let user = self.find_printed(&older, &by_text, &mut |line| told.push(line));
+        match (user, told.pop()) {
+            (Some(_), Some(line)) => tell(line),
+            _ => tell(format!("User in cert [{}], not found", go_quote(&text))),
+        }
+        user
+    }
+
+    /// The user whose name is the printed subject, with its domain components or without.
+    fn find_printed<'d, U>(
+        &self,
+        subject: &str,
+        by_text: impl Fn(&str) -> Option<&'d U>,
+        tell: &mut dyn FnMut(String),
+    ) -> Option<&'d U> {
+        let domain = self.domain();
+        if !domain.is_empty() {
+            let text = format!("{subject},{domain}");
+            let (user, text) = (by_text(&text), go_quote(&text));
+            tell(match user {
+                Some(_) => format!("Using RDNSequence for auth [{text}]"),
+                None => format!("RDNSequence could not be used for auth [{text}]"),
+            });
+            if user.is_some() {
+                return user;
+            }
+        }
+        let user = by_text(subject);
+        if user.is_some() {
+            let text = go_quote(subject);
+            tell(format!("Using certificate subject for auth [{text}]"));
+        }
+        user
+    }
+
+    /// The subject as Go prints a parsed `pkix.Name`: known attributes only, and all attributes of
+    /// one type together.
+    pub(super) fn subject_text(&self, order: &Order) -> String {
+        let mut text = String::new();
+        for (oid, kind) in order.iter().rev() {
+            let mut values = self.values(oid);
+            if [COMMON_NAME, SERIAL_NUMBER].contains(oid) {
+                // A `pkix.Name` has room for one of these.
+                values.drain(..values.len().saturating_sub(1));
+                values.retain(|value| !value.is_empty());
+            }
+            for (index, value) in values.into_iter().enumerate() {
+                match index {
+                    0 if text.is_empty() => {}
+                    0 => text.push(','),
+                    _ => text.push('+'),
+                }
+                let _ = write!(text, "{kind}={}", escaped(value));
+            }
+        }
+        text
+    }
+
+    fn domain(&self) -> String {
+        let values = self.values(DOMAIN_COMPONENT);
+        let parts: Vec<String> = values.iter().map(|value| format!("DC={value}")).collect();
+        parts.join(",")
+    }
+
+    fn values(&self, oid: &str) -> Vec<&str> {
+        let attributes = self.subject.iter().flatten();
+        let wanted = attributes.filter(|attribute| attribute.oid == oid);
+        wanted.map(|attribute| &*attribute.value).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn subject(names: &[&[(&str, &str)]]) -> Vec<Vec<Attribute>> {
+        let attribute = |(oid, value): &(&str, &str)| Attribute {
+            oid: (*oid).to_owned(),
+            value: (*value).to_owned(),
+        };
+        let name = |attributes: &&[(&str, &str)]| attributes.iter().map(attribute).collect();
+        names.iter().map(name).collect()
+    }
+
+    /// The first text, or subject, that is among `users`.
+    fn found(facts: &CertificateFacts, users: &'static [&'static str]) -> Option<&'static str> {
+        let by_text = |text: &str| users.iter().find(|user| **user == text);
+        let by_subject = |subject: &DistinguishedName| {
+            let is_it = |user: &&&str| DistinguishedName::parse(user).as_ref() == Some(subject);
+            let user = users.iter().find(is_it);
+            user.map(|user| (*user, user))
+        };
+        facts.find(by_text, by_subject, &mut |_| {}).copied()
+    }
+
+    fn told(facts: &CertificateFacts, users: &'static [&'static str]) -> Vec<String> {
+        let mut told = Vec::new();
+        let by_text = |text: &str| users.iter().find(|user| **user == text);
+        let user = facts.find(by_text, |_| None, &mut |line| told.push(line));
+        assert_eq!(
+            user.is_some(),
+            told.iter().any(|line| line.starts_with("Using "))
+        );
+        told
+    }
+
+    #[test]
+    fn how_a_user_is_found_is_told_in_the_words_of_nats_server() {
+        let facts = CertificateFacts {
+            emails: vec!["a@x".to_owned()],
+            dns_names: vec!["x.org".to_owned()],
+            uris: vec!["spiffe://x".to_owned()],
+            subject: subject(&[&[(DOMAIN_COMPONENT, "org")], &[(COMMON_NAME, "bob")]]),
+        };
+        assert_eq!(
+            told(&facts, &["a@x"]),
+            [r#"Using email found in cert for auth ["a@x"]"#]
+        );
+        assert_eq!(
+            told(&facts, &["x.org"]),
+            [r#"Using SAN found in cert for auth ["x.org"]"#]
+        );
+        assert_eq!(
+            told(&facts, &["spiffe://x"]),
+            [r#"Using URI found in cert for auth ["spiffe://x"]"#]
+        );
+        let no_subject = r#"DistinguishedNameMatch could not be used for auth ["CN=bob"]"#;
+        let no_sequence = r#"RDNSequence could not be used for auth ["CN=bob,DC=org"]"#;
+        assert_eq!(
+            told(&facts, &["CN=bob,DC=org"]),
+            [
+                no_subject,
+                r#"Using RDNSequence for auth ["CN=bob,DC=org"]"#
+            ]
+        );
+        assert_eq!(
+            told(&facts, &["CN=bob"]),
+            [
+                no_subject,
+                no_sequence,
+                r#"Using certificate subject for auth ["CN=bob"]"#
+            ]
+        );
+        assert_eq!(
+            told(&facts, &["bob"]),
+            [
+                no_subject,
+                no_sequence,
+                r#"User in cert ["CN=bob"], not found"#
+            ]
+        );
+        let nothing = CertificateFacts::default();
+        assert_eq!(told(&nothing, &[""]), ["User required in cert, none found"]);
+    }
+
+    #[test]
+    fn alternative_names_come_first_and_in_order() {
+        let facts = CertificateFacts {
+            emails: vec!["a@x".to_owned()],
+            dns_names: vec!["x.org".to_owned(), "y.org".to_owned()],
+            uris: vec!["spiffe://x".to_owned()],
+            subject: subject(&[&[(COMMON_NAME, "bob")]]),
+        };
+        assert_eq!(
+            found(&facts, &["spiffe://x", "y.org", "x.org", "a@x"]),
+            Some("a@x")
+        );
+        assert_eq!(
+            found(&facts, &["spiffe://x", "y.org", "CN=bob"]),
+            Some("y.org")
+        );
+        assert_eq!(found(&facts, &["CN=bob", "spiffe://x"]), Some("spiffe://x"));
+        assert_eq!(found(&facts, &["CN=bob"]), Some("CN=bob"));
+        assert_eq!(found(&facts, &["bob", ""]), None);
+        assert_eq!(found(&CertificateFacts::default(), &["x"]), None);
+    }
+
+    #[test]
+    fn a_subject_is_written_as_go_writes_it() {
+        let facts = CertificateFacts {
+            subject: subject(&[
+                &[("2.5.4.6", "NL")],
+                &[(COMMON_NAME, " a,b#")],
+                &[("2.5.4.11", "CTO"), (DOMAIN_COMPONENT, "org")],
+                &[("2.5.4.11", "DEV")],
+                &[("2.5.4.10", "#o ")],
+                &[("1.2.3", "unknown")],
+            ]),
+            ..CertificateFacts::default()
+        };
+        let text = r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL";
+        assert_eq!(facts.subject_text(&KNOWN_ATTRIBUTES), text);
+        assert_eq!(
+            found(&facts, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL"]),
+            Some(text)
+        );
+        assert_eq!(
+            found(&facts, &[r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL,DC=org"]),
+            Some(r"CN=\ a\,b#,OU=CTO+OU=DEV,O=\#o\ ,C=NL,DC=org")
+        );
+    }
+
+    #[test]
+    fn a_subject_is_found_in_the_order_of_today_and_in_the_older_one() {
+        let facts = CertificateFacts {
+            subject: subject(&[
+                &[(DOMAIN_COMPONENT, "org")],
+                &[("2.5.4.6", "US")],
+                &[("2.5.4.8", "CA")],
+                &[("2.5.4.7", "LA")],
+                &[("2.5.4.9", "Main")],
+                &[("2.5.4.17", "90001")],
+                &[("2.5.4.10", "NATS")],
+                &[("2.5.4.11", "Dev")],
+                &[(COMMON_NAME, "bob")],
+                &[(SERIAL_NUMBER, "7")],
+            ]),
+            ..CertificateFacts::default()
+        };
+        const NOW: &str =
+            "SERIALNUMBER=7,CN=bob,OU=Dev,O=NATS,POSTALCODE=90001,STREET=Main,L=LA,ST=CA,C=US";
+        const OLDER: &str =
+            "SERIALNUMBER=7,CN=bob,POSTALCODE=90001,STREET=Main,ST=CA,L=LA,OU=Dev,O=NATS,C=US";
+        const OLDER_WITH_DOMAIN: &str = "SERIALNUMBER=7,CN=bob,POSTALCODE=90001,STREET=Main,ST=CA,L=LA,OU=Dev,O=NATS,C=US,DC=org";
+        // By text alone, as where a name differs from the subject in more than its order.
+        let by_text = |users: &'static [&'static str]| {
+            let by_text = |text: &str| users.iter().find(|user| **user == text);
+            let mut told = Vec::new();
+            let user = facts.find(by_text, |_| None, &mut |line| told.push(line));
+            (user.copied(), told.pop().unwrap_or_default())
+        };
+        for text in [NOW, OLDER] {
+            let (user, told) = by_text(if text == NOW { &[NOW] } else { &[OLDER] });
+            assert_eq!(user, Some(text));
+            assert_eq!(
+                told,
+                format!("Using certificate subject for auth [\"{text}\"]")
+            );
+        }
+        assert_eq!(by_text(&[OLDER, NOW]).0, Some(NOW));
+        assert_eq!(by_text(&[OLDER_WITH_DOMAIN, NOW]).0, Some(NOW));
+        let (user, told) = by_text(&[OLDER_WITH_DOMAIN]);
+        assert_eq!(user, Some(OLDER_WITH_DOMAIN));
+        assert!(told.starts_with("Using RDNSequence for auth"), "{told}");
+        let (user, told) = by_text(&["CN=bob"]);
+        assert_eq!(user, None);
+        assert_eq!(told, format!("User in cert [\"{NOW}\"], not found"));
+    }
+}

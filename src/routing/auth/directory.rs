@@ -1,0 +1,681 @@
+//! All users that may connect, and how a client becomes one of them.
+//!
+//! The order of the checks and the names of the refusals are nats-server's (`auth.go`).
+
+use super::callout::{CalloutRules, Delegation};
+use super::certificate::CertificateFacts;
+use super::distinguished_name::DistinguishedName;
+use super::identity::{Identity, Name};
+use super::nonce::{Nonce, NonceKey};
+use super::password::{Compared, Password, PasswordCheck};
+use super::permissions::Permissions;
+use super::signature::{verify_proxy, verify_user};
+use super::tokens::TokenRules;
+use nkeys::KeyPair;
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use subtle::ConstantTimeEq;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber};
+use trunkline_configuration::base::peer_address::Peer;
+use trunkline_configuration::claims::Token;
+use trunkline_configuration::claims::authorization::Grant;
+use trunkline_configuration::model::{
+    self, Access, Auth, CertifiedWays, ConnectionType, Credentials, PeerRule, Secret,
+    is_default_user,
+};
+use trunkline_protocols::protocol::connect::ConnectOptions;
+
+/// The users that may connect, compiled.
+#[derive(Clone, Debug)]
+pub struct Directory {
+    pub(super) rules: LoginRules,
+    pub(super) callout: Option<Arc<CalloutRules>>,
+    /// The user that clients without credentials become.
+    anonymous: Option<Box<str>>,
+    /// Users with a name log in by their certificates, and in no other way.
+    maps_certificates: bool,
+    certified_ways: CertifiedWays,
+    proxies: Vec<KeyPair>,
+    /// The public nkeys of the proxies.
+    trusted_proxies: Vec<String>,
+    /// Clients with the single user or the token must come through a trusted proxy.
+    proxy_required: bool,
+    /// The highest cost of a bcrypt hash, if there is one.
+    hash_cost_max: Option<u32>,
+    /// Only for users with nkeys and for proxies. Without it, `INFO` has no nonce.
+    nonce_key: Option<NonceKey>,
+}
+
+/// Which clients may connect.
+#[derive(Clone, Debug)]
+pub(super) enum LoginRules {
+    AllClients,
+    Token(Password),
+    Single {
+        user: Box<str>,
+        password: Password,
+    },
+    Users {
+        by_name: HashMap<Arc<str>, Arc<User>>,
+        by_key: HashMap<Arc<str>, Arc<User>>,
+        /// The users of `by_name` that log in by their processes, in the order of the
+        /// configuration.
+        by_peer: Vec<Arc<User>>,
+    },
+    Tokens(TokenRules),
+}
+
+/// One user. A reload that does not change a user keeps the same `Arc`.
+#[derive(Debug)]
+pub(super) struct User {
+    pub(super) written: model::User,
+    pub(super) identity: Identity,
+    /// The user's name as a distinguished name, if it is one.
+    subject: Option<DistinguishedName>,
+    proof: Proof,
+    pub(super) proxy_required: bool,
+}
+
+/// How a client proves that it is the user.
+#[derive(Debug)]
+enum Proof {
+    Password(Password),
+    /// A signature of the nonce with the user's key.
+    Signature,
+    Process(PeerRule),
+}
+
+/// What a client says in `CONNECT`, and what the server knows about the connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Claim<'a> {
+    pub connect: &'a ConnectOptions,
+    pub nonce: Option<&'a Nonce>,
+    pub connection_type: ConnectionType,
+    /// The client's certificate, if the client has shown a valid one.
+    pub certificate: Option<&'a CertificateFacts>,
+    /// The process at the other end, if the client came through a Unix socket.
+    pub peer: Option<&'a Peer>,
+    /// The address of a client that came over the network.
+    pub address: Option<IpAddr>,
+    /// The time since the Unix epoch.
+    pub now: Duration,
+}
+
+/// The answer to a claim.
+#[derive(Debug)]
+pub enum Verdict {
+    Granted(Identity),
+    Refused(Refusal),
+    /// The client gets this identity if the check succeeds, and is refused otherwise.
+    Check(PasswordCheck, Identity),
+    /// A service decides: [`Directory::accept`] judges its answer.
+    Delegated(Box<Delegation>),
+}
+
+/// Why a client is refused. The client itself does not learn the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The text is for the debug log.
+    Credentials(&'static str),
+    /// What is wrong with a token, for the debug log.
+    Token(String),
+    /// The user may not connect now, or from there. The text is for the error log.
+    Forbidden(String),
+    /// The user's account is not loaded, or its token does not hold. With a `key`, the resolver may
+    /// have a token that does.
+    NoAccount {
+        key: Option<String>,
+        why: String,
+    },
+    ProxyNotTrusted,
+    ProxyRequired,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Refusal::Credentials(text) => f.write_str(text),
+            Refusal::Token(text) | Refusal::Forbidden(text) => f.write_str(text),
+            Refusal::NoAccount { why, .. } => write!(f, "Account JWT lookup error: {why}"),
+            Refusal::ProxyNotTrusted => f.write_str("proxy is not trusted"),
+            Refusal::ProxyRequired => f.write_str("proxy connection required"),
+        }
+    }
+}
+
+/// Why a configuration alone cannot tell the identity of a user.
+pub(super) const DELEGATED: Refusal =
+    Refusal::Credentials("an auth callout decides about this user: ask the running server");
+
+/// nats-server logs nothing about most refusals.
+const SILENT: Verdict = Verdict::Refused(Refusal::Credentials(""));
+
+impl Directory {
+    /// The users that may connect. `key` makes the nonces.
+    pub fn new(access: &Access<'_>, key: NonceKey) -> Directory {
+        Directory::compile(access, key, None)
+    }
+
+    /// The users that may connect from now on. `key` must be the same as before: clients may still
+    /// sign the nonces that they have.
+    pub fn renewed(&self, access: &Access<'_>, key: NonceKey) -> Directory {
+        Directory::compile(access, key, Some(self))
+    }
+
+    /// The same directory with these new, changed or removed accounts, in operator mode.
+    pub fn with_accounts<'a>(
+        &self,
+        accounts: impl Iterator<Item = (AccountId, &'a model::Account)>,
+    ) -> Directory {
+        let mut next = self.clone();
+        if let LoginRules::Tokens(rules) = &mut next.rules {
+            accounts.for_each(|(id, account)| rules.set(id, account));
+        }
+        next
+    }
+
+    fn compile(access: &Access<'_>, key: NonceKey, old: Option<&Directory>) -> Directory {
+        let rules = LoginRules::new(access.auth, old.map(|old| &old.rules));
+        let callout = access.callout.map(|callout| {
+            let old = old.and_then(|old| old.callout.as_deref());
+            Arc::new(CalloutRules::new(callout, access.accounts, old))
+        });
+        // The keys were checked before.
+        let proxies: Vec<KeyPair> = access
+            .trusted_proxies
+            .iter()
+            .filter_map(|proxy| KeyPair::from_public_key(proxy).ok())
+            .collect();
+        let needs_nonce = !proxies.is_empty()
+            || matches!(rules, LoginRules::Tokens(_))
+            || matches!(&rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
+        Directory {
+            hash_cost_max: rules.hash_cost_max(),
+            rules,
+            callout,
+            anonymous: access.no_auth_user.map(Box::from),
+            maps_certificates: access.maps_certificates,
+            certified_ways: access.certified_ways,
+            proxies,
+            trusted_proxies: access.trusted_proxies.to_vec(),
+            proxy_required: access.proxy_required,
+            nonce_key: needs_nonce.then_some(key),
+        }
+    }
+
+    /// Whether a client must log in before anything else.
+    pub fn wants_credentials(&self) -> bool {
+        !matches!(self.rules, LoginRules::AllClients)
+    }
+
+    /// Whether users are made of tokens: in operator mode, or by an auth callout.
+    pub fn takes_tokens(&self) -> bool {
+        matches!(self.rules, LoginRules::Tokens(_)) || self.callout.is_some()
+    }
+
+    /// Whether the first `INFO` asks for credentials. It does not if the configuration names a user
+    /// for clients without credentials. Later `INFO`s ask in any case.
+    pub fn announces_credentials(&self) -> bool {
+        let is_named = |name: &str| !is_default_user(name);
+        self.wants_credentials() && !self.anonymous.as_deref().is_some_and(is_named)
+    }
+
+    /// How many keys the signature of a proxy is compared with.
+    pub fn proxy_count(&self) -> usize {
+        self.proxies.len()
+    }
+
+    /// The nonce for a client, if a user or proxy could sign it.
+    pub fn nonce(&self, client: ClientNumber) -> Option<Nonce> {
+        self.nonce_key.as_ref().map(|key| key.nonce(client))
+    }
+
+    /// Judges the credentials of a `CONNECT`.
+    pub fn examine(&self, claim: &Claim<'_>) -> Verdict {
+        let connect = claim.connect;
+        let is_proxied = !connect.proxy_signature.is_empty() && !self.proxies.is_empty();
+        if is_proxied && verify_proxy(&self.proxies, claim.nonce, &connect.proxy_signature).is_err()
+        {
+            return Verdict::Refused(Refusal::ProxyNotTrusted);
+        }
+        if let Some(verdict) = self.delegate(claim, is_proxied) {
+            return verdict;
+        }
+        match self.examine_here(claim, is_proxied) {
+            Verdict::Granted(identity) => Verdict::Granted(self.guard(identity)),
+            Verdict::Check(check, identity) => Verdict::Check(check, self.guard(identity)),
+            other => other,
+        }
+    }
+
+    /// Judges the answer of the service to which a client was delegated.
+    ///
+    /// # Errors
+    /// Why the client is not let in.
+    pub fn accept(
+        &self,
+        grant: &Grant,
+        delegation: &Delegation,
+        claim: &Claim<'_>,
+    ) -> Result<Identity, Refusal> {
+        match (&self.rules, &self.callout) {
+            (LoginRules::Tokens(rules), _) => rules.accept(grant, delegation, claim),
+            (_, Some(callout)) => callout.accept(grant, delegation, claim),
+            (_, None) => Err(Refusal::Credentials("There is no auth callout")),
+        }
+    }
+
+    /// The identity that a user has when it has logged in. `user` is a name or an nkey; in operator
+    /// mode, a token. This checks no credentials: it is for explanations.
+    ///
+    /// # Errors
+    /// If there is no such user, or a service decides about it.
+    pub fn identity_of(&self, user: &str, now: Duration) -> Result<Identity, Refusal> {
+        let identity = match &self.rules {
+            LoginRules::Tokens(rules) => {
+                let user = Token::user(user).map_err(|error| Refusal::Token(error.to_string()))?;
+                return rules.identity_of(&user, now);
+            }
+            LoginRules::Users {
+                by_name, by_key, ..
+            } => by_name
+                .get(user)
+                .or_else(|| by_key.get(user))
+                .map(|user| user.identity.clone()),
+            LoginRules::Single { user: known, .. } => (**known == *user).then(Identity::default),
+            LoginRules::AllClients | LoginRules::Token(_) => Some(Identity::default()),
+        };
+        let identity = identity.filter(|identity| self.checks_itself(user, identity.account));
+        identity
+            .map(|identity| self.guard(identity))
+            .ok_or(match self.callout {
+                Some(_) => DELEGATED,
+                None => Refusal::Credentials("the configuration has no such user"),
+            })
+    }
+
+    /// The verdict for a client about which the configured callout decides.
+    fn delegate(&self, claim: &Claim<'_>, is_proxied: bool) -> Option<Verdict> {
+        let callout = self.callout.as_ref()?;
+        let found = self.find(claim, &mut |_| {});
+        let (name, account, proxy_required) = match (found, &self.rules) {
+            (Some((user, _)), _) => (
+                user.written.name(),
+                user.identity.account,
+                user.proxy_required,
+            ),
+            // A token proves no name, so it makes no client a user of the service.
+            (None, LoginRules::Token(_)) => ("", AccountId::GLOBAL, self.proxy_required),
+            (None, _) => (&*claim.connect.user, AccountId::GLOBAL, self.proxy_required),
+        };
+        if callout.exempts(name, account) {
+            return None;
+        }
+        if proxy_required && !is_proxied {
+            return Some(Verdict::Refused(Refusal::ProxyRequired));
+        }
+        let default_user = found
+            .filter(|(user, is_anonymous)| *is_anonymous && !is_default_user(user.written.name()))
+            .map(|(user, _)| user.written.credentials.clone());
+        Some(Verdict::Delegated(Box::new(Delegation {
+            default_user,
+            ..callout.delegation(is_proxied)
+        })))
+    }
+
+    fn checks_itself(&self, name: &str, account: AccountId) -> bool {
+        self.callout
+            .as_ref()
+            .is_none_or(|callout| callout.exempts(name, account))
+    }
+
+    pub(super) fn guard(&self, identity: Identity) -> Identity {
+        match &self.callout {
+            Some(callout) => callout.guard(identity),
+            None => identity,
+        }
+    }
+
+    fn examine_here(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
+        let connect = claim.connect;
+        match &self.rules {
+            LoginRules::AllClients => Verdict::Granted(Identity::default()),
+            LoginRules::Token(_) | LoginRules::Single { .. }
+                if self.proxy_required && !is_proxied =>
+            {
+                Verdict::Refused(Refusal::ProxyRequired)
+            }
+            LoginRules::Token(token) => self.decide(
+                token.compare(&connect.token),
+                Identity::default(),
+                &connect.token,
+            ),
+            LoginRules::Single { user, password } => {
+                let same_user = user.as_bytes().ct_eq(connect.user.as_bytes());
+                let compared = password.compare(&connect.password);
+                if bool::from(same_user) {
+                    self.decide(compared, Identity::default(), &connect.password)
+                } else {
+                    self.refuse_name(claim)
+                }
+            }
+            LoginRules::Users { .. } => self.examine_user(claim, is_proxied),
+            LoginRules::Tokens(rules) => rules
+                .examine(claim, is_proxied)
+                .unwrap_or_else(Verdict::Refused),
+        }
+    }
+
+    /// The user that the client's certificate names, with nats-server's debug lines about the
+    /// search. `None` if certificates do not identify users.
+    pub fn certified(&self, claim: &Claim<'_>) -> Option<(Option<Arc<str>>, Vec<String>)> {
+        let mut told = Vec::new();
+        let found = self.find(claim, &mut |line| told.push(line));
+        if told.is_empty() {
+            return None;
+        }
+        let user = match found.map(|(user, _)| &user.identity.name) {
+            Some(Some(Name::User(name))) => Some(Arc::clone(name)),
+            _ => None,
+        };
+        Some((user, told))
+    }
+
+    /// Whether a client may begin with another operation than `CONNECT`. It is then examined as one
+    /// without credentials. Only a user with a name can be the default for such clients, not a user
+    /// with an nkey.
+    pub fn takes_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
+        let LoginRules::Users { by_name, .. } = &self.rules else {
+            return false;
+        };
+        let user = self.anonymous.as_deref().and_then(|name| by_name.get(name));
+        user.is_some_and(|user| {
+            let is_process = matches!(user.proof, Proof::Process(_));
+            !user.proxy_required && !is_process && user.may_come_by(connection_type)
+        })
+    }
+
+    pub(super) fn has_proxies(&self) -> bool {
+        !self.proxies.is_empty()
+    }
+
+    /// Whether a proxy that was trusted before is not trusted any more.
+    pub(super) fn has_lost_a_proxy_of(&self, before: &Directory) -> bool {
+        let is_believed = |proxy: &String| self.trusted_proxies.contains(proxy);
+        !before.trusted_proxies.iter().all(is_believed)
+    }
+
+    pub(super) fn asks_for_proxy_like(&self, other: &Directory) -> bool {
+        self.proxy_required == other.proxy_required
+    }
+
+    fn examine_user(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
+        let connect = claim.connect;
+        let Some((user, is_anonymous)) = self.find(claim, &mut |_| {}) else {
+            return self.refuse_name(claim);
+        };
+        if !user.may_come_by(claim.connection_type) {
+            return self.refuse_name(claim);
+        }
+        if user.proxy_required && !is_proxied {
+            return Verdict::Refused(Refusal::ProxyRequired);
+        }
+        let identity = user.identity.clone();
+        match &user.proof {
+            // A client without credentials may become any default user, but not one that stands for
+            // a process.
+            Proof::Process(rule) if rule.admits(claim.peer) => Verdict::Granted(identity),
+            Proof::Process(_) => self.refuse_name(claim),
+            _ if is_anonymous => Verdict::Granted(identity),
+            Proof::Password(_) if self.lacks_certificate_for(user) => self.refuse_name(claim),
+            Proof::Password(password) => self.decide(
+                password.compare(&connect.password),
+                identity,
+                &connect.password,
+            ),
+            Proof::Signature => match verify_user(&connect.nkey, claim.nonce, &connect.signature) {
+                Ok(()) => Verdict::Granted(identity),
+                Err(why) => Verdict::Refused(Refusal::Credentials(why)),
+            },
+        }
+    }
+
+    /// Whether this user is proven by a certificate alone, which only other listeners ask for. The
+    /// user for clients without credentials needs no proof.
+    pub(super) fn lacks_certificate_for(&self, user: &User) -> bool {
+        !self.maps_certificates
+            && self.certified_ways.are_only_proof_of(&user.written)
+            && self.anonymous.as_deref() != Some(user.written.name())
+    }
+
+    /// Refuses a client whose user does not exist or does not fit.
+    ///
+    /// The refusal takes as long as a comparison with a bcrypt hash, if there are hashes. Otherwise
+    /// the time would tell which names exist.
+    fn refuse_name(&self, claim: &Claim<'_>) -> Verdict {
+        let connect = claim.connect;
+        let has_keys =
+            matches!(&self.rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
+        let names_key = has_keys && !connect.nkey.is_empty();
+        if connect.user.is_empty() || names_key || self.maps_certificates {
+            return SILENT;
+        }
+        self.refuse_slowly(&connect.password)
+    }
+
+    fn refuse_slowly(&self, given: &Secret) -> Verdict {
+        match self.hash_cost_max {
+            Some(cost) => {
+                let check = PasswordCheck::futile(given).beside(cost);
+                Verdict::Check(check, Identity::default())
+            }
+            None => SILENT,
+        }
+    }
+
+    fn decide(&self, compared: Compared, identity: Identity, given: &Secret) -> Verdict {
+        match compared {
+            Compared::Same => Verdict::Granted(identity),
+            Compared::Different => self.refuse_slowly(given),
+            Compared::Later(check) => {
+                let cost = self.hash_cost_max.unwrap_or_default();
+                Verdict::Check(check.beside(cost), identity)
+            }
+        }
+    }
+
+    /// The user that a client claims to be, and whether the client gave no credentials at all.
+    fn find(&self, claim: &Claim<'_>, tell: &mut dyn FnMut(String)) -> Option<(&User, bool)> {
+        let LoginRules::Users {
+            by_name,
+            by_key,
+            by_peer,
+        } = &self.rules
+        else {
+            return None;
+        };
+        let connect = claim.connect;
+        let has_no_password =
+            connect.user.is_empty() && connect.password.is_empty() && connect.token.is_empty();
+        let anonymous = self.anonymous.as_deref().filter(|_| has_no_password);
+        // Without users with keys, the server ignores the client's key, as nats-server does.
+        if !by_key.is_empty() {
+            if !connect.nkey.is_empty() {
+                let user = by_key.get(connect.nkey.as_str())?;
+                // A client need not prove the key of the user for clients without credentials.
+                return Some((user, self.anonymous.as_deref() == Some(&connect.nkey)));
+            }
+            if let Some(user) = anonymous.and_then(|name| by_key.get(name)) {
+                return Some((user, true));
+            }
+        }
+        if has_no_password && connect.nkey.is_empty() && claim.peer.is_some() {
+            let mut users = by_peer.iter();
+            if let Some(user) = users.find(|user| user.is_process(claim.peer)) {
+                return Some((user, false));
+            }
+        }
+        if let Some(user) = by_name.get(connect.user.as_str())
+            && user.is_process(claim.peer)
+        {
+            return Some((user, false));
+        }
+        if self.maps_certificates {
+            return Some((find_by_certificate(by_name, claim, tell)?, false));
+        }
+        if let Some(user) = anonymous.and_then(|name| by_name.get(name)) {
+            return Some((user, true));
+        }
+        Some((by_name.get(connect.user.as_str())?, false))
+    }
+}
+
+impl LoginRules {
+    fn new(auth: &Auth, old: Option<&LoginRules>) -> LoginRules {
+        match auth {
+            Auth::None => LoginRules::AllClients,
+            Auth::Operators(trust) => {
+                let old = match old {
+                    Some(LoginRules::Tokens(old)) => Some(old),
+                    _ => None,
+                };
+                LoginRules::Tokens(TokenRules::new(trust, old))
+            }
+            Auth::Token(token) => LoginRules::Token(Password::new(token)),
+            Auth::UserPassword { user, password } => LoginRules::Single {
+                user: user.as_str().into(),
+                password: Password::new(password),
+            },
+            Auth::Users(users) => {
+                let (mut by_name, mut by_key) = (HashMap::new(), HashMap::new());
+                let mut by_peer = Vec::new();
+                for user in users {
+                    let name: Arc<str> = user.name().into();
+                    let (named, all) = match &user.credentials {
+                        Credentials::Password { .. } | Credentials::Process { .. } => {
+                            (Name::User(name.clone()), &mut by_name)
+                        }
+                        Credentials::Nkey(_) => (Name::Nkey(name.clone()), &mut by_key),
+                    };
+                    let before = old.and_then(|old| old.user(&named));
+                    let before = before.filter(|before| before.written == *user);
+                    let kept = before.map_or_else(|| Arc::new(User::new(user, named)), Arc::clone);
+                    if matches!(kept.proof, Proof::Process(_)) {
+                        by_peer.push(Arc::clone(&kept));
+                    }
+                    all.insert(name, kept);
+                }
+                LoginRules::Users {
+                    by_name,
+                    by_key,
+                    by_peer,
+                }
+            }
+        }
+    }
+}
+
+impl LoginRules {
+    pub(super) fn user(&self, name: &Name) -> Option<&Arc<User>> {
+        match (self, name) {
+            (LoginRules::Users { by_name, .. }, Name::User(name)) => by_name.get(name),
+            (LoginRules::Users { by_key, .. }, Name::Nkey(key)) => by_key.get(key),
+            _ => None,
+        }
+    }
+
+    fn hash_cost_max(&self) -> Option<u32> {
+        match self {
+            LoginRules::AllClients | LoginRules::Tokens(_) => None,
+            LoginRules::Token(password) | LoginRules::Single { password, .. } => password.cost(),
+            LoginRules::Users { by_name, .. } => {
+                let costs = by_name.values().filter_map(|user| match &user.proof {
+                    Proof::Password(password) => password.cost(),
+                    Proof::Signature | Proof::Process(_) => None,
+                });
+                costs.max()
+            }
+        }
+    }
+
+    /// Whether it lets in exactly the clients that `other` lets in. Users with identities of their
+    /// own are never equal.
+    pub(super) fn lets_in_like(&self, other: &LoginRules) -> bool {
+        match (self, other) {
+            (LoginRules::AllClients, LoginRules::AllClients) => true,
+            (LoginRules::Token(token), LoginRules::Token(other)) => token == other,
+            (
+                LoginRules::Single { user, password },
+                LoginRules::Single {
+                    user: other_user,
+                    password: other_password,
+                },
+            ) => user == other_user && password == other_password,
+            _ => false,
+        }
+    }
+}
+
+impl User {
+    fn new(user: &model::User, name: Name) -> User {
+        let proof = match &user.credentials {
+            Credentials::Password { password, .. } => Proof::Password(Password::new(password)),
+            Credentials::Nkey(_) => Proof::Signature,
+            Credentials::Process { rule, .. } => Proof::Process(*rule),
+        };
+        let subject = match &name {
+            Name::User(name) => DistinguishedName::parse(name),
+            Name::Nkey(_) | Name::Token(_) => None,
+        };
+        User {
+            written: user.clone(),
+            subject,
+            identity: Identity {
+                account: user.account,
+                permissions: user
+                    .permissions
+                    .as_ref()
+                    .map(|permissions| Arc::new(Permissions::new(permissions))),
+                name: Some(name),
+            },
+            proof,
+            proxy_required: user.proxy_required,
+        }
+    }
+
+    /// Whether the kernel says that the process at the other end is this user.
+    fn is_process(&self, peer: Option<&Peer>) -> bool {
+        matches!(&self.proof, Proof::Process(rule) if rule.admits(peer))
+    }
+
+    pub(super) fn may_come_by(&self, connection_type: ConnectionType) -> bool {
+        self.written.may_come_by(connection_type)
+    }
+}
+
+fn find_by_certificate<'d>(
+    by_name: &'d HashMap<Arc<str>, Arc<User>>,
+    claim: &Claim<'_>,
+    tell: &mut dyn FnMut(String),
+) -> Option<&'d User> {
+    let may_come = |user: &&User| user.may_come_by(claim.connection_type);
+    let by_text = |name: &str| by_name.get(name).map(|user| &**user).filter(may_come);
+    let by_subject = |subject: &DistinguishedName| {
+        let named = || {
+            let users = by_name.iter().map(|(name, user)| (&**name, &**user));
+            let users = users.filter(|(_, user)| may_come(user));
+            users.filter_map(|(name, user)| Some((name, user, user.subject.as_ref()?)))
+        };
+        let same = named().find(|(.., name)| *name == subject);
+        let reordered = || named().find(|(.., name)| name.has_same_names(subject));
+        same.or_else(reordered).map(|(name, user, _)| (name, user))
+    };
+    let Some(certificate) = claim.certificate else {
+        tell("User required in cert, no TLS connection state".to_owned());
+        return None;
+    };
+    certificate.find(by_text, by_subject, tell)
+}

@@ -1,0 +1,204 @@
+//! Why a user may or may not publish or subscribe: the rule, its place, and its issuer.
+//!
+//! The verdict comes from the code that sessions ask. Only the search for the rule is here.
+
+use super::identity::{Identity, Name, PermissionSource};
+use super::permissions::{Permissions, set};
+use serde::Serialize;
+use std::fmt;
+use trunkline_configuration::claims::authorization;
+use trunkline_configuration::model::{Account, Auth};
+use trunkline_configuration::subject::{Pattern, PatternSet, intersection};
+
+/// A publish or a subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operation {
+    subject: String,
+    /// `None` for a publish; empty for a subscription without a queue group.
+    queue: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Explanation {
+    pub allowed: bool,
+    pub account: String,
+    /// The rule that decides, as a sentence.
+    pub reason: String,
+    /// `file:line`, or the claim of a token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
+    /// The public nkey that has signed that token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    /// Exceptions to the verdict.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl Operation {
+    /// Empty texts are absent.
+    ///
+    /// # Errors
+    /// Unless there is a valid subject to `publish`, or a valid pattern to `subscribe` to.
+    pub fn new(publish: &str, subscribe: &str, queue: &str) -> Result<Operation, String> {
+        let (subject, queue) = match (publish, subscribe, queue) {
+            (subject, "", "") if !subject.is_empty() => (subject, None),
+            ("", pattern, queue) if !pattern.is_empty() => (pattern, Some(queue.to_owned())),
+            _ => {
+                return Err(
+                    "expected either publish, or subscribe with an optional queue".to_owned(),
+                );
+            }
+        };
+        let pattern =
+            Pattern::new(subject.as_bytes()).filter(|_| !subject.contains(char::is_whitespace));
+        match pattern.is_some_and(|pattern| queue.is_some() || pattern.is_literal()) {
+            true => Ok(Operation {
+                subject: subject.to_owned(),
+                queue,
+            }),
+            false => Err(format!("{subject:?} is not a valid subject")),
+        }
+    }
+}
+
+/// Explains an operation of a user in its `account`. `auth` has the configured users.
+pub fn explain(
+    identity: &Identity,
+    account: &Account,
+    auth: &Auth,
+    operation: &Operation,
+) -> Explanation {
+    let mut explanation = Explanation {
+        allowed: true,
+        account: account.tag().to_owned(),
+        reason: "no rule restricts it".to_owned(),
+        ..Explanation::default()
+    };
+    let permissions = identity.permissions.as_deref();
+    if let Some(rule) = permissions.and_then(|own| explanation.decide(own, operation)) {
+        explanation.locate(&rule, identity, account, auth);
+    }
+    explanation
+}
+
+impl Explanation {
+    /// Sets verdict, reason and notes. Returns the rule as [`trunkline_configuration::model::Places`] names it.
+    fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
+        let (subject, written) = (operation.subject.as_bytes(), permissions.written());
+        let queue = operation.queue.as_deref().unwrap_or_default().as_bytes();
+        let (verb, rules, allowed) = match operation.queue {
+            None => (
+                "publish",
+                &written.publish,
+                permissions.may_publish(subject),
+            ),
+            Some(_) => (
+                "subscribe",
+                &written.subscribe,
+                permissions.may_subscribe(subject, queue),
+            ),
+        };
+        self.allowed = allowed;
+        if !allowed && operation.queue.is_none() && written.responses.is_some() {
+            self.notes.push(
+                "allow_responses lets the user answer requests that it has received".to_owned(),
+            );
+        }
+        if allowed {
+            self.note_hidden(&rules.deny, subject, queue);
+        }
+        let denied = first(&rules.deny, |set| set.matches(subject, queue)).filter(|_| !allowed);
+        if let Some(entry) = denied {
+            self.reason = format!("{verb}.deny has {entry:?}");
+            if entry == authorization::SUBJECT {
+                self.notes
+                    .push("the server adds this rule in the account of an auth callout".to_owned());
+            }
+            return Some(format!("{verb}.deny {entry}"));
+        }
+        let allow = rules.allow.as_ref()?;
+        let Some(entry) = first(allow, |set| set.covers(subject, queue)).filter(|_| allowed) else {
+            self.reason = format!("no entry of {verb}.allow permits it: {allow:?}");
+            return Some(format!("{verb}.allow"));
+        };
+        self.reason = format!("{verb}.allow has {entry:?}");
+        Some(format!("{verb}.allow {entry}"))
+    }
+
+    /// A subscription may be wider than a denied subject. It does not get those messages.
+    fn note_hidden(&mut self, deny: &[String], pattern: &[u8], queue: &[u8]) {
+        for entry in deny {
+            let denied = entry.split(' ').next().unwrap_or_default().as_bytes();
+            let applies = set(std::slice::from_ref(entry)).covers(denied, queue);
+            if applies && intersection(denied, pattern).is_some() {
+                self.notes.push(format!(
+                    "subscribe.deny withholds the messages to {entry:?}"
+                ));
+            }
+        }
+    }
+
+    fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
+        let configured = match (&identity.name, auth) {
+            (Some(Name::Token(user)), _) => {
+                let operator = account
+                    .token
+                    .as_ref()
+                    .map(|token| token.claims.base.issuer.clone());
+                let own = || Some(user.issuer().to_owned());
+                let (place, issuer) = match &user.permission_source {
+                    PermissionSource::Token if user.is_delegated => {
+                        ("the token from the auth callout".to_owned(), own())
+                    }
+                    PermissionSource::Token => ("the user's token".to_owned(), own()),
+                    PermissionSource::Role(role) => {
+                        let key = user.issuer();
+                        (
+                            format!("the account's token: signing key {key}, role {role:?}"),
+                            operator,
+                        )
+                    }
+                    PermissionSource::Account => (
+                        "the account's token: default_permissions".to_owned(),
+                        operator,
+                    ),
+                };
+                if issuer.is_some() {
+                    (self.place, self.issuer) = (Some(place), issuer);
+                    return;
+                }
+                account.default_permissions.as_ref()
+            }
+            // The session may have its permissions from a file whose lines have moved since.
+            (Some(Name::User(name) | Name::Nkey(name)), Auth::Users(users)) => users
+                .iter()
+                .find(|user| user.is_called(name))
+                .and_then(|user| user.permissions.as_ref()),
+            _ => None,
+        };
+        self.place = configured.and_then(|own| own.places.0.as_ref()?.get(rule).cloned());
+    }
+}
+
+/// The first entry that `fits` on its own.
+fn first(entries: &[String], fits: impl Fn(&PatternSet) -> bool) -> Option<&String> {
+    entries
+        .iter()
+        .find(|entry| fits(&set(std::slice::from_ref(entry))))
+}
+
+impl fmt::Display for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = if self.allowed { "allowed" } else { "denied" };
+        writeln!(f, "{verdict}: {}", self.reason)?;
+        writeln!(f, "  account  {}", self.account.escape_debug())?;
+        let place = self.place.iter().map(|place| ("place", place));
+        let issuer = self.issuer.iter().map(|issuer| ("issuer", issuer));
+        let notes = self.notes.iter().map(|note| ("note", note));
+        place
+            .chain(issuer)
+            .chain(notes)
+            .try_for_each(|(name, text)| writeln!(f, "  {name:<8} {text}"))
+    }
+}

@@ -1,0 +1,57 @@
+//! The challenge in `INFO`. Users with nkeys and proxies sign it.
+//!
+//! nats-server draws 11 random bytes for each connection. Trunkline hashes the client's number with
+//! a secret key. No number is used twice, so the nonces are as hard to guess, and shards need no
+//! source of random numbers.
+
+use data_encoding::BASE64URL_NOPAD;
+use sha2::{Digest, Sha256};
+use std::fmt;
+use trunkline_configuration::base::ids::ClientNumber;
+
+/// 15 characters of base64 carry 11 bytes.
+const RAW_BYTES: usize = 11;
+/// Characters of a nonce.
+const NONCE_CHARS: usize = 15;
+
+/// The text that a client signs, as `INFO` shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Nonce([u8; NONCE_CHARS]);
+
+impl Nonce {
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub fn as_str(&self) -> &str {
+        std::str::from_utf8(&self.0).expect("base64 is ASCII")
+    }
+}
+
+/// The secret key for the nonces of this process. The supervisor draws it at the start.
+#[derive(Clone, Copy)]
+pub struct NonceKey([u8; 32]);
+
+impl NonceKey {
+    pub fn new(random: [u8; 32]) -> NonceKey {
+        NonceKey(random)
+    }
+
+    /// The nonce of one client.
+    pub fn nonce(&self, client: ClientNumber) -> Nonce {
+        // Input and key have fixed lengths, so an attacker cannot extend a known hash.
+        let mut hash = Sha256::new();
+        hash.update(self.0);
+        hash.update(client.0.to_be_bytes());
+        let digest = hash.finalize();
+        let mut nonce = [0; NONCE_CHARS];
+        BASE64URL_NOPAD.encode_mut(&digest[..RAW_BYTES], &mut nonce);
+        Nonce(nonce)
+    }
+}
+
+impl fmt::Debug for NonceKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[REDACTED]")
+    }
+}

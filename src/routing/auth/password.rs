@@ -1,0 +1,197 @@
+//! Passwords and tokens, in plain text or hashed with bcrypt.
+
+use std::hint::black_box;
+use std::sync::{Arc, Weak};
+use subtle::ConstantTimeEq;
+use trunkline_configuration::base::peer_address::Source;
+use trunkline_configuration::model::Secret;
+
+/// A configured password or token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Password {
+    Plain(Secret),
+    Bcrypt(Secret),
+}
+
+/// The result of a comparison.
+#[derive(Debug)]
+pub(super) enum Compared {
+    Same,
+    Different,
+    /// The comparison takes long, so a worker thread has to do it.
+    Later(PasswordCheck),
+}
+
+/// A comparison of a password with a bcrypt hash. It takes about 60 ms, which is too long for a
+/// shard.
+///
+/// A wrong password always costs as much as the most expensive hash of the configuration. So the
+/// time of a refusal does not tell which names exist, nor how their passwords are stored.
+#[derive(Clone, Debug)]
+pub struct PasswordCheck {
+    /// `None` if there is no such user, or if a plain password was wrong. Such a check always
+    /// fails.
+    hash: Option<Secret>,
+    given: Secret,
+    /// The highest cost of the configured hashes. A failing check takes as long as a hash of this
+    /// cost.
+    cost_max: u32,
+    source: Option<Source>,
+    claimant: Weak<Claimant>,
+}
+
+/// The session that waits for a [`PasswordCheck`] holds this. Without it, the check need not run.
+#[derive(Debug)]
+pub struct Claimant;
+
+impl Password {
+    pub(super) fn new(configured: &Secret) -> Password {
+        if configured.looks_like_bcrypt() {
+            Password::Bcrypt(with_canonical_salt(configured))
+        } else {
+            Password::Plain(configured.clone())
+        }
+    }
+
+    pub(super) fn compare(&self, given: &Secret) -> Compared {
+        match self {
+            Password::Plain(secret) => {
+                let (secret, given) = (secret.expose().as_bytes(), given.expose().as_bytes());
+                if secret.ct_eq(given).into() {
+                    Compared::Same
+                } else {
+                    Compared::Different
+                }
+            }
+            Password::Bcrypt(hash) => Compared::Later(PasswordCheck::new(Some(hash), given)),
+        }
+    }
+
+    /// The cost of the hash. `None` for plain passwords and for damaged hashes.
+    pub(super) fn cost(&self) -> Option<u32> {
+        match self {
+            Password::Plain(_) => None,
+            Password::Bcrypt(hash) => cost(hash),
+        }
+    }
+}
+
+/// The cost is two digits of the hash: the logarithm of the number of rounds.
+fn cost(hash: &Secret) -> Option<u32> {
+    let digits = hash.expose().get("$2a$".len().."$2a$10".len())?;
+    let cost = digits.parse().ok()?;
+    (COST_MIN..=COST_MAX).contains(&cost).then_some(cost)
+}
+
+/// The costs that bcrypt allows.
+const COST_MIN: u32 = 4;
+const COST_MAX: u32 = 31;
+
+impl PasswordCheck {
+    fn new(hash: Option<&Secret>, given: &Secret) -> PasswordCheck {
+        PasswordCheck {
+            hash: hash.cloned(),
+            given: given.clone(),
+            cost_max: 0,
+            source: None,
+            claimant: Weak::new(),
+        }
+    }
+
+    /// A check that always fails, and takes as long as any failing check.
+    pub(super) fn futile(given: &Secret) -> PasswordCheck {
+        PasswordCheck::new(None, given)
+    }
+
+    /// Sets the highest cost of the configured hashes.
+    pub(super) fn beside(mut self, cost_max: u32) -> PasswordCheck {
+        self.cost_max = cost_max;
+        self
+    }
+
+    /// Sets the source that the check is counted for.
+    pub fn come_from(&mut self, source: Source) {
+        self.source = Some(source);
+    }
+
+    pub fn source(&self) -> Option<Source> {
+        self.source
+    }
+
+    /// Whether both checks have the same result.
+    pub fn is_same_as(&self, other: &PasswordCheck) -> bool {
+        let same = |one: &Secret, other: &Secret| -> bool {
+            one.expose()
+                .as_bytes()
+                .ct_eq(other.expose().as_bytes())
+                .into()
+        };
+        let is_same_hash = match (&self.hash, &other.hash) {
+            (None, None) => true,
+            (Some(one), Some(other)) => same(one, other),
+            _ => false,
+        };
+        is_same_hash && self.cost_max == other.cost_max && same(&self.given, &other.given)
+    }
+
+    /// Runs the comparison. A damaged hash fits no password.
+    pub fn run(&self) -> bool {
+        if let Some(hash) = &self.hash
+            && bcrypt::verify(self.given.expose(), hash.expose()).unwrap_or(false)
+        {
+            return true;
+        }
+        for cost in self.wasted() {
+            // Only the time matters.
+            let _ = black_box(bcrypt::hash_with_salt(self.given.expose(), cost, [0; 16]));
+        }
+        false
+    }
+
+    /// The costs of extra hashes for a failing check. After a hash of cost `c`, they add up to the
+    /// work of one with the highest cost: each doubles the sum.
+    fn wasted(&self) -> Vec<u32> {
+        match self.hash.as_ref().and_then(cost) {
+            Some(cost) => (cost..self.cost_max).collect(),
+            None if self.cost_max == 0 => Vec::new(),
+            None => vec![self.cost_max],
+        }
+    }
+
+    /// The work of a failing check, in rounds of bcrypt.
+    #[cfg(test)]
+    pub(super) fn work(&self) -> u64 {
+        let own = self.hash.as_ref().and_then(cost);
+        let all = own.into_iter().chain(self.wasted());
+        all.map(|cost| 1 << cost).sum()
+    }
+
+    /// Ties the check to a claimant. When the returned claimant is dropped, the check need not run.
+    pub fn claim(&mut self) -> Arc<Claimant> {
+        let claimant = Arc::new(Claimant);
+        self.claimant = Arc::downgrade(&claimant);
+        claimant
+    }
+
+    /// Whether a session still waits for the result.
+    pub fn is_wanted(&self) -> bool {
+        self.claimant.strong_count() > 0
+    }
+}
+
+/// The 22 characters of the salt carry 16 bytes and four unused bits. Some programs set these bits.
+/// Go ignores them, but the `bcrypt` crate refuses such a hash.
+fn with_canonical_salt(hash: &Secret) -> Secret {
+    const LAST_OF_SALT: usize = "$2a$10$".len() + 21;
+    let mut bytes = hash.expose().as_bytes().to_vec();
+    if let Some(last) = bytes.get_mut(LAST_OF_SALT) {
+        *last = match *last {
+            b'.' | b'/' | b'A'..=b'N' => b'.',
+            b'O'..=b'Z' | b'a'..=b'd' => b'O',
+            b'e'..=b't' => b'e',
+            b'u'..=b'z' | b'0'..=b'9' => b'u',
+            other => other,
+        };
+    }
+    String::from_utf8(bytes).map_or_else(|_| hash.clone(), Secret::new)
+}

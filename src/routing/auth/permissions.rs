@@ -1,0 +1,191 @@
+//! Permissions of a user, compiled.
+
+use std::sync::Arc;
+use trunkline_configuration::model;
+use trunkline_configuration::model::{AllowResponses, SubjectRules};
+use trunkline_configuration::subject::{Pattern, PatternSet};
+
+/// The subjects that a user may publish and subscribe to. A denied subject stays denied if `allow`
+/// has it too.
+#[derive(Debug)]
+pub struct Permissions {
+    publish: Rules,
+    subscribe: Rules,
+    responses: Option<AllowResponses>,
+    written: model::Permissions,
+}
+
+#[derive(Debug)]
+struct Rules {
+    /// `None` allows every subject.
+    allow: Option<PatternSet>,
+    deny: Arc<PatternSet>,
+}
+
+impl Permissions {
+    /// # Panics
+    /// If a subject is invalid. The maker of the model has checked them.
+    pub fn new(permissions: &model::Permissions) -> Permissions {
+        Permissions {
+            publish: Rules::new(&permissions.publish),
+            subscribe: Rules::new(&permissions.subscribe),
+            responses: permissions.responses,
+            written: permissions.clone(),
+        }
+    }
+
+    /// Whether the user may publish to `subject`. Responses have a rule of their own.
+    pub fn may_publish(&self, subject: &[u8]) -> bool {
+        let Rules { allow, deny } = &self.publish;
+        allow
+            .as_ref()
+            .is_none_or(|allow| allow.matches(subject, b""))
+            && !deny.matches(subject, b"")
+    }
+
+    /// Whether the user may subscribe to `pattern`, in the queue group `queue` unless that is
+    /// empty.
+    ///
+    /// A pattern must not be wider than an allowed one. It may be wider than a denied one: then the
+    /// subscription does not get messages of denied subjects ([`Permissions::hidden`]).
+    ///
+    /// nats-server takes the `>` of a subscription for an ordinary token. So it lets a client that
+    /// is allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
+    pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let Rules { allow, deny } = &self.subscribe;
+        allow
+            .as_ref()
+            .is_none_or(|allow| allow.covers(pattern, queue))
+            && !deny.matches(pattern, queue)
+    }
+
+    /// Denied subjects. No subscription gets their messages.
+    pub fn hidden(&self) -> Option<&Arc<PatternSet>> {
+        Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
+    }
+
+    /// How many parts the compiled lists have.
+    pub fn size(&self) -> usize {
+        let sets = self.publish.sets().chain(self.subscribe.sets());
+        sets.map(PatternSet::size).sum()
+    }
+
+    /// The most steps of a budget that [`Permissions::may_publish`] takes.
+    pub fn price_of_publish(&self) -> usize {
+        self.publish.sets().map(PatternSet::price).sum()
+    }
+
+    /// The same for [`Permissions::may_subscribe`].
+    pub fn price_of_subscribe(&self) -> usize {
+        self.subscribe.sets().map(PatternSet::price).sum()
+    }
+
+    /// The permissions before they were compiled.
+    pub fn written(&self) -> &model::Permissions {
+        &self.written
+    }
+
+    /// The rule for responses to subjects that the user may not publish to otherwise.
+    pub fn responses(&self) -> Option<AllowResponses> {
+        self.responses
+    }
+}
+
+impl Rules {
+    fn sets(&self) -> impl Iterator<Item = &PatternSet> {
+        self.allow.iter().chain([&*self.deny])
+    }
+
+    fn new(rules: &SubjectRules) -> Rules {
+        Rules {
+            allow: rules.allow.as_deref().map(set),
+            deny: Arc::new(set(&rules.deny)),
+        }
+    }
+}
+
+pub(super) fn set(entries: &[String]) -> PatternSet {
+    let mut set = PatternSet::default();
+    for entry in entries {
+        let mut words = entry.split_ascii_whitespace().map(str::as_bytes);
+        let pattern = words.next().and_then(Pattern::new);
+        let pattern = pattern.expect("the configuration has checked its subjects");
+        set.insert(pattern, words.next().unwrap_or_default());
+    }
+    set
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(allow: Option<&[&str]>, deny: &[&str]) -> SubjectRules {
+        let owned = |entries: &[&str]| entries.iter().map(|entry| (*entry).to_owned()).collect();
+        SubjectRules {
+            allow: allow.map(owned),
+            deny: owned(deny),
+        }
+    }
+
+    fn publishing(allow: Option<&[&str]>, deny: &[&str]) -> Permissions {
+        Permissions::new(&model::Permissions {
+            publish: rules(allow, deny),
+            ..model::Permissions::default()
+        })
+    }
+
+    fn subscribing(allow: Option<&[&str]>, deny: &[&str]) -> Permissions {
+        Permissions::new(&model::Permissions {
+            subscribe: rules(allow, deny),
+            ..model::Permissions::default()
+        })
+    }
+
+    #[test]
+    fn what_is_denied_wins() {
+        let some = publishing(Some(&["foo.>", "bar"]), &["foo.*.secret", "bar"]);
+        assert!(some.may_publish(b"foo.a") && some.may_publish(b"foo.a.b"));
+        for refused in ["foo.a.secret", "bar", "baz", "foo", "foo..a", ""] {
+            assert!(!some.may_publish(refused.as_bytes()), "{refused}");
+        }
+        let all_but = publishing(None, &["foo.>"]);
+        assert!(all_but.may_publish(b"bar") && !all_but.may_publish(b"foo.a"));
+        // No subscription can match this subject.
+        assert!(all_but.may_publish(b"foo..a"));
+        let nothing = publishing(Some(&[]), &[]);
+        assert!(!nothing.may_publish(b"foo"));
+        assert!(nothing.may_subscribe(b">", b"q") && nothing.hidden().is_none());
+    }
+
+    #[test]
+    fn a_subscription_must_be_allowed_whole() {
+        let some = subscribing(Some(&["foo.*", "bar v1"]), &["foo.secret", "foo.* v2"]);
+        for (pattern, queue, may) in [
+            ("foo.a", "", true),
+            ("foo.a", "v1", true),
+            ("foo.*", "", true),
+            ("foo.*", "v2", false),
+            ("foo.a", "v2", false),
+            ("foo.secret", "", false),
+            ("foo.secret", "v1", false),
+            ("foo.>", "", false),
+            ("bar", "", false),
+            ("bar", "v1", true),
+            (">", "", false),
+        ] {
+            let found = some.may_subscribe(pattern.as_bytes(), queue.as_bytes());
+            assert_eq!(found, may, "{pattern} {queue}");
+        }
+        let hidden = some.hidden().expect("something is denied");
+        assert!(hidden.matches(b"foo.secret", b"") && hidden.matches(b"foo.a", b"v2"));
+        assert!(!hidden.matches(b"foo.a", b""));
+        let all_but = subscribing(None, &["foo.*"]);
+        for (pattern, may) in [(">", true), ("*", true), ("foo.>", false), ("*.a", true)] {
+            assert_eq!(
+                all_but.may_subscribe(pattern.as_bytes(), b""),
+                may,
+                "{pattern}"
+            );
+        }
+    }
+}

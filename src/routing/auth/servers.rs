@@ -1,0 +1,119 @@
+//! Whether another server may join the cluster. *Once per link, off the shards.*
+//!
+//! The rules are nats-server's (`auth.go`, `isRouterAuthorized`).
+
+use super::CertificateFacts;
+use super::distinguished_name::DistinguishedName;
+use super::password::{Compared, Password};
+use trunkline_configuration::config::Cluster;
+use trunkline_configuration::model::Secret;
+
+/// Whether a server with this login and this certificate of its own may join. With a bcrypt hash,
+/// this takes as long as its cost says.
+pub fn admits_server(
+    cluster: &Cluster,
+    user: &str,
+    password: &Secret,
+    certificate: Option<&CertificateFacts>,
+) -> bool {
+    let tls = cluster.tls.as_ref();
+    if tls.is_some_and(|tls| tls.checks_known_urls) {
+        let mut names = certificate.into_iter().flat_map(|own| &own.dns_names);
+        return names.any(|name| cluster.routes.iter().any(|url| is_for(name, &url.host)));
+    }
+    if tls.is_some_and(|tls| tls.map) {
+        let both = certificate.zip(cluster.login.as_ref());
+        return both.is_some_and(|(certificate, login)| names(certificate, &login.user));
+    }
+    cluster.login.as_ref().is_none_or(|login| {
+        let is_same = match Password::new(&login.password).compare(password) {
+            Compared::Same => true,
+            Compared::Different => false,
+            Compared::Later(check) => check.run(),
+        };
+        is_same && login.user == user
+    })
+}
+
+/// Whether a certificate belongs to this user.
+fn names(certificate: &CertificateFacts, user: &str) -> bool {
+    let as_subject = DistinguishedName::parse(user);
+    let by_text = |text: &str| (text == user).then_some(&());
+    let by_subject = |subject: &DistinguishedName| {
+        let is_same = as_subject.as_ref()?.has_same_names(subject);
+        is_same.then_some((user, &()))
+    };
+    certificate.find(by_text, by_subject, &mut drop).is_some()
+}
+
+/// Whether a name in a certificate is for a host. Its first label may be `*` (RFC 6125).
+fn is_for(name: &str, host: &str) -> bool {
+    match name.strip_prefix("*.") {
+        Some(domain) => {
+            let rest = host.split_once('.').map(|(_, rest)| rest);
+            rest.is_some_and(|rest| rest.eq_ignore_ascii_case(domain))
+        }
+        None => name.eq_ignore_ascii_case(host),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::config::Tls;
+    use trunkline_configuration::config::cluster::{Login, RouteUrl};
+
+    fn certificate(dns_name: &str) -> CertificateFacts {
+        CertificateFacts {
+            dns_names: vec![dns_name.to_owned()],
+            ..CertificateFacts::default()
+        }
+    }
+
+    fn login(user: &str, password: &str) -> Option<Login> {
+        let (user, password) = (user.to_owned(), Secret::new(password));
+        Some(Login { user, password })
+    }
+
+    #[test]
+    fn a_hashed_password_needs_its_user() {
+        let hash = bcrypt::hash_with_salt("secret", 4, [7; 16]).unwrap();
+        let cluster = Cluster {
+            login: login("route", &hash.to_string()),
+            ..Cluster::default()
+        };
+        let admits = |user, password| admits_server(&cluster, user, &Secret::new(password), None);
+        assert!(admits("route", "secret"));
+        assert!(!admits("route", "guess") && !admits("other", "secret"));
+    }
+
+    #[test]
+    fn certificates_stand_for_the_user_or_for_a_configured_host() {
+        let with = |tls: Tls| Cluster {
+            login: login("a.example.com", "secret"),
+            routes: vec![RouteUrl::parse("nats://b.example.com").unwrap()],
+            tls: Some(tls),
+            ..Cluster::default()
+        };
+        let admits = |cluster: &Cluster, name| {
+            let password = Secret::new("secret");
+            admits_server(
+                cluster,
+                "a.example.com",
+                &password,
+                Some(&certificate(name)),
+            )
+        };
+        let mapping = with(Tls {
+            map: true,
+            ..Tls::default()
+        });
+        assert!(admits(&mapping, "a.example.com") && !admits(&mapping, "b.example.com"));
+        let checking = with(Tls {
+            checks_known_urls: true,
+            ..Tls::default()
+        });
+        assert!(admits(&checking, "B.example.com") && admits(&checking, "*.example.com"));
+        assert!(!admits(&checking, "a.example.com") && !admits(&checking, "*.com"));
+    }
+}

@@ -1,0 +1,351 @@
+//! Which address to dial next, and when. *Control path.*
+//!
+//! A target is an address at which a server is expected. It is dialled while that server lacks a
+//! link. Each dial makes one link, whose slot is chosen when the server has said who it is.
+//!
+//! Invariants
+//! - A server is dialled once at a time. So wrong credentials cost one connection, not one for each
+//!   slot.
+//! - A configured target is dialled for ever. Other targets are given up, and their number is
+//!   limited.
+
+use super::link::RouteSlot;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::config::cluster::{Cluster, RouteUrl};
+use trunkline_protocols::protocol::route::greeting::GossipMode;
+
+/// Targets that are not configured. Other servers name them.
+pub(super) const LEARNT_MAX: usize = 1024;
+/// Dials under way.
+const DIALS_MAX: usize = 16;
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The longest pause for a configured target, as in nats-server.
+const PAUSE_CONFIGURED: Duration = Duration::from_secs(1);
+/// The longest pause for other targets in their first minute, and the shortest after a refusal.
+const PAUSE_EARLY: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const MINUTE: Duration = Duration::from_secs(60);
+/// How long a learnt target is dialled in vain, unless `connect_retries` says how often.
+pub(super) const LEARNT_FOR: Duration = Duration::from_secs(600);
+/// How long a server that has dialled has for its other links. Then this server dials them.
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Names a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DialId(u64);
+
+/// A connection to open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dial {
+    pub id: DialId,
+    pub url: RouteUrl,
+    /// The address that has led to the server before. Without one, the host is looked up.
+    pub address: Option<SocketAddr>,
+}
+
+/// Why a dial has made no link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DialFailure {
+    /// The address is that of this server.
+    Itself,
+    /// Another server has the address now.
+    Stranger,
+    /// The server has all its links, or has made this one itself.
+    NotNeeded,
+    /// One of the two servers does not accept the other.
+    Refused(String),
+    Broken(String),
+}
+
+/// How this server has learnt of a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Configured,
+    Gossip(GossipMode),
+    /// The server has dialled this one.
+    Accepted,
+}
+
+/// How many of its links a server has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    None,
+    Some,
+    All,
+}
+
+#[derive(Debug)]
+pub(super) struct Target {
+    pub(super) id: DialId,
+    pub(super) url: RouteUrl,
+    pub(super) origin: Origin,
+    /// The id of the server that is expected, or that has answered last.
+    pub(super) server: Option<String>,
+    pub(super) address: Option<SocketAddr>,
+    pub(super) state: State,
+    failures: Option<Failures>,
+    /// The last dial has reached this server itself.
+    leads_here: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Idle,
+    Due(Now),
+    /// With the slot that the dial has asked for.
+    Dialling(Option<RouteSlot>),
+}
+
+/// Failures in a row.
+#[derive(Clone, Copy, Debug)]
+struct Failures {
+    count: u32,
+    since: Now,
+    logged_at: Option<Now>,
+    pause: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Dials {
+    pub(super) targets: Vec<Target>,
+    next_id: u64,
+    rng: Rng,
+}
+
+impl Dials {
+    pub(super) fn new(seed: u64) -> Dials {
+        Dials {
+            targets: Vec::new(),
+            next_id: 0,
+            rng: Rng::from_seed(seed),
+        }
+    }
+
+    /// Adds a configured target, unless it is there. A target that has failed is dialled at once.
+    pub(super) fn configure(&mut self, url: &RouteUrl, now: Now) {
+        let is_it = |one: &&mut Target| one.origin == Origin::Configured && one.url == *url;
+        match self.targets.iter_mut().find(is_it) {
+            Some(target) if matches!(target.state, State::Due(_)) => target.state = State::Due(now),
+            Some(_) => {}
+            None => self.add(url.clone(), Origin::Configured, None, State::Due(now)),
+        }
+    }
+
+    /// Notes where a server is. Gossip says that it is alive, so it is dialled at once.
+    pub(super) fn learn(&mut self, server: &str, url: RouteUrl, origin: Origin, now: Now) {
+        let state = match origin {
+            Origin::Accepted => State::Idle,
+            Origin::Configured | Origin::Gossip(_) => State::Due(now),
+        };
+        let is_it = |one: &&mut Target| {
+            let has_address = (&one.url.host, one.url.port) == (&url.host, url.port);
+            one.is_for(server) || one.origin == Origin::Configured && has_address
+        };
+        if let Some(target) = self.targets.iter_mut().find(is_it) {
+            if matches!((&target.state, &state), (State::Due(_), State::Due(_))) {
+                target.state = state;
+            }
+        } else if self.learnt().count() < LEARNT_MAX {
+            self.add(url, origin, Some(server.to_owned()), state);
+        }
+    }
+
+    fn add(&mut self, url: RouteUrl, origin: Origin, server: Option<String>, state: State) {
+        self.next_id += 1;
+        self.targets.push(Target {
+            id: DialId(self.next_id),
+            url,
+            origin,
+            server,
+            address: None,
+            state,
+            failures: None,
+            leads_here: false,
+        });
+    }
+
+    fn learnt(&self) -> impl Iterator<Item = &Target> {
+        let all = self.targets.iter();
+        all.filter(|target| target.origin != Origin::Configured)
+    }
+
+    pub(super) fn get(&mut self, id: DialId) -> Option<&mut Target> {
+        self.targets.iter_mut().find(|target| target.id == id)
+    }
+
+    pub(super) fn is_configured(&self, server: &str) -> bool {
+        let mut all = self.targets.iter();
+        all.any(|target| target.origin == Origin::Configured && target.is_for(server))
+    }
+
+    /// The dial that has asked a server for a slot.
+    pub(super) fn asking_for(&mut self, server: &str, slot: &RouteSlot) -> Option<&mut Target> {
+        let asks = |one: &Target| matches!(&one.state, State::Dialling(Some(own)) if own == slot);
+        let mut all = self.targets.iter_mut();
+        all.find(|target| target.is_for(server) && asks(target))
+    }
+
+    /// Forgets those learnt targets of a server for which `is_over` says so.
+    pub(super) fn forget(&mut self, server: &str, is_over: impl Fn(Origin) -> bool) {
+        self.targets.retain(|target| {
+            target.origin == Origin::Configured || !target.is_for(server) || !is_over(target.origin)
+        });
+    }
+
+    /// Plans a dial for each target whose server lacks a link, and none for the others.
+    pub(super) fn plan(&mut self, presence_of: impl Fn(&str) -> Presence, now: Now) {
+        for target in &mut self.targets {
+            let presence = target.server.as_deref().map(&presence_of);
+            match (&target.state, presence) {
+                (State::Due(_), Some(Presence::All)) => {
+                    (target.state, target.failures) = (State::Idle, None);
+                }
+                (State::Idle, Some(Presence::Some)) if target.origin == Origin::Accepted => {
+                    target.state = State::Due(now.after(PATIENCE));
+                }
+                (State::Idle, Some(Presence::Some | Presence::None)) => {
+                    let pause = between(&mut self.rng, Duration::ZERO, PAUSE_MIN);
+                    target.state = State::Due(now.after(pause));
+                }
+                _ => {}
+            }
+            if presence == Some(Presence::None) {
+                target.address = None;
+            }
+        }
+    }
+
+    /// The targets that could be dialled, with their times.
+    fn waiting(&self) -> impl Iterator<Item = (Now, usize)> {
+        let is_dialling = |target: &&Target| matches!(target.state, State::Dialling(_));
+        let dialling: Vec<&Target> = self.targets.iter().filter(is_dialling).collect();
+        let all = self.targets.iter().enumerate();
+        all.filter_map(move |(index, target)| {
+            let State::Due(at) = target.state else {
+                return None;
+            };
+            let is_busy = |server| dialling.iter().any(|other| other.is_for(server));
+            let may = dialling.len() < DIALS_MAX && !target.server.as_deref().is_some_and(is_busy);
+            may.then_some((at, index))
+        })
+    }
+
+    pub(super) fn next_at(&self) -> Option<Now> {
+        self.waiting().min().map(|(at, _)| at)
+    }
+
+    /// Begins the dial that has been due for the longest time.
+    pub(super) fn begin_next(&mut self, now: Now) -> Option<Dial> {
+        let (_, index) = self.waiting().min().filter(|(at, _)| *at <= now)?;
+        let target = &mut self.targets[index];
+        target.state = State::Dialling(None);
+        Some(Dial {
+            id: target.id,
+            url: target.url.clone(),
+            address: target.address,
+        })
+    }
+
+    /// A dial has made a link. The next one follows at once.
+    pub(super) fn succeeded(&mut self, id: DialId, address: SocketAddr, now: Now) {
+        if let Some(target) = self.get(id) {
+            (target.address, target.failures) = (Some(address), None);
+            target.state = State::Due(now);
+        }
+    }
+
+    /// A dial has failed. Returns a line for the log.
+    pub(super) fn failed(
+        &mut self,
+        id: DialId,
+        failure: &DialFailure,
+        options: &Cluster,
+        now: Now,
+    ) -> Option<Record> {
+        let index = self.targets.iter().position(|target| target.id == id)?;
+        let target = &mut self.targets[index];
+        let is_configured = target.origin == Origin::Configured;
+        target.leads_here = *failure == DialFailure::Itself;
+        let why = match failure {
+            DialFailure::Refused(why) | DialFailure::Broken(why) => why,
+            DialFailure::Itself | DialFailure::Stranger if !is_configured => {
+                self.targets.remove(index);
+                return None;
+            }
+            DialFailure::Itself => {
+                // A name may get further addresses.
+                let is_name = target.url.host.parse::<IpAddr>().is_err();
+                let again = is_name.then(|| State::Due(now.after(PAUSE_MAX)));
+                (target.server, target.failures) = (None, None);
+                target.state = again.unwrap_or(State::Idle);
+                return None;
+            }
+            DialFailure::NotNeeded | DialFailure::Stranger => {
+                target.state = State::Idle;
+                return None;
+            }
+        };
+        let failures = target.failures.get_or_insert(Failures {
+            count: 0,
+            since: now,
+            logged_at: None,
+            pause: PAUSE_MIN,
+        });
+        failures.count = failures.count.saturating_add(1);
+        let failing_for = now.since(failures.since);
+        let pause_max = match is_configured {
+            true if !options.connect_backoff => PAUSE_CONFIGURED,
+            false if failing_for < MINUTE => PAUSE_EARLY,
+            _ => PAUSE_MAX,
+        };
+        // Decorrelated jitter: servers that have failed together do not come back together.
+        failures.pause = between(&mut self.rng, PAUSE_MIN, failures.pause * 3).min(pause_max);
+        let is_refused = matches!(failure, DialFailure::Refused(_));
+        let pause = failures.pause.max(PAUSE_EARLY * u32::from(is_refused));
+        target.state = State::Due(now.after(pause));
+        let is_news = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
+        let level = match is_news && (is_configured || is_refused) {
+            true => Level::Error,
+            false => Level::Debug,
+        };
+        if level == Level::Error {
+            failures.logged_at = Some(now);
+        }
+        let (count, url) = (failures.count, &target.url);
+        let text = format!("Error trying to connect to route {url} (attempt {count}): {why}");
+        let is_over = match options.connect_retries {
+            0 => failing_for >= LEARNT_FOR,
+            retries => count > retries,
+        };
+        if is_over && !is_configured {
+            self.targets.remove(index);
+        }
+        Some(Record::new(level, text))
+    }
+}
+
+impl Target {
+    pub(super) fn is_for(&self, server: &str) -> bool {
+        self.server.as_deref() == Some(server)
+    }
+
+    /// Whether it has yet to lead to a server with all its links.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.state != State::Idle && !self.leads_here
+    }
+
+    /// Whether its last dial has failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures.is_some()
+    }
+}
+
+/// A random time, in whole milliseconds.
+fn between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
+    let span = u32::try_from(max.saturating_sub(min).as_millis()).unwrap_or(u32::MAX);
+    min + Duration::from_millis(u64::from(rng.below(span.max(1))))
+}

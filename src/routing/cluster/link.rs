@@ -1,0 +1,142 @@
+//! What a shard knows of a link, and what the shard and the membership tell each other about it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::bytes::fnv_1a;
+use trunkline_configuration::base::ids::{ClientNumber, ShardId};
+use trunkline_configuration::config::cluster::Compression;
+use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
+
+/// Names a link in the whole process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    /// `rid` in the log and in the monitor. It is never used again.
+    pub number: ClientNumber,
+    /// The shard that has the connection.
+    pub home: ShardId,
+}
+
+/// The place of a link among the links to one remote.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RouteSlot {
+    Pooled(u16),
+    /// For the account with this name alone.
+    Pinned(String),
+}
+
+/// The accounts whose interest this server announces on a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Share {
+    pub slot: RouteSlot,
+    /// Among how many links the accounts are divided. At least 1.
+    pub pool_size: u16,
+    /// The accounts that are not among these.
+    pub pinned: Arc<[String]>,
+}
+
+/// The result of a handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkFacts {
+    pub link: Link,
+    pub address: SocketAddr,
+    pub server_id: String,
+    pub server_name: String,
+    /// Otherwise the remote is a nats-server.
+    pub is_trunkline: bool,
+    /// Of that program.
+    pub version: String,
+    pub share: Share,
+    /// Both servers understand headers.
+    pub has_headers: bool,
+    /// The remote reports on traced messages.
+    pub has_traces: bool,
+    /// This server has dialled.
+    pub is_dialled: bool,
+    /// The remote is in this server's list of routes.
+    pub is_configured: bool,
+    pub compression: Compression,
+    pub round_trip: Duration,
+    /// The permissions of the remote.
+    pub import: Option<Rules>,
+    pub export: Option<Rules>,
+}
+
+/// What a shard reports of a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinkNews {
+    /// The remote has sent `INFO`, about itself or about another server.
+    Info(Box<RouteInfo>),
+    /// The remote has answered the first ping, which follows the list of its subscriptions.
+    Synced,
+    /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
+    /// may not know.
+    Ended { was_silent: bool },
+}
+
+/// What a shard is to do with a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinkOrder {
+    /// Send this line.
+    Send(Vec<u8>),
+    Close(Dismissal),
+}
+
+/// Why the membership closes a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dismissal {
+    /// A new link has taken its slot.
+    Replaced,
+    /// A reload has removed its route, or has changed the accounts of its slot.
+    Removed,
+    /// The server has joined a cluster with another name.
+    Renamed,
+}
+
+impl LinkFacts {
+    /// What the remote runs, for people.
+    pub fn program(&self) -> String {
+        let name = if self.is_trunkline {
+            "Trunkline"
+        } else {
+            "nats-server"
+        };
+        format!("{name} {}", self.version)
+    }
+}
+
+impl Share {
+    /// One link for all accounts.
+    pub fn everything() -> Share {
+        Share {
+            slot: RouteSlot::Pooled(0),
+            pool_size: 1,
+            pinned: Arc::default(),
+        }
+    }
+
+    /// Whether the account with this name belongs to the link.
+    pub fn has(&self, account: &str) -> bool {
+        match &self.slot {
+            RouteSlot::Pinned(name) => name == account,
+            RouteSlot::Pooled(index) => {
+                pool_index(account, self.pool_size) == *index
+                    && !self.pinned.iter().any(|name| name == account)
+            }
+        }
+    }
+
+    /// The account of a link whose lines name none.
+    pub fn pinned_account(&self) -> Option<&str> {
+        match &self.slot {
+            RouteSlot::Pinned(name) => Some(name),
+            RouteSlot::Pooled(_) => None,
+        }
+    }
+}
+
+/// The link of a pool that has an account which is not pinned (nats-server `computeRoutePoolIdx`).
+pub(super) fn pool_index(account: &str, pool_size: u16) -> u16 {
+    let index = fnv_1a(account.as_bytes()) % u32::from(pool_size);
+    u16::try_from(index).unwrap_or(0)
+}

@@ -1,0 +1,209 @@
+//! Which links lead to a remote, and how they change when a server reloads its `pool_size` or its
+//! `accounts`. *Control path.*
+//!
+//! A server that pins an account asks all remotes to do the same (nats-server
+//! `route_acc_add_reqid`). It keeps its links until a remote has agreed. Then the pooled link that
+//! had the account is made anew. A new pool size replaces all pooled links.
+//!
+//! Invariant: the links of a remote fit each other, so no account is on two of them.
+
+use super::{Membership, Refusal};
+use crate::cluster::dials::State;
+use crate::cluster::link::{Dismissal, Link, LinkOrder, RouteSlot, Share, pool_index};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_configuration::base::log::Level;
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
+
+/// Accounts that other servers may pin, and the bytes of such a name.
+pub(in crate::cluster) const ADOPTED_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 256;
+
+/// The accounts with links of their own.
+#[derive(Debug)]
+pub(super) struct Pins {
+    /// Those of the configuration, and the adopted ones.
+    pub(super) all: Arc<[String]>,
+    /// Other servers have asked for these. They stay until the server stops, or until its own
+    /// configuration has had them and loses them.
+    adopted: BTreeSet<String>,
+}
+
+impl Pins {
+    pub(super) fn new(configured: &Arc<[String]>) -> Pins {
+        Pins {
+            all: Arc::clone(configured),
+            adopted: BTreeSet::new(),
+        }
+    }
+
+    fn update(&mut self, configured: &[String]) {
+        self.adopted.retain(|name| !configured.contains(name));
+        self.all = configured.iter().chain(&self.adopted).cloned().collect();
+    }
+}
+
+impl Membership {
+    /// How many links the pool to a server has. `None` if one of the two servers has no pools.
+    pub(super) fn pool_size(&self, info: &RouteInfo) -> Option<u16> {
+        let sizes = [
+            u16::try_from(info.route_pool_size).ok()?,
+            self.setup.options.pool_size,
+        ];
+        (!sizes.contains(&0)).then(|| sizes[0].max(sizes[1]))
+    }
+
+    pub(super) fn slots_for(&self, info: &RouteInfo) -> Vec<RouteSlot> {
+        let Some(size) = self.pool_size(info) else {
+            return vec![RouteSlot::Pooled(0)];
+        };
+        let pinned = self.pins.all.iter().cloned().map(RouteSlot::Pinned);
+        (0..size).map(RouteSlot::Pooled).chain(pinned).collect()
+    }
+
+    pub(super) fn slot_asked_in(&self, info: &RouteInfo) -> Result<RouteSlot, Refusal> {
+        let (account, index) = (&info.route_account, info.route_pool_idx);
+        let quoted = go_quote(account);
+        let slot = match (self.pool_size(info), account.is_empty()) {
+            (None, true) => Ok(RouteSlot::Pooled(0)),
+            (None, false) => Err(format!(
+                "Not possible to have a dedicated route for account {quoted} between those servers"
+            )),
+            (Some(size), true) => {
+                let slot = u16::try_from(index).ok().filter(|index| *index < size);
+                let wrong = || format!("Invalid route pool index: {index} - pool size is {size}");
+                slot.map(RouteSlot::Pooled).ok_or_else(wrong)
+            }
+            (Some(_), false) if self.pins.all.contains(account) => {
+                Ok(RouteSlot::Pinned(account.clone()))
+            }
+            (Some(_), false) => Err(format!("No route for account {quoted}")),
+        };
+        slot.map_err(Refusal::Violation)
+    }
+
+    /// nats-server divides accounts by the size of its own pool, even if the pool is larger. Both
+    /// directions of an account must use one link, so this server does as that one does.
+    pub(super) fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> Share {
+        let Some(size) = self.pool_size(info) else {
+            return Share::everything();
+        };
+        let theirs = u16::try_from(info.route_pool_size).ok();
+        Share {
+            slot,
+            pool_size: theirs.filter(|_| info.trunkline.is_empty()).unwrap_or(size),
+            pinned: Arc::clone(&self.pins.all),
+        }
+    }
+
+    /// Follows a new configuration. `pool_size` and `pinned` are those of the old one.
+    pub(super) fn follow_slots(&mut self, pool_size: u16, pinned: &[String]) {
+        let configured = Arc::clone(&self.setup.pinned);
+        let has_new_pool = pool_size != self.setup.options.pool_size;
+        if !has_new_pool && *pinned == *configured {
+            return;
+        }
+        self.pins.update(&configured);
+        for account in configured.iter().filter(|name| !pinned.contains(name)) {
+            self.ask_to_pin(account, pool_size);
+        }
+        if has_new_pool || pinned.iter().any(|name| !configured.contains(name)) {
+            self.rearrange_all(has_new_pool);
+        }
+    }
+
+    /// nats-server finds the link that has had the account by `pool_size`.
+    fn ask_to_pin(&mut self, account: &str, pool_size: u16) {
+        let request = RouteInfo {
+            route_account: account.to_owned(),
+            route_acc_add_reqid: self.setup.own.server_id.clone(),
+            route_pool_size: i64::from(pool_size),
+            ..RouteInfo::default()
+        };
+        let remotes = self.remotes.values();
+        let with_pools = remotes.filter(|remote| remote.info.route_pool_size > 0 && pool_size > 0);
+        let links = with_pools.filter_map(|remote| remote.links.values().next());
+        for link in links.map(|one| one.link).collect::<Vec<_>>() {
+            self.order(link, LinkOrder::Send(request.line()));
+        }
+    }
+
+    /// A remote asks to pin an account. Without an account, it agrees to this server's request.
+    pub(super) fn hear_of_pin(&mut self, server: &str, link: Link, info: RouteInfo) {
+        let account = info.route_account;
+        if account.is_empty() {
+            return self.rearrange(server, false);
+        }
+        let has_room = self.pins.adopted.len() < ADOPTED_MAX && account.len() <= NAME_BYTES_MAX;
+        if !has_room && !self.pins.all.contains(&account) {
+            let account = go_quote(&account);
+            let text = format!("Account {account:.NAME_BYTES_MAX$} gets no route of its own");
+            return self.log(Level::Warn, text);
+        }
+        let consent = RouteInfo {
+            route_acc_add_reqid: info.route_acc_add_reqid,
+            ..RouteInfo::default()
+        };
+        self.order(link, LinkOrder::Send(consent.line()));
+        if !self.pins.all.contains(&account) {
+            self.pins.adopted.insert(account);
+            self.pins.update(&self.setup.pinned);
+            self.rearrange_all(false);
+        }
+    }
+
+    /// Takes in the pool size of a server that makes a link. It may have reloaded.
+    pub(super) fn refresh(&mut self, info: &RouteInfo) {
+        if let Some(remote) = self.remotes.get_mut(&info.server_id) {
+            let before = std::mem::replace(&mut remote.info.route_pool_size, info.route_pool_size);
+            self.rearrange(&info.server_id, before != info.route_pool_size);
+        }
+    }
+
+    fn rearrange_all(&mut self, has_new_pool: bool) {
+        // These dials have asked for slots of the old arrangement.
+        for target in &mut self.dials.targets {
+            if let State::Dialling(slot) = &mut target.state {
+                *slot = None;
+            }
+        }
+        for server in self.remotes.keys().cloned().collect::<Vec<_>>() {
+            self.rearrange(&server, has_new_pool);
+        }
+    }
+
+    /// Closes the links of a remote that have no slot any more, or other accounts than they should.
+    fn rearrange(&mut self, server: &str, has_new_pool: bool) {
+        let Some(remote) = self.remotes.get(server) else {
+            return;
+        };
+        let (old, new) = (&remote.pinned, &self.pins.all);
+        if !has_new_pool && old == new {
+            return;
+        }
+        let slots = self.slots_for(&remote.info);
+        let divisor = self.share_of(RouteSlot::Pooled(0), &remote.info).pool_size;
+        let has_pool = self.pool_size(&remote.info).is_some();
+        let both = old.iter().chain(new.iter());
+        let moved = both.filter(|name| has_pool && old.contains(name) != new.contains(name));
+        let changed: BTreeSet<u16> = moved.map(|name| pool_index(name, divisor)).collect();
+        let is_outdated = |slot: &RouteSlot| match slot {
+            RouteSlot::Pooled(index) => has_new_pool || changed.contains(index),
+            RouteSlot::Pinned(_) => !slots.contains(slot),
+        };
+        let Some(mut remote) = self.remotes.remove(server) else {
+            return;
+        };
+        for (slot, one) in std::mem::take(&mut remote.links) {
+            match is_outdated(&slot) {
+                true => self.order(one.link, LinkOrder::Close(Dismissal::Removed)),
+                false => _ = remote.links.insert(slot, one),
+            }
+        }
+        if !remote.links.is_empty() {
+            (remote.slots, remote.pinned) = (slots, Arc::clone(&self.pins.all));
+            self.remotes.insert(server.to_owned(), remote);
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! From a subject to its recipients. *Hot path: [`Interest::answer`] when the answer is
+//! remembered.*
+//!
+//! Invariant: an answer is made from patterns, and names the subscriptions and shadows of its
+//! account that are in the audience, and nothing else.
+
+use super::cache::Found;
+use super::fanout::{Answer, GroupFanout, Hop, Recipients};
+use super::patterns::Patterns;
+use super::popularity::{FEW, Popularity};
+use super::space::{Audience, Layer, Scope};
+use super::subscribers::Subscribers;
+use super::tallies::Tallies;
+use super::trie::Walk;
+use super::{Interest, Memo, NONE, PatternId, SubscriptionId};
+use crate::account::Accounts;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_configuration::base::ids::{ShardSet, Slot};
+use trunkline_configuration::base::limits::{SCRATCH_KEPT, SHARDS_MAX};
+use trunkline_configuration::subject::Subject;
+
+/// An answer, with what delivering needs beside it.
+#[derive(Debug)]
+pub struct Known<'a> {
+    pub answer: &'a Answer,
+    /// To count the deliveries.
+    pub tallies: &'a mut Tallies,
+    pub subscribers: &'a Subscribers,
+    /// To pay for the deliveries.
+    pub budget: &'a mut Budget,
+}
+
+/// Lists that are filled anew for each answer. They are kept because they have memory.
+#[derive(Debug, Default)]
+pub(super) struct Scratch {
+    pub(super) patterns: Vec<PatternId>,
+    pub(super) plain: Vec<SubscriptionId>,
+    pub(super) links: Vec<Slot>,
+    pub(super) walk: Walk,
+    pub(super) head: Vec<u8>,
+    /// For a subject that stands for others ([`super::once`]), and where its answer was found last.
+    pub(super) general: Vec<u8>,
+    pub(super) general_memo: Memo,
+}
+
+/// Where an answer is that has just been made.
+enum Made {
+    Remembered(Memo),
+    /// In [`Interest::once`].
+    Once,
+}
+
+impl Interest {
+    /// The recipients of messages of `subject`. `None` for a subject with an empty token, which has
+    /// no recipients. `memo` is where the caller found its last answer.
+    #[inline(always)]
+    pub fn answer(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Known<'_>> {
+        match self.cache.look_up(scope, subject, *memo, &self.epochs) {
+            Found::Current(found) => *memo = found,
+            missed => match self.make(scope, subject, missed)? {
+                Made::Remembered(made) => *memo = made,
+                Made::Once => return Some(self.known_once()),
+            },
+        }
+        Some(Known {
+            answer: self.cache.answer(*memo),
+            tallies: &mut self.tallies,
+            subscribers: &self.own,
+            budget: &mut self.budget,
+        })
+    }
+
+    fn known_once(&mut self) -> Known<'_> {
+        Known {
+            answer: &self.once,
+            tallies: &mut self.tallies,
+            subscribers: &self.own,
+            budget: &mut self.budget,
+        }
+    }
+
+    #[inline(never)]
+    fn make(&mut self, scope: Scope, subject: &[u8], missed: Found) -> Option<Made> {
+        self.usage.misses += 1;
+        self.budget.charge(subject.len() / price::SUBJECT_BYTES);
+        let subject = Subject::new(subject)?;
+        let hash = self.hasher.hash_bytes(subject.as_bytes());
+        let remembered = self.make_remembered(scope, subject, hash, missed);
+        let remembered = remembered.unwrap_or_else(|| {
+            let answer = self.answer_once(scope, subject, hash);
+            Err(answer.unwrap_or_else(|| self.resolve(scope, subject, hash)))
+        });
+        Some(match remembered {
+            Ok(memo) => Made::Remembered(memo),
+            Err(answer) => {
+                self.once = answer;
+                Made::Once
+            }
+        })
+    }
+
+    /// Makes an answer that the cache remembers. Returns the answer itself if the cache has no room
+    /// for it, and `None` if the subject is not worth an entry.
+    pub(super) fn make_remembered(
+        &mut self,
+        scope: Scope,
+        subject: Subject<'_>,
+        hash: u64,
+        missed: Found,
+    ) -> Option<Result<Memo, Answer>> {
+        if let Found::Outdated(memo) = missed {
+            let answer = self.resolve(scope, subject, hash);
+            return Some(self.cache.refresh(memo, answer, hash, &self.epochs));
+        }
+        if !self.cache.admits(scope, subject.as_bytes(), hash) {
+            return None;
+        }
+        let answer = self.resolve(scope, subject, hash);
+        Some(self.cache.remember(scope, answer, hash, &self.epochs))
+    }
+
+    /// Makes the answer for a subject from the patterns that it matches. `hash` is that of the
+    /// subject.
+    pub(super) fn resolve(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> Answer {
+        let Interest {
+            patterns,
+            own,
+            remote,
+            popularity,
+            scratch,
+            ..
+        } = self;
+        let bytes = subject.as_bytes();
+        let account = scope.account();
+        let visited = scratch.walk.visited;
+        scratch.walk.names_last = false;
+        scratch.patterns.clear();
+        scratch.plain.clear();
+        scratch.links.clear();
+        scratch.match_layer(patterns, Layer::own(account), subject, hash);
+        if scope.audience().has_importers() && own.shadows.has_importers(account) {
+            scratch.match_layer(patterns, Layer::importers(account), subject, hash);
+        }
+        let mut shards = ShardSet::EMPTY;
+        if remote.patterns > 0 && scope.audience().has_links() {
+            shards = remote.digest.shards_for(Layer::links(account), bytes);
+            scratch.match_layer(patterns, Layer::links(account), subject, hash);
+            patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
+        }
+        let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
+        let mut has_groups = false;
+        for id in &scratch.patterns {
+            let wanted = &patterns[*id];
+            shards = shards.union(wanted.shards);
+            has_groups |= own.groups.count(*id) > 0;
+            if wanted.layer().is_links() {
+                remote.add_links(wanted.plain, &mut scratch.links);
+                continue;
+            }
+            let mut at = wanted.plain;
+            while at != NONE {
+                scratch.plain.push(at);
+                at = own.subscriptions[at].place.next();
+            }
+        }
+        let recipients = scratch.patterns.len() + scratch.plain.len() + scratch.links.len();
+        if scratch.links.len() > 1 {
+            scratch.links.sort_unstable();
+            scratch.links.dedup();
+        }
+        let parts = visited + recipients;
+        self.budget
+            .charge(price::LOOK_UP + price::LOOK_UP_EACH * parts);
+        scratch.walk.visited += recipients as u64;
+        if !own.hidden.is_empty() {
+            own.keep_shown(&mut scratch.plain, bytes);
+        }
+        let load = load_elsewhere(patterns, popularity, &scratch.patterns);
+        let hops = hops(&own.accounts, &self.responses, scope, bytes);
+        let needs_fanout = has_groups || !scratch.links.is_empty();
+        let is_here_only = shards.is_empty() && !needs_fanout;
+        let (recipients, sid) = match scratch.plain.as_slice() {
+            _ if hops.is_some() => {
+                let mut fanout = own.fan_out(bytes, scratch, shards);
+                fanout.set_load_elsewhere(load, bytes);
+                fanout.hops = hops;
+                (Recipients::Many(Box::new(fanout)), &b""[..])
+            }
+            [] if is_here_only => (Recipients::None, &b""[..]),
+            [only] if is_here_only && !own.shadows.contains(*only) => {
+                let subscription = &own.subscriptions[*only];
+                let one = Recipients::One {
+                    slot: subscription.slot,
+                    subscription: *only,
+                };
+                (one, subscription.sid.as_slice())
+            }
+            [] if !needs_fanout && load == 0 => (Recipients::Shards(shards), &b""[..]),
+            _ => {
+                let mut fanout = own.fan_out(bytes, scratch, shards);
+                fanout.set_load_elsewhere(load, bytes);
+                (Recipients::Many(Box::new(fanout)), &b""[..])
+            }
+        };
+        if let Recipients::Many(fanout) = &recipients {
+            scratch.walk.visited += fanout.groups.iter().map(parts_of).sum::<u64>();
+        }
+        let mut answer = Answer::new(bytes, sid, recipients, &mut scratch.head);
+        let importer = own.accounts.get(account);
+        let imports = importer.map_or(0, |importer| importer.services.price());
+        self.budget.charge(own.meter.take() + imports);
+        answer.is_general = !scratch.walk.names_last;
+        answer
+    }
+}
+
+impl Scratch {
+    #[inline]
+    fn match_layer(&mut self, patterns: &Patterns, layer: Layer, subject: Subject<'_>, hash: u64) {
+        let Scratch {
+            patterns: found,
+            walk,
+            ..
+        } = self;
+        found.extend(patterns.find_literal(layer, subject.as_bytes(), hash));
+        patterns.match_wildcards(layer, subject, walk, found);
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.patterns.capacity().max(self.plain.capacity()) > SCRATCH_KEPT
+    }
+
+    /// Gives back memory that a large answer has needed.
+    pub(super) fn give_back(&mut self) {
+        if self.is_large() {
+            let visited = self.walk.visited;
+            *self = Scratch::default();
+            self.walk.visited = visited;
+        }
+    }
+}
+
+fn parts_of(group: &GroupFanout) -> u64 {
+    (group.members.len() + group.elsewhere.len() + group.links.len() + 1) as u64
+}
+
+/// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they
+/// are few.
+fn load_elsewhere(patterns: &Patterns, popularity: &Popularity, found: &[PatternId]) -> usize {
+    let few = FEW as usize;
+    if popularity.is_here_only() && found.len() <= few {
+        return 0;
+    }
+    let mut loads = [0; SHARDS_MAX];
+    for id in found {
+        for shard in patterns[*id].shards.iter() {
+            loads[shard.index()] += 1;
+        }
+        for (shard, count) in popularity.elsewhere(*id) {
+            loads[shard.index()] += *count as usize;
+        }
+    }
+    let most = loads.into_iter().max().unwrap_or(0);
+    if most > few { most } else { 0 }
+}
+
+/// The ways into other accounts for messages of a subject. `responses` is what the subjects of
+/// responses begin with that this shard waits for.
+pub(super) fn hops(
+    accounts: &Accounts,
+    responses: &[u8],
+    scope: Scope,
+    subject: &[u8],
+) -> Option<Arc<[Hop]>> {
+    let mut hops = Vec::new();
+    if scope.audience() != Audience::ROUTED {
+        accounts.services_for(scope.account(), subject, &mut |import, subject| {
+            hops.push(Hop::Request {
+                import,
+                subject: subject.into(),
+            });
+        });
+    }
+    if !responses.is_empty() && subject.starts_with(responses) {
+        hops.push(Hop::Response);
+    }
+    (!hops.is_empty()).then(|| hops.into())
+}

@@ -1,0 +1,439 @@
+//! Subscriptions that begin and end, here and on other shards. *Off the hot path.*
+//!
+//! Invariants
+//! - [`Wants`] is announced for the first plain subscription of a pattern, when the last one has
+//!   ended, when the number of many has doubled or halved, and for every change in the number of a
+//!   queue group's members. So the other shards always know what they need.
+//! - A subscription that a stream import concerns has *shadows* in the exporting accounts:
+//!   subscriptions of the same connection with the same sid, which end with it.
+
+use super::cache::Cache;
+use super::epochs::Epochs;
+use super::patterns::{Key, Text};
+use super::popularity::announced;
+use super::prefixed::Prefixed;
+use super::remote::Remote;
+use super::space::Layer;
+use super::subscribers::{Place, Subscription};
+use super::{Interest, NONE, PatternId, SubscriptionId};
+use crate::account::{Accounts, StreamImport};
+use std::sync::Arc;
+use trunkline_configuration::base::budget::Budget;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
+use trunkline_configuration::base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::small_bytes::SmallBytes;
+use trunkline_configuration::subject::Pattern;
+
+/// A change that the other shards must know: this shard now has `weight` such subscriptions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wants<'a> {
+    pub layer: Layer,
+    pub pattern: &'a [u8],
+    /// Empty for plain subscriptions. Their weight is 0 or 1, or their rough number if they are
+    /// many.
+    pub queue: &'a [u8],
+    pub weight: u32,
+}
+
+/// What a connection of this shard subscribes to.
+#[derive(Clone, Copy, Debug)]
+pub struct Wish<'a> {
+    pub account: AccountId,
+    /// Of the connection.
+    pub slot: Slot,
+    pub pattern: Pattern<'a>,
+    /// Empty for a plain subscription.
+    pub queue: &'a [u8],
+    pub sid: &'a [u8],
+}
+
+/// Why a subscription is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TooMuch {
+    /// The pattern has [`QUEUE_GROUPS_MAX`] queue groups.
+    Groups,
+    /// The connection has [`TWINS_MAX`] subscriptions whose pattern another one of its
+    /// subscriptions has, too.
+    Twins,
+    /// Look-ups would have to visit more than [`WALK_NODES_MAX`] nodes of the trie.
+    Wildcards,
+}
+
+impl Interest {
+    /// Adds a subscription of this shard, and calls `announce` with what the other shards must
+    /// know.
+    pub fn subscribe(
+        &mut self,
+        wish: &Wish<'_>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> Result<SubscriptionId, TooMuch> {
+        let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
+        self.check(wish, key)?;
+        Ok(self.subscribe_checked(key, wish, announce))
+    }
+
+    /// Adds a subscription that comes with its connection from another shard. It is not refused:
+    /// that shard has checked it, and still announces the same pattern.
+    pub fn subscribe_moved(
+        &mut self,
+        wish: &Wish<'_>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> SubscriptionId {
+        let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
+        self.subscribe_checked(key, wish, announce)
+    }
+
+    fn subscribe_checked(
+        &mut self,
+        key: Key<'_>,
+        wish: &Wish<'_>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> SubscriptionId {
+        let id = self.add(key, wish, announce);
+        if self.imports_streams(wish.account) {
+            self.add_shadows(id, wish, announce);
+        }
+        self.count_subscribed(wish.account);
+        id
+    }
+
+    /// Ends a subscription of this shard, and its shadows.
+    pub fn unsubscribe(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+        for shadow in self.own.shadows.take_of(id) {
+            self.remove(shadow, announce);
+        }
+        self.count_unsubscribed(id);
+        self.remove(id, announce);
+    }
+
+    /// Notes what another shard wants from now on.
+    pub fn peer_wants(
+        &mut self,
+        peer: ShardId,
+        layer: Layer,
+        pattern: Pattern<'_>,
+        queue: &[u8],
+        weight: u32,
+    ) {
+        let key = self.patterns.key(layer, pattern);
+        if layer.is_links()
+            && queue.is_empty()
+            && let Some(prefixed) = Prefixed::new(pattern)
+        {
+            return self.digest(peer, key, prefixed, weight > 0);
+        }
+        let id = match self.patterns.find(key) {
+            Some(id) => id,
+            None if weight == 0 => return,
+            None => self.add_pattern(key),
+        };
+        if queue.is_empty() {
+            let shards = &mut self.patterns[id].shards;
+            if weight > 0 {
+                shards.insert(peer);
+            } else {
+                shards.remove(peer);
+            }
+            self.popularity.set_elsewhere(id, peer, weight);
+        } else {
+            self.own.groups.set_elsewhere(id, queue, peer, weight);
+        }
+        self.changed(id, b"", None, &mut |_| {});
+    }
+
+    /// Notes that the links of another shard begin or cease to want a pattern.
+    #[inline(never)]
+    fn digest(&mut self, peer: ShardId, key: Key<'_>, pattern: Prefixed<'_>, is_wanted: bool) {
+        let Remote {
+            digest, patterns, ..
+        } = &mut self.remote;
+        if is_wanted {
+            digest.add(key.layer, pattern, peer);
+            *patterns += 1;
+        } else {
+            *patterns -= usize::from(digest.remove(key.layer, pattern, peer));
+        }
+        self.budget
+            .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
+        self.watches.note(key.layer.account());
+        outdate(&mut self.cache, &mut self.epochs, key);
+    }
+
+    /// Adds a subscription to a layer.
+    pub(super) fn add(
+        &mut self,
+        key: Key<'_>,
+        wish: &Wish<'_>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> SubscriptionId {
+        self.budget.charge(price_of_change(key));
+        let pattern = match self.patterns.find(key) {
+            Some(id) => id,
+            None => self.add_pattern(key),
+        };
+        let subscriptions = &mut self.own.subscriptions;
+        let id = subscriptions.next_key();
+        let (place, weight) = if wish.queue.is_empty() {
+            let next = std::mem::replace(&mut self.patterns[pattern].plain, id);
+            let mut before = 0;
+            if next != NONE {
+                subscriptions[next].place.set_previous(id);
+                let others = slots(subscriptions, next);
+                before = self.popularity.join(pattern, wish.slot, others) - 1;
+            }
+            let previous = NONE;
+            let place = Place::Plain { next, previous };
+            (place, change_of(before, before + 1))
+        } else {
+            let (group, index) = self.own.groups.join(pattern, wish.queue, id);
+            let weight = self.own.groups.get(group).weight();
+            if matches!(key.text, Text::Wildcard(_)) {
+                self.popularity.join_group(pattern, wish.slot);
+            }
+            (Place::Member { group, index }, Some(weight))
+        };
+        let given = subscriptions.insert(Subscription {
+            slot: wish.slot,
+            sid: SmallBytes::new(wish.sid),
+            pattern,
+            place,
+        });
+        debug_assert_eq!(given, id, "the slab has foretold it");
+        self.tallies.begin(id);
+        self.watches.note(key.layer.account());
+        outdate(&mut self.cache, &mut self.epochs, key);
+        if let Some(weight) = weight {
+            announce(&Wants {
+                layer: key.layer,
+                pattern: key.bytes(),
+                queue: wish.queue,
+                weight,
+            });
+        }
+        id
+    }
+
+    /// Ends a subscription of a layer.
+    pub(super) fn remove(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+        let Some(gone) = self.own.subscriptions.remove(id) else {
+            return;
+        };
+        self.tallies.end(id);
+        let subscriptions = &mut self.own.subscriptions;
+        match gone.place {
+            Place::Member { group, index } => {
+                let groups = &mut self.own.groups;
+                if let Some(moved) = groups.leave(group, index) {
+                    subscriptions[moved].place = Place::Member { group, index };
+                }
+                let queue = groups.get(group).name.clone();
+                let weight = groups.get(group).weight();
+                groups.drop_if_empty(group);
+                self.popularity.leave_group(gone.pattern, gone.slot);
+                self.changed(gone.pattern, &queue, Some(weight), announce);
+            }
+            Place::Plain { next, previous } => {
+                let first = &mut self.patterns[gone.pattern].plain;
+                match previous {
+                    NONE => *first = next,
+                    previous => subscriptions[previous].place.set_next(next),
+                }
+                if next != NONE {
+                    subscriptions[next].place.set_previous(previous);
+                }
+                let mut left = 0;
+                if *first != NONE {
+                    let others = slots(subscriptions, *first);
+                    left = self.popularity.leave(gone.pattern, gone.slot, others);
+                }
+                self.changed(gone.pattern, b"", change_of(left + 1, left), announce);
+            }
+        }
+    }
+
+    /// Lets a subscription get what the stream imports of its account bring.
+    pub(super) fn add_shadows(
+        &mut self,
+        id: SubscriptionId,
+        wish: &Wish<'_>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let accounts = Arc::clone(&self.own.accounts);
+        for (import, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
+            let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
+            let shadow = self.add(self.patterns.key(layer, pattern), wish, announce);
+            let import = Arc::clone(import);
+            self.own.shadows.add(id, shadow, wish.account, import);
+        }
+    }
+
+    fn imports_streams(&self, account: AccountId) -> bool {
+        let account = self.own.accounts.get(account);
+        account.is_some_and(|account| !account.streams.is_empty())
+    }
+
+    /// Whether a subscription may be added, and its shadows. `key` is its own pattern.
+    ///
+    /// What other shards announce is never refused, nor is what a new configuration brings. Several
+    /// shards may take in patterns at the same time that they do not know of each other. So for a
+    /// moment there may be as many times more patterns than the limits allow.
+    fn check(&mut self, wish: &Wish<'_>, key: Key<'_>) -> Result<(), TooMuch> {
+        if self.popularity.twins_of(wish.slot) >= TWINS_MAX && self.has_twin(wish, key) {
+            return Err(TooMuch::Twins);
+        }
+        self.check_one(key, wish.queue)?;
+        if !self.imports_streams(wish.account) {
+            return Ok(());
+        }
+        let accounts = Arc::clone(&self.own.accounts);
+        for (_, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
+            let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
+            self.check_one(self.patterns.key(layer, pattern), wish.queue)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the connection has another subscription with the same pattern.
+    fn has_twin(&self, wish: &Wish<'_>, key: Key<'_>) -> bool {
+        let Some(id) = self.patterns.find(key) else {
+            return false;
+        };
+        if wish.queue.is_empty() {
+            let all = slots(&self.own.subscriptions, self.patterns[id].plain);
+            self.popularity.has(id, wish.slot, all)
+        } else {
+            self.popularity.is_in_group(id, wish.slot)
+        }
+    }
+
+    pub(super) fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
+        if !queue.is_empty() {
+            self.check_groups(key, queue)?;
+        }
+        let Text::Wildcard(pattern) = key.text else {
+            return Ok(());
+        };
+        if self.patterns.visits_max(key.layer) + pattern.token_count() <= WALK_NODES_MAX
+            || self.patterns.find(key).is_some()
+        {
+            return Ok(());
+        }
+        // Only adding it tells how many there would be.
+        self.budget.charge(2 * price_of_change(key));
+        let (before, after) = self.patterns.visits_with(key.layer, pattern);
+        if after > WALK_NODES_MAX && after > before {
+            return Err(TooMuch::Wildcards);
+        }
+        Ok(())
+    }
+
+    fn check_groups(&self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
+        let groups = &self.own.groups;
+        match self.patterns.find(key) {
+            Some(id) if groups.count(id) < QUEUE_GROUPS_MAX => Ok(()),
+            Some(id) if groups.find(id, queue).is_none() => Err(TooMuch::Groups),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
+        if key.layer.is_importers() {
+            self.own.shadows.pattern_added(key.layer.account());
+        }
+        self.remote.patterns += usize::from(key.layer.is_links());
+        self.patterns.add(key)
+    }
+
+    /// The subscriptions of a pattern have changed. Announces their new number if there is one, and
+    /// removes the pattern if none is left.
+    pub(super) fn changed(
+        &mut self,
+        id: PatternId,
+        queue: &[u8],
+        weight: Option<u32>,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let key = self.patterns.key_of(id);
+        self.budget.charge(price_of_change(key));
+        self.watches.note(key.layer.account());
+        outdate(&mut self.cache, &mut self.epochs, key);
+        if let Some(weight) = weight {
+            announce(&Wants {
+                layer: key.layer,
+                pattern: key.bytes(),
+                queue,
+                weight,
+            });
+        }
+        let wanted = &self.patterns[id];
+        if wanted.plain != NONE || !wanted.shards.is_empty() || self.own.groups.count(id) > 0 {
+            return;
+        }
+        if key.layer.is_importers() {
+            self.own.shadows.pattern_removed(key.layer.account());
+        }
+        self.remote.patterns -= usize::from(key.layer.is_links());
+        let hash = key.hash();
+        self.patterns.remove(id, hash);
+    }
+}
+
+/// Makes the answers outdated that a pattern can be part of.
+fn outdate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
+    let account = key.layer.account();
+    match key.text {
+        Text::Literal { bytes, hash } => cache.outdate(account, bytes, hash),
+        Text::Wildcard(pattern) => epochs.move_on(account, pattern),
+    }
+}
+
+/// The price of a subscription that begins or ends, here or on another shard. The trie keeps
+/// wildcard patterns token by token.
+fn price_of_change(key: Key<'_>) -> usize {
+    match key.text {
+        Text::Literal { .. } => price::SUBSCRIPTION,
+        Text::Wildcard(pattern) => {
+            price::SUBSCRIPTION + price::WILDCARD_TOKEN * pattern.token_count()
+        }
+    }
+}
+
+/// The connections of a pattern's plain subscriptions, from the subscription `at` on.
+fn slots(
+    subscriptions: &Slab<Subscription>,
+    mut at: SubscriptionId,
+) -> impl Iterator<Item = Slot> + Clone {
+    std::iter::from_fn(move || {
+        let subscription = subscriptions.get(at)?;
+        at = subscription.place.next();
+        Some(subscription.slot)
+    })
+}
+
+/// What the other shards must be told when there are `now` plain subscriptions of a pattern instead
+/// of `before`.
+fn change_of(before: u32, now: u32) -> Option<u32> {
+    let told = announced(now);
+    (told != announced(before)).then_some(told)
+}
+
+/// The shadows of a subscription: for each stream import that concerns it, the layer and the
+/// pattern in the exporting account. Pays for the search.
+fn shadows_of<'a, 'w>(
+    accounts: &'a Accounts,
+    wish: &Wish<'w>,
+    budget: &mut Budget,
+) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> + use<'a, 'w> {
+    let streams = accounts.get(wish.account).map(|account| &account.streams);
+    let pattern = wish.pattern;
+    let each = price::NODE + pattern.as_bytes().len() / price::COPIED;
+    budget.charge(streams.map_or(0, Vec::len) * each);
+    let imports = streams.into_iter().flatten();
+    imports.filter_map(move |import| {
+        let theirs = import.pattern_there(pattern)?;
+        Pattern::new(&theirs)?;
+        Some((import, Layer::importers(import.from), theirs))
+    })
+}

@@ -1,0 +1,142 @@
+//! What the links of other shards want, as hashes. *Off the hot path.*
+//!
+//! Only the shard of a link needs the patterns of the other server. Every other shard needs to know
+//! where to send a message. A hash does for that, and takes a tenth of the memory.
+//!
+//! It has the patterns of which there are millions: literal ones, and those of `prefixed`. Other
+//! patterns and queue groups are in the trie of every shard (docs/decisions/0016).
+//!
+//! Invariants
+//! - Equal entries are kept twice, so the end of one pattern never ends another.
+//! - A false hit sends a message to a shard that drops and counts it. With a million entries, one
+//!   of 10^11 look-ups has one. The hash is keyed, so a peer cannot cause more.
+
+use super::prefixed::{Depths, Prefixed};
+use super::space::Layer;
+use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::limits::SHARDS_MAX;
+
+/// The lowest bits of an entry's key are its shard. The others are more bits of its hash.
+const SHARD_BITS: u32 = SHARDS_MAX.next_power_of_two().ilog2();
+
+#[derive(Debug)]
+pub(super) struct Digest {
+    entries: KeyTable,
+    depths: Depths,
+    hasher: Keyed,
+}
+
+impl Digest {
+    pub(super) fn new(hasher: Keyed) -> Digest {
+        Digest {
+            entries: KeyTable::new(),
+            depths: Depths::default(),
+            hasher,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// A shard has begun to want a pattern.
+    pub(super) fn add(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) {
+        let (hash, key) = self.hash(layer, pattern);
+        self.entries.insert(hash, key | u32::from(shard.0));
+        self.depths.add(pattern);
+    }
+
+    /// A shard has ceased to want a pattern. Returns whether it had wanted it.
+    pub(super) fn remove(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) -> bool {
+        let (hash, key) = self.hash(layer, pattern);
+        let was_there = self.entries.remove(hash, key | u32::from(shard.0));
+        if was_there {
+            self.depths.remove(pattern);
+        }
+        was_there
+    }
+
+    /// The shards that want the messages of a subject.
+    pub(super) fn shards_for(&self, layer: Layer, subject: &[u8]) -> ShardSet {
+        if self.entries.is_empty() {
+            return ShardSet::EMPTY;
+        }
+        let tries = self.depths.wildcards_for(subject);
+        let found = tries.map(|pattern| self.find(layer, pattern));
+        found.fold(
+            self.find(layer, Prefixed::literal(subject)),
+            ShardSet::union,
+        )
+    }
+
+    /// Whether a literal pattern is equal to a subject.
+    pub(super) fn has_literal(&self, layer: Layer, subject: &[u8]) -> bool {
+        !self.entries.is_empty() && !self.find(layer, Prefixed::literal(subject)).is_empty()
+    }
+
+    fn find(&self, layer: Layer, pattern: Prefixed<'_>) -> ShardSet {
+        let (hash, key) = self.hash(layer, pattern);
+        let mut shards = ShardSet::EMPTY;
+        self.entries.find(hash, |entry| {
+            if entry >> SHARD_BITS == key >> SHARD_BITS {
+                shards.insert(ShardId((entry ^ key).to_le_bytes()[0]));
+            }
+            false
+        });
+        shards
+    }
+
+    /// The hash, of which the table keeps the upper half, and the key without its shard.
+    #[expect(clippy::cast_possible_truncation, reason = "the lower half is wanted")]
+    fn hash(&self, layer: Layer, pattern: Prefixed<'_>) -> (u64, u32) {
+        let hash = pattern.hash(layer, &self.hasher);
+        (hash, (hash as u32) << SHARD_BITS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::base::ids::AccountId;
+    use trunkline_configuration::base::rng::Rng;
+    use trunkline_configuration::subject::{Pattern, matches};
+
+    fn prefixed(text: &str) -> Option<Prefixed<'_>> {
+        Prefixed::new(Pattern::new(text.as_bytes()).unwrap())
+    }
+
+    #[test]
+    fn it_finds_the_shards_that_a_list_of_patterns_finds() {
+        let mut rng = Rng::from_seed(3);
+        let words = |rng: &mut Rng| {
+            let words = (0..=rng.below(4)).map(|_| ["a", "b"][rng.below(2) as usize]);
+            words.collect::<Vec<_>>().join(".")
+        };
+        let layer = |rng: &mut Rng| Layer::links(AccountId(rng.below(2)));
+        let (mut digest, mut list) = (Digest::new(Keyed::with_seed(1)), Vec::new());
+        for _ in 0..5000 {
+            if rng.below(40) as usize >= list.len() {
+                let text = words(&mut rng) + ["", ".*", ".>"][rng.below(3) as usize];
+                let shard =
+                    ShardId([0, 1, u8::try_from(SHARDS_MAX - 1).unwrap()][rng.below(3) as usize]);
+                let layer = layer(&mut rng);
+                digest.add(layer, prefixed(&text).unwrap(), shard);
+                list.push((layer, text, shard));
+            } else {
+                let (layer, text, shard) = list.remove(0);
+                assert!(digest.remove(layer, prefixed(&text).unwrap(), shard));
+            }
+            let (asked, subject) = (layer(&mut rng), words(&mut rng));
+            let mut expected = ShardSet::EMPTY;
+            for (layer, text, shard) in &list {
+                if *layer == asked && matches(text.as_bytes(), subject.as_bytes()) {
+                    expected.insert(*shard);
+                }
+            }
+            assert_eq!(digest.shards_for(asked, subject.as_bytes()), expected);
+            assert_eq!(digest.len(), list.len());
+        }
+    }
+}

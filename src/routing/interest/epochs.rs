@@ -1,0 +1,223 @@
+//! Which remembered answers a changed wildcard pattern can concern. *Hot path.*
+//!
+//! Every remembered answer carries a [`Stamp`] from the time when it was made. A pattern that
+//! begins or ends moves one counter on: the counter of its first two literal tokens, that of its
+//! first token, or, when it begins with a wildcard, that of its account. An answer is current while
+//! the counters of its subject's first tokens and of its account have not moved.
+//!
+//! The tokens of all accounts share counters by hash, and so do the accounts. Sharing costs a
+//! needless look-up at times, but never gives a wrong answer. So an account costs nothing here.
+//!
+//! The counters count in steps of 2^[`SCOPE_BITS`], so that a stamp has room for the scope of its
+//! answer. An answer for the same subject in another scope has another stamp, and this check costs
+//! nothing.
+//!
+//! nats-server drops its whole cache with every change, so a server where subscriptions change all
+//! the time has no cache.
+
+use super::space::{SCOPE_BITS, Scope};
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::subject::{self, Pattern};
+
+const ACCOUNTS: usize = 1 << 10;
+const FIRST: usize = 1 << 10;
+const SECOND: usize = 1 << 12;
+/// By this a counter moves on. 43 bits are left for counting. An outdated answer would count as
+/// current if exactly 2^43 changes had followed it: a million changes a second for 100 days.
+const STEP: u64 = 1 << SCOPE_BITS;
+
+/// The counters.
+#[derive(Debug)]
+pub(super) struct Epochs {
+    accounts: Counters<ACCOUNTS>,
+    first: Counters<FIRST>,
+    second: Counters<SECOND>,
+    hasher: Keyed,
+}
+
+/// `N` counters, where `N` is a power of two. An index is cut to size, which is cheaper than a
+/// check.
+#[derive(Debug)]
+struct Counters<const N: usize>(Box<[u64; N]>);
+
+impl<const N: usize> Counters<N> {
+    fn new() -> Counters<N> {
+        // They do not begin with 0, so that no stamp of an answer equals `Stamp::outdated`.
+        let counters: Box<[u64]> = vec![STEP; N].into();
+        Counters(counters.try_into().expect("there are N"))
+    }
+
+    #[inline]
+    fn at(&self, index: usize) -> u64 {
+        self.0[index % N]
+    }
+
+    fn move_on(&mut self, index: usize) {
+        let counter = &mut self.0[index % N];
+        *counter = counter.wrapping_add(STEP);
+    }
+}
+
+/// The counters of a subject's first tokens.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Area {
+    first: u16,
+    second: u16,
+}
+
+/// The sum of the counters, and the scope. Counters only grow, so an equal sum means that none has
+/// moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stamp(u64);
+
+impl Stamp {
+    /// Older than the stamp of any answer for a scope.
+    pub(super) fn outdated(scope: Scope) -> Stamp {
+        Stamp(scope.bits())
+    }
+
+    pub(super) fn scope(self) -> Scope {
+        Scope::from_bits(self.0)
+    }
+}
+
+impl Epochs {
+    pub(super) fn new(seed: u64) -> Epochs {
+        Epochs {
+            accounts: Counters::new(),
+            first: Counters::new(),
+            second: Counters::new(),
+            hasher: Keyed::with_seed(seed),
+        }
+    }
+
+    /// Makes the answers of the account outdated that `pattern` could be part of.
+    pub(super) fn move_on(&mut self, account: AccountId, pattern: Pattern<'_>) {
+        let prefix = literal_prefix(pattern);
+        match subject::tokens(prefix).take(2).count() {
+            _ if prefix.is_empty() => self.accounts.move_on(account.index()),
+            1 => {
+                let counter = self.counter_of(account, prefix);
+                self.first.move_on(usize::from(counter));
+            }
+            _ => {
+                let [_, both] = first_tokens(prefix);
+                let counter = self.counter_of(account, both);
+                self.second.move_on(usize::from(counter));
+            }
+        }
+    }
+
+    /// Makes all answers of an account outdated.
+    pub(super) fn move_account(&mut self, account: AccountId) {
+        self.accounts.move_on(account.index());
+    }
+
+    /// Makes all answers outdated. Each depends on one of these counters.
+    pub(super) fn move_all(&mut self) {
+        for counter in self.first.0.iter_mut() {
+            *counter = counter.wrapping_add(STEP);
+        }
+    }
+
+    pub(super) fn area_of(&self, account: AccountId, subject: &[u8]) -> Area {
+        let [first, both] = first_tokens(subject);
+        Area {
+            first: self.counter_of(account, first),
+            second: self.counter_of(account, both),
+        }
+    }
+
+    #[inline]
+    pub(super) fn stamp(&self, scope: Scope, area: Area) -> Stamp {
+        let account = self.accounts.at(scope.account().index());
+        let first = self.first.at(usize::from(area.first));
+        let second = self.second.at(usize::from(area.second));
+        let sum = account.wrapping_add(first).wrapping_add(second);
+        Stamp(sum + scope.bits())
+    }
+
+    fn counter_of(&self, account: AccountId, prefix: &[u8]) -> u16 {
+        let hash = self.hasher.hash_bytes(prefix) ^ Scope::published(account).salt();
+        // The high bits, because the table of the cache uses the low ones of the same hash.
+        (hash >> 48) as u16
+    }
+}
+
+/// The tokens before the first wildcard, without the last dot.
+fn literal_prefix(pattern: Pattern<'_>) -> &[u8] {
+    let mut len = 0;
+    for token in pattern.tokens() {
+        if token == b"*" || token == b">" {
+            break;
+        }
+        len += token.len() + 1;
+    }
+    &pattern.as_bytes()[..len.saturating_sub(1)]
+}
+
+/// The first token, and the first two with the dot between them. Most tokens are too short for
+/// `memchr` to pay off.
+fn first_tokens(bytes: &[u8]) -> [&[u8]; 2] {
+    let mut dots = (0..bytes.len()).filter(|at| bytes[*at] == b'.');
+    [dots.next(), dots.next()].map(|dot| &bytes[..dot.unwrap_or(bytes.len())])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HERE: AccountId = AccountId(3);
+
+    fn touches(pattern: &str, subject: &str) -> bool {
+        touches_from(HERE, pattern, subject)
+    }
+
+    fn touches_from(account: AccountId, pattern: &str, subject: &str) -> bool {
+        let mut epochs = Epochs::new(1);
+        let scopes = [Scope::published(HERE), Scope::served(HERE)];
+        let area = epochs.area_of(HERE, subject.as_bytes());
+        let before = scopes.map(|scope| epochs.stamp(scope, area));
+        assert_ne!(before[0], before[1]);
+        assert_eq!(before.map(Stamp::scope), scopes);
+        epochs.move_on(account, Pattern::new(pattern.as_bytes()).expect("valid"));
+        let after = scopes.map(|scope| epochs.stamp(scope, area));
+        assert_eq!(after[0] == before[0], after[1] == before[1]);
+        assert!(
+            scopes
+                .iter()
+                .all(|scope| !after.contains(&Stamp::outdated(*scope)))
+        );
+        after[0] != before[0]
+    }
+
+    #[test]
+    fn a_pattern_touches_every_subject_it_matches() {
+        for (pattern, subject) in [
+            (">", "a"),
+            ("*", "a"),
+            ("*.b", "a.b"),
+            ("a.*", "a.b"),
+            ("a.>", "a.b.c"),
+            ("a.b.*", "a.b.c"),
+            ("a.b.c.*.e.>", "a.b.c.d.e.f"),
+        ] {
+            assert!(touches(pattern, subject), "{pattern} {subject}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_elsewhere_leaves_answers_alone() {
+        assert!(!touches("_INBOX.x.*", "orders.new"));
+        assert!(!touches("orders.eu.*", "orders.us.1"));
+        assert!(!touches("orders.eu.>", "orders"));
+    }
+
+    #[test]
+    fn a_pattern_of_another_account_leaves_answers_alone() {
+        for pattern in [">", "*", "a.>", "a.b.>"] {
+            assert!(!touches_from(AccountId(2), pattern, "a.b.c"), "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,410 @@
+//! The answer to "who gets this message", in the form that delivering needs. *Hot path.*
+//!
+//! | recipient | where the answer names it |
+//! |---|---|
+//! | plain subscriptions of this shard | [`Recipients::One`], [`Fanout::targets`] |
+//! | queue groups, wherever their members are | [`Fanout::groups`] |
+//! | shards with plain subscriptions | [`Recipients::Shards`], [`Fanout::shards`] |
+//! | other servers with plain subscriptions, behind links of this shard | [`Fanout::links`] |
+//! | other accounts, through service imports | [`Fanout::hops`] |
+//!
+//! The head of a delivery is the same for every message of a subject to a subscription. The client
+//! dialect writes it when the answer is made, and the answer keeps it.
+
+use super::SubscriptionId;
+use super::epochs::Area;
+use super::groups::GroupId;
+use super::popularity::FEW;
+use std::ops::Range;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_protocols::protocol::dialect::client;
+
+/// The recipients of the messages of one subject, with the head of their deliveries.
+#[derive(Debug)]
+pub struct Answer {
+    /// The head of a delivery to [`Recipients::One`]. For other recipients, only the subject in it
+    /// counts.
+    head: Head,
+    recipients: Recipients,
+    subject_len: u16,
+    /// Notes of the cache. They are here because they fit between the other fields, and an entry of
+    /// the cache must not be longer than one cache line.
+    pub(super) area: Area,
+    pub(super) used: bool,
+    /// No wildcard pattern names the last token of the subject ([`super::once`]).
+    pub(super) is_general: bool,
+}
+
+/// The recipients of messages with one subject.
+#[derive(Debug)]
+pub enum Recipients {
+    None,
+    /// One plain subscription of this shard.
+    One {
+        slot: Slot,
+        subscription: SubscriptionId,
+    },
+    /// Other shards with plain subscriptions.
+    Shards(ShardSet),
+    Many(Box<Fanout>),
+}
+
+/// Any other mixture of recipients.
+#[derive(Debug, Default)]
+pub struct Fanout {
+    /// Members of this shard in the queue groups that are too large to be listed.
+    pub unlisted: u32,
+    /// Plain subscriptions of this shard. Each gets a copy.
+    pub targets: Vec<Target>,
+    /// Queue groups. One member of each gets a copy.
+    pub groups: Vec<GroupFanout>,
+    /// Shards with plain subscriptions. Each gets one copy over its lane.
+    pub shards: ShardSet,
+    /// Links of this shard to servers with plain subscriptions. Each gets one copy.
+    pub links: Vec<Slot>,
+    /// Whether a link of this shard has plain subscriptions or members of a group behind it.
+    pub has_links: bool,
+    /// The subject is hidden from a member of a queue group on this shard, or may be.
+    pub hides_from_members: bool,
+    /// Ways into other accounts. Few subjects have any.
+    pub hops: Option<Arc<[Hop]>>,
+    pub(super) heads: Vec<u8>,
+    /// Some targets have no head in `heads` ([`Fanout::head`]).
+    pub(super) lacks_heads: bool,
+    /// Finds a group by its name when there are many.
+    pub(super) names: KeyTable,
+    /// The price of delivering a message without its tail on this shard ([`Fanout::price_here`]).
+    pub(super) price_of_heads: usize,
+    /// How many plain subscriptions the busiest other shard has, if they are many, and the price of
+    /// their heads.
+    pub(super) load: usize,
+    pub(super) price_of_load: usize,
+}
+
+/// A way into another account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hop {
+    /// Through a service import of the account, as `subject` of the exporting account.
+    Request {
+        /// Its number ([`crate::account::Accounts::service`]).
+        import: usize,
+        subject: Box<[u8]>,
+    },
+    /// To a client of this shard that waits for the response with this subject.
+    Response,
+}
+
+/// A queue group that wants the subject, over all patterns and shards.
+#[derive(Debug, Default)]
+pub struct GroupFanout {
+    pub name: Box<[u8]>,
+    /// Members on this shard. Empty when they are too many to be listed.
+    pub members: Vec<Target>,
+    /// Where members are found that are not listed: groups, each with the number of its first
+    /// member.
+    pub(super) parts: Vec<(GroupId, u32)>,
+    /// How many members this shard has.
+    pub here: u32,
+    /// Whether they are listed, and belong to as many connections.
+    pub has_one_for_each_connection: bool,
+    /// How many members each other shard has, with those behind its links.
+    pub elsewhere: Vec<(ShardId, u32)>,
+    /// How many members there are behind each link of this shard, and behind all of them.
+    pub links: Vec<(Slot, u32)>,
+    pub linked: u32,
+    /// All members. A pick is drawn from this number.
+    pub weight: u32,
+}
+
+/// A subscription of this shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    pub slot: Slot,
+    pub subscription: SubscriptionId,
+    head_start: u32,
+    head_len: u32,
+}
+
+impl Answer {
+    /// `sid` belongs to the recipient if there is one only, and is empty otherwise. `scratch` is
+    /// for writing the head.
+    ///
+    /// # Panics
+    /// When the subject is longer than a [`Subject`](trunkline_configuration::subject::Subject) can be.
+    pub(super) fn new(
+        subject: &[u8],
+        sid: &[u8],
+        recipients: Recipients,
+        scratch: &mut Vec<u8>,
+    ) -> Answer {
+        let subject_len = u16::try_from(subject.len()).expect("a Subject has its limit");
+        scratch.clear();
+        client::write_head(subject, sid, scratch);
+        Answer {
+            head: Head::new(scratch),
+            recipients,
+            subject_len,
+            area: Area::default(),
+            used: true,
+            is_general: false,
+        }
+    }
+
+    /// An answer for no subject, until there is a real one.
+    pub(super) fn empty() -> Answer {
+        Answer::new(b"", b"", Recipients::None, &mut Vec::new())
+    }
+
+    #[inline]
+    pub fn subject(&self) -> &[u8] {
+        client::subject_of(self.head.as_slice(), usize::from(self.subject_len))
+    }
+
+    #[inline]
+    pub fn recipients(&self) -> &Recipients {
+        &self.recipients
+    }
+
+    /// The ways into other accounts.
+    #[inline]
+    pub fn hops(&self) -> Option<&[Hop]> {
+        match &self.recipients {
+            Recipients::Many(fanout) => fanout.hops.as_deref(),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
+        }
+    }
+
+    /// Whether a link of this shard has a recipient behind it.
+    #[inline]
+    pub fn has_links(&self) -> bool {
+        matches!(&self.recipients, Recipients::Many(fanout) if fanout.has_links)
+    }
+
+    /// The other shards that get a copy for their plain subscriptions.
+    #[inline]
+    pub fn shards(&self) -> ShardSet {
+        match &self.recipients {
+            Recipients::Shards(shards) => *shards,
+            Recipients::Many(fanout) => fanout.shards,
+            Recipients::None | Recipients::One { .. } => ShardSet::EMPTY,
+        }
+    }
+
+    /// The head of a delivery to [`Recipients::One`].
+    #[inline]
+    pub fn head_of_one(&self) -> &[u8] {
+        self.head.as_slice()
+    }
+
+    /// The price of a delivery to [`Recipients::One`]. The head may be much longer than the
+    /// message.
+    #[inline]
+    pub fn price_of_one(&self) -> usize {
+        price::DELIVERY + self.head_of_one().len() / price::COPIED
+    }
+
+    /// How many plain subscriptions, queue groups and links of this shard it names.
+    pub fn width(&self) -> usize {
+        match &self.recipients {
+            Recipients::None | Recipients::Shards(_) => 0,
+            Recipients::One { .. } => 1,
+            Recipients::Many(fanout) => fanout.width(),
+        }
+    }
+
+    /// The memory that it takes beside its own size.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let head = match &self.head {
+            Head::Inline { .. } => 0,
+            Head::Heap(bytes) => bytes.len(),
+        };
+        let fanout = match &self.recipients {
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => 0,
+            Recipients::Many(fanout) => size_of::<Fanout>() + fanout.heap_bytes(),
+        };
+        head + fanout
+    }
+}
+
+impl Fanout {
+    #[inline]
+    fn width(&self) -> usize {
+        self.targets.len() + self.groups.len() + self.links.len()
+    }
+
+    /// The queue group, if there is one, no other recipient, and no link of this shard.
+    pub fn only_group(&self) -> Option<&GroupFanout> {
+        match &*self.groups {
+            [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
+                Some(group)
+            }
+            _ => None,
+        }
+    }
+
+    /// The price of a message for its publisher: the deliveries on this shard, and what the message
+    /// costs the busiest other shard if that is much.
+    #[inline]
+    pub fn price(&self, tail_len: usize) -> usize {
+        self.price_here(tail_len) + self.price_elsewhere(tail_len)
+    }
+
+    /// The price of all deliveries on this shard.
+    #[inline]
+    pub fn price_here(&self, tail_len: usize) -> usize {
+        self.price_of_heads + self.width() * price_of_tail(tail_len)
+    }
+
+    /// What a message costs the busiest other shard. 0 unless that is much.
+    #[inline]
+    pub fn price_elsewhere(&self, tail_len: usize) -> usize {
+        self.price_of_load + self.load * price_of_tail(tail_len)
+    }
+
+    /// Whether a message costs another shard much.
+    #[inline]
+    pub fn is_expensive_elsewhere(&self) -> bool {
+        self.load > 0
+    }
+
+    /// Notes how many plain subscriptions the busiest other shard has, and the price of the picks
+    /// that go to other shards.
+    pub(super) fn set_load_elsewhere(&mut self, load: usize, subject: &[u8]) {
+        self.load = load;
+        self.price_of_load = load * (price::DELIVERY + subject.len() / price::COPIED);
+        let is_elsewhere = |group: &&GroupFanout| !group.elsewhere.is_empty();
+        let picks = self.groups.iter().filter(is_elsewhere).count();
+        // The work of few picks is bounded by the bytes of their messages.
+        if picks > FEW as usize {
+            self.price_of_load += picks * price::PICK;
+        }
+    }
+
+    /// The head of a delivery to a target or a member. Empty when all heads together would be too
+    /// large: then [`super::Subscribers::write_head`] writes it.
+    #[inline]
+    pub fn head(&self, target: &Target) -> &[u8] {
+        &self.heads[target.head_start as usize..][..target.head_len as usize]
+    }
+
+    /// Whether every target and member has its head here.
+    #[inline]
+    pub fn has_all_heads(&self) -> bool {
+        !self.lacks_heads
+    }
+
+    /// The same recipients for another subject, if they are other servers and shards only.
+    pub(super) fn without_heads(&self) -> Option<Fanout> {
+        let has_heads = !self.targets.is_empty() || !self.groups.is_empty() || self.hops.is_some();
+        (self.has_links && !has_heads).then(|| Fanout {
+            shards: self.shards,
+            links: self.links.clone(),
+            has_links: true,
+            price_of_heads: self.price_of_heads,
+            load: self.load,
+            price_of_load: self.price_of_load,
+            ..Fanout::default()
+        })
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let bytes_of = |hop: &Hop| match hop {
+            Hop::Request { subject, .. } => size_of::<Hop>() + subject.len(),
+            Hop::Response => size_of::<Hop>(),
+        };
+        let hops = self.hops.iter().flat_map(|hops| hops.iter());
+        let groups = self.groups.iter().map(GroupFanout::heap_bytes);
+        self.targets.capacity() * size_of::<Target>()
+            + self.heads.capacity()
+            + self.links.capacity() * size_of::<Slot>()
+            + self.groups.capacity() * size_of::<GroupFanout>()
+            + groups.sum::<usize>()
+            + self.names.capacity() * 10
+            + hops.map(bytes_of).sum::<usize>()
+    }
+}
+
+impl GroupFanout {
+    /// How many members this shard and its links have. They have the lowest numbers.
+    #[inline]
+    pub fn served_here(&self) -> u32 {
+        self.here.saturating_add(self.linked)
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.name.len()
+            + self.members.capacity() * size_of::<Target>()
+            + self.parts.capacity() * size_of::<(GroupId, u32)>()
+            + self.links.capacity() * size_of::<(Slot, u32)>()
+            + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
+    }
+}
+
+impl Target {
+    pub(super) fn new(slot: Slot, subscription: SubscriptionId, head: Range<usize>) -> Target {
+        let narrow = |len: usize| u32::try_from(len).expect("heads of one answer are bounded");
+        Target {
+            slot,
+            subscription,
+            head_start: narrow(head.start),
+            head_len: narrow(head.len()),
+        }
+    }
+
+    pub(super) fn with_same_head(self, slot: Slot, subscription: SubscriptionId) -> Target {
+        Target {
+            slot,
+            subscription,
+            ..self
+        }
+    }
+
+    /// Whether deliveries to both targets are equal. `false` for heads that are written twice.
+    #[inline]
+    pub fn shares_head(&self, other: &Target) -> bool {
+        self.head_start == other.head_start
+    }
+}
+
+/// The price of copying a tail once, beside that of the delivery.
+#[inline]
+fn price_of_tail(len: usize) -> usize {
+    len.min(SHARED_TAIL_BYTES) / price::COPIED
+}
+
+/// A head, which usually fits beside the rest of a cache entry.
+#[derive(Debug)]
+enum Head {
+    Inline {
+        len: u8,
+        bytes: [u8; Head::INLINE_MAX],
+    },
+    Heap(Box<[u8]>),
+}
+
+impl Head {
+    const INLINE_MAX: usize = 30;
+
+    fn new(content: &[u8]) -> Head {
+        match u8::try_from(content.len()) {
+            Ok(len) if content.len() <= Head::INLINE_MAX => {
+                let mut bytes = [0; Head::INLINE_MAX];
+                bytes[..content.len()].copy_from_slice(content);
+                Head::Inline { len, bytes }
+            }
+            _ => Head::Heap(content.into()),
+        }
+    }
+
+    #[inline]
+    fn as_slice(&self) -> &[u8] {
+        match self {
+            Head::Inline { len, bytes } => &bytes[..usize::from(*len)],
+            Head::Heap(bytes) => bytes,
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Queue groups by pattern. Most patterns have none, so groups are not part of a pattern's record.
+//!
+//! Joining a group, leaving it, and finding it by its name take the same time however many groups
+//! and members there are. One client may have many thousands of either, and the other clients of
+//! the shard wait while its subscriptions end.
+
+use super::{PatternId, SubscriptionId};
+use std::hash::BuildHasher;
+use trunkline_configuration::base::ids::{ShardId, Slot};
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+
+/// Names a queue group of one pattern while it has members.
+pub(super) type GroupId = u32;
+
+/// Queue groups by pattern.
+#[derive(Debug)]
+pub(super) struct Groups {
+    all: Slab<Group>,
+    of: KeyMap<PatternId, Vec<GroupId>>,
+    /// By pattern and name.
+    named: KeyTable,
+    hasher: Keyed,
+}
+
+/// The members of a group that have the same pattern.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) name: Box<[u8]>,
+    pub(super) members: Vec<SubscriptionId>,
+    /// How many members each other shard has.
+    pub(super) elsewhere: Vec<(ShardId, u32)>,
+    /// How many members there are behind each link of this shard.
+    pub(super) links: Vec<(Slot, u32)>,
+    pub(super) pattern: PatternId,
+    /// Its place in the list of the pattern's groups.
+    index: usize,
+}
+
+impl Groups {
+    pub(super) fn new(seed: u64) -> Groups {
+        Groups {
+            all: Slab::new(),
+            of: KeyMap::new(),
+            named: KeyTable::new(),
+            hasher: Keyed::with_seed(seed),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty() && self.of.is_empty() && self.named.is_empty()
+    }
+
+    /// The groups of a pattern.
+    pub(super) fn of(&self, pattern: PatternId) -> impl Iterator<Item = (GroupId, &Group)> {
+        self.ids_of(pattern).iter().map(|id| (*id, &self.all[*id]))
+    }
+
+    pub(super) fn ids_of(&self, pattern: PatternId) -> &[GroupId] {
+        self.of.get(pattern).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub(super) fn count(&self, pattern: PatternId) -> usize {
+        self.of.get(pattern).map_or(0, Vec::len)
+    }
+
+    pub(super) fn get(&self, id: GroupId) -> &Group {
+        &self.all[id]
+    }
+
+    pub(super) fn find(&self, pattern: PatternId, name: &[u8]) -> Option<GroupId> {
+        let is_it = |id: u32| {
+            let group = &self.all[id];
+            group.pattern == pattern && *group.name == *name
+        };
+        self.named.find(self.hash(pattern, name), is_it)
+    }
+
+    /// Adds a member, and the group if it is new. Returns the group, and the place of the member in
+    /// it.
+    pub(super) fn join(
+        &mut self,
+        pattern: PatternId,
+        name: &[u8],
+        member: SubscriptionId,
+    ) -> (GroupId, u32) {
+        let id = self.made(pattern, name);
+        let members = &mut self.all[id].members;
+        members.push(member);
+        (id, narrow(members.len() - 1))
+    }
+
+    /// Removes a member. If another member has moved to its place, returns that one.
+    pub(super) fn leave(&mut self, id: GroupId, index: u32) -> Option<SubscriptionId> {
+        let members = &mut self.all[id].members;
+        members.swap_remove(index as usize);
+        give_back(members);
+        members.get(index as usize).copied()
+    }
+
+    /// Notes how many members another shard has.
+    pub(super) fn set_elsewhere(
+        &mut self,
+        pattern: PatternId,
+        name: &[u8],
+        peer: ShardId,
+        weight: u32,
+    ) {
+        let id = match self.find(pattern, name) {
+            Some(id) => id,
+            None if weight == 0 => return,
+            None => self.made(pattern, name),
+        };
+        // The list has one entry for each other shard at most.
+        let elsewhere = &mut self.all[id].elsewhere;
+        elsewhere.retain(|(shard, _)| *shard != peer);
+        if weight > 0 {
+            elsewhere.push((peer, weight));
+        }
+        self.drop_if_empty(id);
+    }
+
+    /// Notes how many members there are behind a link. Returns how many there are behind all links
+    /// of this shard.
+    pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) -> u32 {
+        let links = &mut self.all[id].links;
+        links.retain(|(other, _)| *other != link);
+        if weight > 0 {
+            links.push((link, weight));
+        }
+        sum(links)
+    }
+
+    /// Drops a group if no shard has a member of it.
+    pub(super) fn drop_if_empty(&mut self, id: GroupId) {
+        let group = &self.all[id];
+        if !group.members.is_empty() || !group.elsewhere.is_empty() || !group.links.is_empty() {
+            return;
+        }
+        let (pattern, index) = (group.pattern, group.index);
+        self.named.remove(self.hash(pattern, &group.name), id);
+        self.all.remove(id);
+        let Some(ids) = self.of.get_mut(pattern) else {
+            unreachable!("the groups of a pattern are listed");
+        };
+        ids.swap_remove(index);
+        give_back(ids);
+        if let Some(moved) = ids.get(index) {
+            self.all[*moved].index = index;
+        }
+        if ids.is_empty() {
+            self.of.remove(pattern);
+        }
+    }
+
+    /// The group with this name. It is made if it is new.
+    pub(super) fn made(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
+        if let Some(id) = self.find(pattern, name) {
+            return id;
+        }
+        let ids = self.of.get_or_default(pattern);
+        let id = self.all.insert(Group {
+            name: name.into(),
+            members: Vec::new(),
+            elsewhere: Vec::new(),
+            links: Vec::new(),
+            pattern,
+            index: ids.len(),
+        });
+        ids.push(id);
+        self.named.insert(self.hash(pattern, name), id);
+        id
+    }
+
+    /// A hash for tables by name.
+    pub(super) fn name_hash(&self, name: &[u8]) -> u64 {
+        self.hasher.hash_one(name)
+    }
+
+    fn hash(&self, pattern: PatternId, name: &[u8]) -> u64 {
+        self.hasher.hash_one((pattern, name))
+    }
+}
+
+impl Group {
+    /// How many members this shard has.
+    pub(super) fn weight(&self) -> u32 {
+        narrow(self.members.len())
+    }
+}
+
+/// The members of all these shards or links.
+pub(super) fn sum<K>(weights: &[(K, u32)]) -> u32 {
+    let weights = weights.iter().map(|(_, weight)| *weight);
+    weights.fold(0, u32::saturating_add)
+}
+
+/// Adds the members of a shard or link to a list that has one entry for each.
+pub(super) fn merge<K: Copy + PartialEq>(into: &mut Vec<(K, u32)>, weights: &[(K, u32)]) {
+    for (key, weight) in weights {
+        match into.iter_mut().find(|(other, _)| other == key) {
+            Some((_, sum)) => *sum = sum.saturating_add(*weight),
+            None => into.push((*key, *weight)),
+        }
+    }
+}
+
+/// Gives back memory of a list that has become much shorter.
+fn give_back(list: &mut Vec<u32>) {
+    if list.capacity() > 64 && list.len() < list.capacity() / 8 {
+        list.shrink_to(list.len() * 2);
+    }
+}
+
+/// Members are subscriptions, whose numbers have 32 bits.
+fn narrow(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}

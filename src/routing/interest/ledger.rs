@@ -1,0 +1,104 @@
+//! What other servers are told of this one: the subscriptions of its clients, summed over all
+//! shards and over both layers of clients. *Off the hot path.*
+//!
+//! Every shard knows what all shards want. So the ledger is a view, and takes no memory.
+
+use super::groups::sum;
+use super::{Interest, Layer, NONE, PatternId};
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::subject::Pattern;
+
+/// The subscriptions of the whole server, as one shard knows them.
+#[derive(Clone, Copy, Debug)]
+pub struct Ledger<'a>(pub &'a Interest);
+
+/// Subscriptions of one kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry<'a> {
+    pub account: AccountId,
+    pub pattern: &'a [u8],
+    /// Empty for plain subscriptions.
+    pub queue: &'a [u8],
+}
+
+/// How far a walk over all entries has come. An entry that begins meanwhile may be missed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cursor {
+    responding: usize,
+    pattern: PatternId,
+    /// The queue groups of `pattern` before this place are still to come. They are taken from the
+    /// end, because the last one takes the place of one that goes.
+    groups_left: Option<usize>,
+}
+
+/// Bytes of names in one step, and what each entry counts beside its names.
+const STEP_BYTES: usize = 64 * 1024;
+const ENTRY_BYTES: usize = 256;
+
+impl Ledger<'_> {
+    /// The members of a queue group. For plain subscriptions: in how many shards and layers there
+    /// are any.
+    pub fn weight(self, entry: Entry<'_>) -> u32 {
+        let Interest { patterns, own, .. } = self.0;
+        let Some(pattern) = Pattern::new(entry.pattern) else {
+            return 0;
+        };
+        let layers = [Layer::own(entry.account), Layer::importers(entry.account)];
+        let keys = layers.map(|layer| patterns.key(layer, pattern));
+        let found = keys.into_iter().filter_map(|key| patterns.find(key));
+        let weights = found.map(|id| match entry.queue {
+            b"" => u32::from(patterns[id].plain != NONE) + patterns[id].shards.len(),
+            queue => own.groups.find(id, queue).map_or(0, |group| {
+                let group = own.groups.get(group);
+                group.weight().saturating_add(sum(&group.elsewhere))
+            }),
+        });
+        weights.fold(0, u32::saturating_add)
+    }
+
+    /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
+    /// `false` at the end.
+    pub fn step(self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
+        let interest = self.0;
+        if let Some(account) = interest.responding.get(cursor.responding) {
+            cursor.responding += 1;
+            let entry = Entry {
+                account: *account,
+                pattern: &[&interest.responses, &b">"[..]].concat(),
+                queue: b"",
+            };
+            found(entry, 1);
+            return true;
+        }
+        let id = cursor.pattern;
+        if id >= interest.patterns.bound() {
+            return false;
+        }
+        cursor.pattern += 1;
+        let groups_left = cursor.groups_left.take();
+        let wanted = interest.patterns.get(id);
+        if let Some(wanted) = wanted.filter(|wanted| !wanted.layer().is_links()) {
+            let plain = Entry {
+                account: wanted.layer().account(),
+                pattern: wanted.text(),
+                queue: b"",
+            };
+            if groups_left.is_none() && (wanted.plain != NONE || !wanted.shards.is_empty()) {
+                found(plain, 1);
+            }
+            let (groups, mut bytes) = (interest.own.groups.ids_of(id), 0);
+            let left = groups_left.unwrap_or(usize::MAX).min(groups.len());
+            for (place, group) in groups[..left].iter().enumerate().rev() {
+                if bytes >= STEP_BYTES {
+                    (cursor.pattern, cursor.groups_left) = (id, Some(place + 1));
+                    break;
+                }
+                let queue = &*interest.own.groups.get(*group).name;
+                bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
+                let entry = Entry { queue, ..plain };
+                found(entry, self.weight(entry));
+            }
+        }
+        true
+    }
+}

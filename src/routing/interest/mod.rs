@@ -1,0 +1,254 @@
+//! The subscriptions that one shard knows, and which of them get a message. *Hot path:
+//! [`Interest::answer`]. The rest runs when a subscription begins or ends.*
+//!
+//! It knows each subscription of this shard's own connections. Of every other shard, it knows the
+//! patterns that have subscriptions there, and the number of members of each queue group. To a
+//! shard, another shard is what a routed server is to a NATS cluster.
+//!
+//! | file | what |
+//! |---|---|
+//! | `space` | accounts, kinds of recipients, audiences |
+//! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
+//! | `patterns`, `trie`, `prefixed` | all patterns, and those that match a subject |
+//! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
+//! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
+//! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
+//! | `answering`, `fanout` | from a subject to its recipients |
+//! | `cache`, `epochs`, `sketch`, `lookahead`, `once` | answers that are used again |
+//! | `listing` | descriptions for the monitor |
+//! | `watches` | accounts whose changes are noted |
+//!
+//! Invariant: it knows no sockets, sessions or messages.
+
+mod answering;
+mod cache;
+mod changes;
+mod digest;
+mod epochs;
+mod fanout;
+mod groups;
+mod ledger;
+mod listing;
+mod lookahead;
+mod once;
+mod patterns;
+mod popularity;
+mod prefixed;
+mod reload;
+mod remote;
+mod shadows;
+mod sketch;
+mod space;
+mod subscribers;
+mod tallies;
+mod trie;
+mod watches;
+
+#[cfg(test)]
+mod tests;
+
+use crate::account::{Accounts, StreamImport};
+use answering::Scratch;
+use cache::Cache;
+use epochs::Epochs;
+use patterns::Patterns;
+use popularity::Popularity;
+use remote::Remote;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::Budget;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::subject::PatternSet;
+
+pub use answering::Known;
+pub use cache::Memo;
+pub use changes::{TooMuch, Wants, Wish};
+pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
+pub use ledger::{Cursor, Entry, Ledger};
+pub use listing::{Listed, Usage};
+pub use lookahead::Lookahead;
+pub use remote::{LinkInterest, RemoteWish};
+pub use space::{Audience, Layer, Scope};
+pub use subscribers::{Subscribers, Subscription};
+pub use tallies::Tallies;
+pub use watches::Watches;
+
+/// The number of a subscription of this shard. Another one may get it later.
+pub type SubscriptionId = u32;
+type PatternId = u32;
+
+const NONE: u32 = u32::MAX;
+
+/// The subscriptions of one shard, and what it knows of those on other shards.
+#[derive(Debug)]
+pub struct Interest {
+    patterns: Patterns,
+    own: Subscribers,
+    remote: Remote,
+    popularity: Popularity,
+    tallies: Tallies,
+    epochs: Epochs,
+    cache: Cache,
+    /// The last answer that was not remembered.
+    once: Answer,
+    usage: Usage,
+    /// Pays for look-ups. It is here so that a remembered answer need not touch it.
+    pub budget: Budget,
+    /// How many subscriptions the clients of each account have.
+    by_account: KeyMap<AccountId, usize>,
+    /// What the subjects of responses for this shard begin with. Empty until one is expected.
+    responses: Box<[u8]>,
+    /// The accounts in which the other shards know that.
+    responding: Vec<AccountId>,
+    scratch: Scratch,
+    hasher: Keyed,
+    pub watches: Watches,
+}
+
+impl Interest {
+    /// `seed` is a secret. With it, clients cannot choose subjects that share a place in a table.
+    pub fn new(accounts: Arc<Accounts>, seed: u64) -> Interest {
+        let hasher = Keyed::with_seed(seed);
+        Interest {
+            patterns: Patterns::new(hasher.clone(), seed),
+            own: Subscribers::new(accounts, seed),
+            remote: Remote::new(hasher.clone()),
+            popularity: Popularity::default(),
+            tallies: Tallies::default(),
+            epochs: Epochs::new(seed),
+            cache: Cache::new(hasher.clone()),
+            once: Answer::empty(),
+            usage: Usage::default(),
+            budget: Budget::default(),
+            by_account: KeyMap::new(),
+            responses: Box::default(),
+            responding: Vec::new(),
+            scratch: Scratch::default(),
+            hasher,
+            watches: Watches::default(),
+        }
+    }
+
+    /// Gives back some memory that is not needed any more. The shard calls it every
+    /// [`GIVE_BACK_EVERY`] while [`Interest::has_to_give_back`].
+    ///
+    /// [`GIVE_BACK_EVERY`]: trunkline_configuration::base::limits::GIVE_BACK_EVERY
+    pub fn give_back(&mut self) {
+        self.cache.age();
+        self.once = Answer::empty();
+        self.scratch.give_back();
+        self.tallies.give_back(self.own.subscriptions.bound());
+        self.own.give_back();
+    }
+
+    /// Whether it holds answers, or memory, that may not be needed later.
+    pub fn has_to_give_back(&self) -> bool {
+        let has_old_tallies = self.own.subscriptions.is_empty() && self.tallies.len() > 0;
+        let has_answers = self.cache.len() > 0 || self.once.heap_bytes() > 0;
+        has_answers || self.scratch.is_large() || has_old_tallies
+    }
+
+    pub fn accounts(&self) -> &Arc<Accounts> {
+        &self.own.accounts
+    }
+
+    /// From now on, messages whose subjects begin with `prefix` are responses for this shard
+    /// ([`Hop::Response`]). This holds in every account, and is announced in `account`. `services`
+    /// knows the request of each response.
+    pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
+        self.responding.push(account);
+        self.responses = prefix.into();
+    }
+
+    /// From now on, new answers leave a connection out for these subjects. If the connection has
+    /// subscriptions, the caller also calls [`Interest::outdate_all`].
+    pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
+        match hidden {
+            Some(hidden) => self.own.hidden.insert(slot, hidden),
+            None => self.own.hidden.remove(&slot),
+        };
+    }
+
+    /// The keyed hash of the shard, for tables of its sessions whose keys clients choose.
+    #[inline]
+    pub fn hash(&self, bytes: &[u8]) -> u64 {
+        self.hasher.hash_bytes(bytes)
+    }
+
+    pub fn subscription(&self, id: SubscriptionId) -> &Subscription {
+        &self.own.subscriptions[id]
+    }
+
+    /// The account and the pattern of a subscription.
+    pub fn wish_of(&self, id: SubscriptionId) -> (AccountId, &[u8]) {
+        let wanted = &self.patterns[self.own.subscriptions[id].pattern];
+        (wanted.layer().account(), wanted.text())
+    }
+
+    /// Whether another server wants any messages.
+    pub fn has_remote_interest(&self) -> bool {
+        self.remote.patterns > 0
+    }
+
+    /// Whether a client of another account subscribes to this account's streams.
+    pub fn has_importers(&self, exporter: AccountId) -> bool {
+        self.own.shadows.has_importers(exporter)
+    }
+
+    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
+        self.own.import_of(id)
+    }
+
+    /// How many messages a subscription has got. Those that stream imports bring are not counted,
+    /// as in nats-server, where each shadow has its own count.
+    pub fn delivered(&self, id: SubscriptionId) -> u64 {
+        self.tallies.delivered(id)
+    }
+
+    /// Counts messages that a subscription of a connection got on another shard. Does nothing if
+    /// the subscription has ended.
+    pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
+        let subscription = self.own.subscriptions.get(id);
+        if subscription.is_some_and(|subscription| subscription.slot == slot) {
+            self.tallies.count_earlier(id, deliveries);
+        }
+    }
+
+    /// Whether a subscription has had its last delivery. `false` for one that has ended.
+    pub fn is_spent(&self, id: SubscriptionId) -> bool {
+        self.tallies.is_spent(id)
+    }
+
+    /// Whether a subscription ends by itself after some deliveries.
+    pub fn is_limited(&self, id: SubscriptionId) -> bool {
+        self.tallies.is_limited(id)
+    }
+
+    /// Lets a subscription end with its `max`-th delivery. It has had fewer.
+    pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
+        self.tallies.limit(id, max);
+    }
+
+    /// The work of look-ups since the last call: nodes visited and recipients found. One takes some
+    /// tens of nanoseconds.
+    pub fn take_work(&mut self) -> u64 {
+        std::mem::take(&mut self.scratch.walk.visited)
+    }
+
+    /// How many subscriptions this shard has, without shadows.
+    pub fn subscription_count(&self) -> usize {
+        self.own.subscriptions.len() - self.own.shadows.len()
+    }
+
+    /// How many patterns have subscriptions, here or on other shards.
+    pub fn pattern_count(&self) -> usize {
+        self.patterns.len() + self.remote.digest.len()
+    }
+
+    /// How many answers are remembered.
+    pub fn cached_count(&self) -> usize {
+        self.cache.len()
+    }
+}

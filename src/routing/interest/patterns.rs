@@ -1,0 +1,281 @@
+//! The patterns that have subscriptions, here or on other shards. *Off the hot path*: needed when a
+//! subscription begins or ends, and when an answer is made.
+//!
+//! Invariant: a pattern is here exactly as long as it has a subscription.
+
+use super::prefixed::{Depths, Prefixed};
+use super::space::Layer;
+use super::trie::{Trie, Walk};
+use super::{NONE, PatternId, SubscriptionId};
+use std::ops::{Index, IndexMut};
+use trunkline_configuration::base::bytes::same;
+use trunkline_configuration::base::ids::ShardSet;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::small_bytes::SmallBytes;
+use trunkline_configuration::subject::{Pattern, Subject};
+
+/// The patterns of all accounts.
+#[derive(Debug)]
+pub(super) struct Patterns {
+    all: Slab<Wanted>,
+    literals: KeyTable,
+    wildcards: Trie,
+    /// The wildcard patterns of links that need no trie. This takes a third of the memory.
+    prefixed: KeyTable,
+    depths: Depths,
+    hasher: Keyed,
+}
+
+/// A pattern with its plain subscriptions. Its queue groups are in [`super::groups`].
+#[derive(Debug)]
+pub(super) struct Wanted {
+    text: SmallBytes<22>,
+    /// The other shards that have plain subscriptions.
+    pub(super) shards: ShardSet,
+    /// The first plain subscription of this shard. [`super::subscribers::Place`] leads to the next.
+    /// In the layer of links, the first entry of `remote`.
+    pub(super) plain: SubscriptionId,
+    /// The number of the layer, and [`WILDCARD`].
+    layer: u32,
+}
+
+// There may be millions, and as many on every shard.
+const _: () = assert!(size_of::<Wanted>() <= 40);
+
+/// Marks a pattern that is not literal.
+const WILDCARD: u32 = 1 << 31;
+
+/// A pattern in a layer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Key<'a> {
+    pub(super) layer: Layer,
+    pub(super) text: Text<'a>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Text<'a> {
+    Literal { bytes: &'a [u8], hash: u64 },
+    Wildcard(Pattern<'a>),
+}
+
+impl Wanted {
+    pub(super) fn text(&self) -> &[u8] {
+        self.text.as_slice()
+    }
+
+    pub(super) fn layer(&self) -> Layer {
+        Layer::from_number(self.layer & !WILDCARD)
+    }
+
+    fn is_wildcard(&self) -> bool {
+        self.layer & WILDCARD != 0
+    }
+
+    fn as_pattern(&self) -> Pattern<'_> {
+        Pattern::new(self.text()).expect("patterns are checked when they come in")
+    }
+}
+
+impl<'a> Key<'a> {
+    pub(super) fn bytes(self) -> &'a [u8] {
+        match self.text {
+            Text::Literal { bytes, .. } => bytes,
+            Text::Wildcard(pattern) => pattern.as_bytes(),
+        }
+    }
+
+    /// The hash of a literal pattern. 0 for others.
+    pub(super) fn hash(self) -> u64 {
+        match self.text {
+            Text::Literal { hash, .. } => hash,
+            Text::Wildcard(_) => 0,
+        }
+    }
+}
+
+impl Patterns {
+    pub(super) fn new(hasher: Keyed, seed: u64) -> Patterns {
+        Patterns {
+            all: Slab::new(),
+            literals: KeyTable::new(),
+            wildcards: Trie::new(seed),
+            prefixed: KeyTable::new(),
+            depths: Depths::default(),
+            hasher,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// All patterns have numbers below this one.
+    pub(super) fn bound(&self) -> PatternId {
+        self.all.bound()
+    }
+
+    pub(super) fn get(&self, id: PatternId) -> Option<&Wanted> {
+        self.all.get(id)
+    }
+
+    pub(super) fn key<'a>(&self, layer: Layer, pattern: Pattern<'a>) -> Key<'a> {
+        let bytes = pattern.as_bytes();
+        let text = match pattern.is_literal() {
+            true => self.literal(bytes),
+            false => Text::Wildcard(pattern),
+        };
+        Key { layer, text }
+    }
+
+    pub(super) fn key_of(&self, id: PatternId) -> Key<'_> {
+        let wanted = &self.all[id];
+        let text = match wanted.is_wildcard() {
+            true => Text::Wildcard(wanted.as_pattern()),
+            false => self.literal(wanted.text()),
+        };
+        let layer = wanted.layer();
+        Key { layer, text }
+    }
+
+    fn literal<'a>(&self, bytes: &'a [u8]) -> Text<'a> {
+        let hash = self.hasher.hash_bytes(bytes);
+        Text::Literal { bytes, hash }
+    }
+
+    pub(super) fn find(&self, key: Key<'_>) -> Option<PatternId> {
+        match key.text {
+            Text::Literal { bytes, hash } => self.find_literal(key.layer, bytes, hash),
+            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+                Some(prefixed) => self.find_prefixed(key.layer, prefixed),
+                None => self.wildcards.find(key.layer, pattern),
+            },
+        }
+    }
+
+    fn find_prefixed(&self, layer: Layer, pattern: Prefixed<'_>) -> Option<PatternId> {
+        let is_it = |id: u32| self.all[id].layer() == layer && pattern.is(self.all[id].text());
+        self.prefixed.find(pattern.hash(layer, &self.hasher), is_it)
+    }
+
+    /// The literal pattern that a subject matches. `hash` is that of the subject.
+    pub(super) fn find_literal(&self, layer: Layer, bytes: &[u8], hash: u64) -> Option<PatternId> {
+        let is_it = |id: u32| {
+            let wanted = &self.all[id];
+            wanted.layer == layer.number() && same(wanted.text(), bytes)
+        };
+        self.literals.find(hash ^ layer.salt(), is_it)
+    }
+
+    /// Adds a pattern that is not here.
+    pub(super) fn add(&mut self, key: Key<'_>) -> PatternId {
+        let mark = match key.text {
+            Text::Literal { .. } => 0,
+            Text::Wildcard(_) => WILDCARD,
+        };
+        let id = self.all.insert(Wanted {
+            text: SmallBytes::new(key.bytes()),
+            shards: ShardSet::EMPTY,
+            plain: NONE,
+            layer: key.layer.number() | mark,
+        });
+        match key.text {
+            Text::Literal { hash, .. } => self.literals.insert(hash ^ key.layer.salt(), id),
+            Text::Wildcard(pattern) => match as_prefixed(key.layer, pattern) {
+                Some(prefixed) => {
+                    self.prefixed
+                        .insert(prefixed.hash(key.layer, &self.hasher), id);
+                    self.depths.add(prefixed);
+                }
+                None => self.wildcards.insert(key.layer, pattern, id),
+            },
+        }
+        id
+    }
+
+    /// Removes a pattern. `hash` is [`Key::hash`].
+    pub(super) fn remove(&mut self, id: PatternId, hash: u64) {
+        let Some(gone) = self.all.remove(id) else {
+            return;
+        };
+        let layer = gone.layer();
+        if !gone.is_wildcard() {
+            self.literals.remove(hash ^ layer.salt(), id);
+            return;
+        }
+        let pattern = gone.as_pattern();
+        if let Some(prefixed) = as_prefixed(layer, pattern) {
+            self.prefixed.remove(prefixed.hash(layer, &self.hasher), id);
+            self.depths.remove(prefixed);
+        } else {
+            self.wildcards.remove(layer, pattern);
+        }
+    }
+
+    /// Finds the wildcard patterns of a layer that a subject matches.
+    #[inline]
+    pub(super) fn match_wildcards(
+        &self,
+        layer: Layer,
+        subject: Subject<'_>,
+        walk: &mut Walk,
+        found: &mut Vec<PatternId>,
+    ) {
+        self.wildcards.matches(layer, subject, walk, found);
+    }
+
+    /// Finds the wildcard patterns of links that a subject matches, and that are not in the trie.
+    pub(super) fn match_prefixed(&self, layer: Layer, subject: &[u8], found: &mut Vec<PatternId>) {
+        if !self.prefixed.is_empty() {
+            let tries = self.depths.wildcards_for(subject);
+            found.extend(tries.filter_map(|pattern| self.find_prefixed(layer, pattern)));
+        }
+    }
+
+    /// How many nodes of the trie a look-up visits at most, now and with one more wildcard pattern.
+    pub(super) fn visits_with(&mut self, layer: Layer, pattern: Pattern<'_>) -> (usize, usize) {
+        let before = self.wildcards.visits_max(layer);
+        if as_prefixed(layer, pattern).is_some() {
+            return (before, before);
+        }
+        self.wildcards.insert(layer, pattern, 0);
+        let after = self.wildcards.visits_max(layer);
+        self.wildcards.remove(layer, pattern);
+        (before, after)
+    }
+
+    /// How many nodes of the trie a look-up visits at most.
+    pub(super) fn visits_max(&self, layer: Layer) -> usize {
+        self.wildcards.visits_max(layer)
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        let tables = [&self.literals, &self.prefixed];
+        self.all.is_empty() && tables.iter().all(|one| one.is_empty()) && self.wildcards.is_empty()
+    }
+}
+
+/// A wildcard pattern, if it is kept by hash. Patterns of clients are not: their look-ups are
+/// frequent, and one walk of the trie is cheaper than several hashes.
+#[inline]
+fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<Prefixed<'_>> {
+    layer.is_links().then(|| Prefixed::new(pattern))?
+}
+
+impl Index<PatternId> for Patterns {
+    type Output = Wanted;
+
+    #[inline]
+    fn index(&self, id: PatternId) -> &Wanted {
+        &self.all[id]
+    }
+}
+
+impl IndexMut<PatternId> for Patterns {
+    #[inline]
+    fn index_mut(&mut self, id: PatternId) -> &mut Wanted {
+        &mut self.all[id]
+    }
+}

@@ -1,0 +1,221 @@
+//! How many subscriptions have the same pattern, where they are many. *Off the hot path*: needed
+//! when a subscription begins or ends, and when an answer is made.
+//!
+//! A message costs a shard one delivery for each of them, and this work cannot be split. So:
+//! - The publisher pays for all deliveries, also for those on other shards. Therefore every shard
+//!   knows roughly how many subscriptions the others have.
+//! - A connection may have a limited number of *twins*: subscriptions whose pattern another
+//!   subscription of the connection has, too. Without twins, a message reaches a connection once
+//!   for each pattern that matches, and the trie bounds the number of those.
+//!
+//! Plain subscriptions and queue subscriptions are counted apart. Queue subscriptions of a literal
+//! pattern are not counted: it is the only literal pattern that its subject matches, and the number
+//! of its groups is limited.
+//!
+//! Invariants
+//! - A pattern with more than [`FEW`] plain subscriptions has an entry in `here`, and its
+//!   subscriptions are counted by connection. With fewer, they are compared one by one.
+//! - The number of a connection's twins is exact.
+
+use super::PatternId;
+use trunkline_configuration::base::ids::{ShardId, Slot};
+use trunkline_configuration::base::key_map::KeyMap;
+
+/// So many plain subscriptions of a pattern are compared one by one, and count as one for other
+/// shards.
+pub(super) const FEW: u32 = 16;
+
+/// The numbers of subscriptions by pattern.
+#[derive(Debug, Default)]
+pub(super) struct Popularity {
+    /// Plain subscriptions on this shard.
+    here: KeyMap<PatternId, u32>,
+    /// Of those, the ones of a connection.
+    of_connections: KeyMap<(PatternId, Slot), u32>,
+    /// Queue subscriptions that a connection has of a wildcard pattern.
+    queued: KeyMap<(PatternId, Slot), u32>,
+    /// Plain subscriptions on other shards, roughly.
+    elsewhere: KeyMap<PatternId, Vec<(ShardId, u32)>>,
+    /// Twins by slot.
+    twins: Vec<u32>,
+}
+
+impl Popularity {
+    /// Counts a new plain subscription. `others` are the connections of the pattern's other plain
+    /// subscriptions. Returns how many there are now.
+    pub(super) fn join(
+        &mut self,
+        pattern: PatternId,
+        slot: Slot,
+        others: impl Iterator<Item = Slot> + Clone,
+    ) -> u32 {
+        let (count, is_twin) = match self.here.get_mut(pattern) {
+            Some(count) => {
+                *count += 1;
+                let count = *count;
+                (count, self.count_up(pattern, slot) > 1)
+            }
+            None => {
+                let is_twin = others.clone().any(|other| other == slot);
+                (narrow(others.clone().count()) + 1, is_twin)
+            }
+        };
+        if count > FEW && !self.here.contains(pattern) {
+            self.here.insert(pattern, count);
+            for member in others.chain([slot]) {
+                self.count_up(pattern, member);
+            }
+        }
+        if is_twin {
+            self.note_twin(slot);
+        }
+        count
+    }
+
+    /// Counts a plain subscription that has ended. `others` are the connections of those that are
+    /// left, at least one. Returns how many these are.
+    pub(super) fn leave(
+        &mut self,
+        pattern: PatternId,
+        slot: Slot,
+        others: impl Iterator<Item = Slot> + Clone,
+    ) -> u32 {
+        let Some(count) = self.here.get_mut(pattern) else {
+            let was_twin = others.clone().any(|other| other == slot);
+            self.forget_twin(slot, was_twin);
+            return narrow(others.count());
+        };
+        *count -= 1;
+        let count = *count;
+        let share = self.of_connections.get_mut((pattern, slot));
+        let left = share.map_or(0, |share| {
+            *share -= 1;
+            *share
+        });
+        if left == 0 {
+            self.of_connections.remove((pattern, slot));
+        }
+        self.forget_twin(slot, left > 0);
+        if count <= FEW / 2 {
+            self.here.remove(pattern);
+            for other in others {
+                self.of_connections.remove((pattern, other));
+            }
+        }
+        count
+    }
+
+    /// Counts a new queue subscription of a wildcard pattern.
+    pub(super) fn join_group(&mut self, pattern: PatternId, slot: Slot) {
+        let count = self.queued.get_or_default((pattern, slot));
+        *count += 1;
+        if *count > 1 {
+            self.note_twin(slot);
+        }
+    }
+
+    /// Counts a queue subscription that has ended. The pattern may be a literal one.
+    pub(super) fn leave_group(&mut self, pattern: PatternId, slot: Slot) {
+        let Some(count) = self.queued.get_mut((pattern, slot)) else {
+            return;
+        };
+        *count -= 1;
+        let is_last = *count == 0;
+        if is_last {
+            self.queued.remove((pattern, slot));
+        }
+        self.forget_twin(slot, !is_last);
+    }
+
+    /// Whether a connection has a queue subscription of a wildcard pattern.
+    pub(super) fn is_in_group(&self, pattern: PatternId, slot: Slot) -> bool {
+        self.queued.contains((pattern, slot))
+    }
+
+    /// Whether a connection has a plain subscription of the pattern. `all` are the connections of
+    /// the pattern's plain subscriptions.
+    pub(super) fn has(
+        &self,
+        pattern: PatternId,
+        slot: Slot,
+        mut all: impl Iterator<Item = Slot>,
+    ) -> bool {
+        if self.here.contains(pattern) {
+            return self.of_connections.contains((pattern, slot));
+        }
+        all.any(|other| other == slot)
+    }
+
+    /// The number of a connection's twins.
+    pub(super) fn twins_of(&self, slot: Slot) -> usize {
+        let twins = self.twins.get(slot.index());
+        twins.map_or(0, |twins| *twins as usize)
+    }
+
+    /// Notes how many plain subscriptions another shard has, roughly.
+    pub(super) fn set_elsewhere(&mut self, pattern: PatternId, peer: ShardId, count: u32) {
+        if count <= 1 && !self.elsewhere.contains(pattern) {
+            return;
+        }
+        let counts = self.elsewhere.get_or_default(pattern);
+        counts.retain(|(shard, _)| *shard != peer);
+        if count > 1 {
+            counts.push((peer, count));
+        } else if counts.is_empty() {
+            self.elsewhere.remove(pattern);
+        }
+    }
+
+    /// Whether no other shard has more than a few of any pattern.
+    pub(super) fn is_here_only(&self) -> bool {
+        self.elsewhere.is_empty()
+    }
+
+    /// The other shards that have more than a few, and roughly how many.
+    pub(super) fn elsewhere(&self, pattern: PatternId) -> &[(ShardId, u32)] {
+        self.elsewhere.get(pattern).map_or(&[], Vec::as_slice)
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.here.is_empty()
+            && self.of_connections.is_empty()
+            && self.queued.is_empty()
+            && self.elsewhere.is_empty()
+            && self.twins.iter().all(|twins| *twins == 0)
+    }
+
+    fn count_up(&mut self, pattern: PatternId, slot: Slot) -> u32 {
+        let share = self.of_connections.get_or_default((pattern, slot));
+        *share += 1;
+        *share
+    }
+
+    fn note_twin(&mut self, slot: Slot) {
+        let index = slot.index();
+        if self.twins.len() <= index {
+            self.twins.resize(index + 1, 0);
+        }
+        self.twins[index] += 1;
+    }
+
+    fn forget_twin(&mut self, slot: Slot, was_twin: bool) {
+        if was_twin {
+            self.twins[slot.index()] -= 1;
+        }
+    }
+}
+
+/// The number that other shards are told of so many plain subscriptions. It is 1 for a few, and
+/// changes only when their number has doubled, so that most subscriptions need no announcement.
+pub(super) fn announced(count: u32) -> u32 {
+    if count > FEW {
+        count.next_power_of_two()
+    } else {
+        count.min(1)
+    }
+}
+
+fn narrow(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}

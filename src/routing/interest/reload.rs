@@ -1,0 +1,74 @@
+//! New accounts for subscriptions that stay. *Off the hot path.*
+//!
+//! Invariants
+//! - An import that both configurations have is not interrupted. New shadows begin before old ones
+//!   end, and nothing is announced for a pattern that both have.
+//! - A subscription has the shadows of one configuration: those of the old one until
+//!   [`Interest::renew`], and those of the new one then.
+//! - All answers from before are outdated that the new accounts could change.
+
+use super::{Interest, SubscriptionId, Wants, Wish};
+use crate::account::Accounts;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::subject::Pattern;
+
+impl Interest {
+    /// Takes new accounts. Returns those that have other stream imports than before. The caller
+    /// calls [`Interest::renew`] for their subscriptions.
+    pub fn reload(&mut self, accounts: &Arc<Accounts>) -> BTreeSet<AccountId> {
+        let before = std::mem::replace(&mut self.own.accounts, Arc::clone(accounts));
+        let changed = accounts.changed_since(&before);
+        // All accounts import services from the system account.
+        if changed.contains(&accounts.system()) {
+            self.outdate_all();
+        }
+        for account in &*changed {
+            self.epochs.move_account(*account);
+        }
+        let changed = changed.iter().copied();
+        changed
+            .filter(|id| !accounts.has_streams_like(&before, *id))
+            .collect()
+    }
+
+    /// Gives a subscription the shadows of the new accounts, unless the subscription has ended.
+    pub fn renew(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+        self.budget.charge(price::SUBSCRIPTION);
+        if self.own.subscriptions.get(id).is_some() && !self.own.shadows.contains(id) {
+            self.remake_shadows(id, announce);
+        }
+    }
+
+    /// Makes all remembered answers outdated.
+    pub fn outdate_all(&mut self) {
+        self.epochs.move_all();
+    }
+
+    /// The queue group of a subscription. Empty for a plain one.
+    pub fn queue_of(&self, id: SubscriptionId) -> &[u8] {
+        self.own.queue_of(id)
+    }
+
+    fn remake_shadows(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+        let (account, pattern) = self.wish_of(id);
+        let pattern = pattern.to_vec();
+        let queue = self.queue_of(id).to_vec();
+        let subscription = self.subscription(id);
+        let (slot, sid) = (subscription.slot, subscription.sid.clone());
+        let wish = Wish {
+            account,
+            slot,
+            pattern: Pattern::new(&pattern).expect("patterns are checked when they come in"),
+            queue: &queue,
+            sid: sid.as_slice(),
+        };
+        let old = self.own.shadows.take_of(id);
+        self.add_shadows(id, &wish, announce);
+        for shadow in old {
+            self.remove(shadow, announce);
+        }
+    }
+}

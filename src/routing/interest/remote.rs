@@ -1,0 +1,291 @@
+//! What other servers want, on the shard that has the link to them. *Off the hot path.*
+//!
+//! Their patterns are in the layer of links. To the other shards, a pattern of this layer is one
+//! more that this shard wants: they send it one copy, and this shard knows the links. Most of these
+//! patterns they know by a hash only (`digest`).
+//!
+//! Invariants
+//! - A link is listed once for a pattern or a queue group, with the weight that it has announced
+//!   last. A weight is a number, and is never expanded into members.
+//! - The limits on queue groups and wildcards hold as they do for clients.
+
+use super::digest::Digest;
+use super::groups::{Group, GroupId};
+use super::patterns::Key;
+use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
+use std::hash::BuildHasher;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::subject::Pattern;
+
+/// The links that want each pattern, apart from queue groups.
+#[derive(Debug)]
+pub(super) struct Remote {
+    /// Lists, each of which begins at its pattern. A list is as long as the shard has links.
+    entries: Slab<(Slot, u32)>,
+    /// For the links of other shards.
+    pub(super) digest: Digest,
+    /// How many patterns the layer of links has, with those of the digest.
+    pub(super) patterns: usize,
+    /// How many patterns and queue groups the links of this shard have announced, in each account
+    /// and in all.
+    pub(super) by_account: KeyMap<AccountId, usize>,
+    pub(super) announced: usize,
+}
+
+/// The patterns and queue groups that one link has announced.
+#[derive(Debug)]
+pub struct LinkInterest {
+    link: Slot,
+    plain: KeyTable,
+    groups: KeyTable,
+}
+
+/// Subscriptions of one kind on another server.
+#[derive(Clone, Copy, Debug)]
+pub struct RemoteWish<'a> {
+    pub account: AccountId,
+    pub pattern: Pattern<'a>,
+    /// Empty for plain subscriptions.
+    pub queue: &'a [u8],
+}
+
+impl Remote {
+    pub(super) fn new(hasher: Keyed) -> Remote {
+        Remote {
+            entries: Slab::new(),
+            digest: Digest::new(hasher),
+            patterns: 0,
+            by_account: KeyMap::new(),
+            announced: 0,
+        }
+    }
+
+    fn count_begun(&mut self, account: AccountId) {
+        self.announced += 1;
+        *self.by_account.get_or_default(account) += 1;
+    }
+
+    fn count_ended(&mut self, account: AccountId) {
+        self.announced -= 1;
+        let count = self.by_account.get_or_default(account);
+        *count -= 1;
+        if *count == 0 {
+            self.by_account.remove(account);
+        }
+    }
+
+    /// Appends the links of the list that begins at `at`.
+    pub(super) fn add_links(&self, mut at: u32, links: &mut Vec<Slot>) {
+        while let Some((link, next)) = self.entries.get(at) {
+            links.push(*link);
+            at = *next;
+        }
+    }
+
+    /// Takes a link out of the list that begins at `first`. Returns the new beginning.
+    fn unlist(&mut self, first: u32, link: Slot) -> u32 {
+        let (mut before, mut at) = (NONE, first);
+        while let Some(&(listed, next)) = self.entries.get(at) {
+            if listed == link {
+                self.entries.remove(at);
+                match self.entries.get_mut(before) {
+                    Some((_, after)) => *after = next,
+                    None => return next,
+                }
+                break;
+            }
+            (before, at) = (at, next);
+        }
+        first
+    }
+}
+
+impl LinkInterest {
+    pub fn new(link: Slot) -> LinkInterest {
+        LinkInterest {
+            link,
+            plain: KeyTable::new(),
+            groups: KeyTable::new(),
+        }
+    }
+
+    /// How many patterns and queue groups it has.
+    pub fn len(&self) -> usize {
+        self.plain.len() + self.groups.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The weight that the link has announced last. 0 if it has none.
+    pub fn weight(&self, interest: &Interest, wish: &RemoteWish<'_>) -> u32 {
+        let Some(pattern) = interest.patterns.find(key_of(interest, wish)) else {
+            return 0;
+        };
+        if wish.queue.is_empty() {
+            return u32::from(has(&self.plain, interest, pattern));
+        }
+        let group = interest.own.groups.find(pattern, wish.queue);
+        group.map_or(0, |group| self.weight_in(interest, group))
+    }
+
+    /// Notes a weight, and calls `announce` with what the other shards must know. Returns whether
+    /// the link had one before.
+    ///
+    /// # Errors
+    /// If the pattern or the group is one too many. Nothing has changed then.
+    pub fn set(
+        &mut self,
+        interest: &mut Interest,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> Result<bool, TooMuch> {
+        let key = key_of(interest, wish);
+        if weight > 0 {
+            interest.check_one(key, wish.queue)?;
+        }
+        let pattern = match interest.patterns.find(key) {
+            Some(pattern) => pattern,
+            None if weight == 0 => return Ok(false),
+            None => interest.add_pattern(key),
+        };
+        let (table, id) = match wish.queue {
+            b"" => (&mut self.plain, pattern),
+            queue => (&mut self.groups, interest.own.groups.made(pattern, queue)),
+        };
+        let was_listed = has(table, interest, id);
+        match (was_listed, weight > 0) {
+            (false, true) => {
+                table.insert(hash(interest, id), id);
+                interest.remote.count_begun(wish.account);
+            }
+            (true, false) => {
+                table.remove(hash(interest, id), id);
+                interest.remote.count_ended(wish.account);
+            }
+            (false, false) | (true, true) => {}
+        }
+        if !wish.queue.is_empty() {
+            self.weigh_group(interest, id, weight, announce);
+        } else if was_listed != (weight > 0) {
+            self.list(interest, id, weight > 0, announce);
+        }
+        Ok(was_listed)
+    }
+
+    /// Ends one pattern or queue group. Returns whether there was one.
+    pub fn end_one(
+        &mut self,
+        interest: &mut Interest,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> bool {
+        let count = |interest: &mut Interest, pattern: PatternId| {
+            let account = interest.patterns[pattern].layer().account();
+            interest.remote.count_ended(account);
+        };
+        if let Some(pattern) = self.plain.pop() {
+            count(interest, pattern);
+            self.list(interest, pattern, false, announce);
+        } else if let Some(group) = self.groups.pop() {
+            let pattern = interest.own.groups.get(group).pattern;
+            count(interest, pattern);
+            self.weigh_group(interest, group, 0, announce);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Calls `found` with the account, the pattern and the queue group of what the link
+    /// wants among the patterns from the number `from` on: `count` of them, or fewer if they have
+    /// that many groups. Returns the number to go on with.
+    pub fn describe(
+        &self,
+        interest: &Interest,
+        from: u32,
+        count: u32,
+        mut found: impl FnMut(AccountId, &[u8], &[u8]),
+    ) -> Option<u32> {
+        let (bound, end) = (interest.patterns.bound(), from.saturating_add(count));
+        let mut groups = 0;
+        for id in from..end.min(bound) {
+            if groups >= count as usize {
+                return Some(id);
+            }
+            groups += interest.own.groups.count(id);
+            let wanted = interest.patterns.get(id);
+            let Some(wanted) = wanted.filter(|wanted| wanted.layer().is_links()) else {
+                continue;
+            };
+            let account = wanted.layer().account();
+            if has(&self.plain, interest, id) {
+                found(account, wanted.text(), b"");
+            }
+            for (group, Group { name, .. }) in interest.own.groups.of(id) {
+                if self.weight_in(interest, group) > 0 {
+                    found(account, wanted.text(), name);
+                }
+            }
+        }
+        (end < bound).then_some(end)
+    }
+
+    fn weight_in(&self, interest: &Interest, group: GroupId) -> u32 {
+        let mut links = interest.own.groups.get(group).links.iter();
+        let own = links.find(|(link, _)| *link == self.link);
+        own.map_or(0, |(_, weight)| *weight)
+    }
+
+    /// Puts the link into the list of a pattern, or takes it out.
+    fn list(
+        &self,
+        interest: &mut Interest,
+        pattern: PatternId,
+        is_wanted: bool,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let before = interest.patterns[pattern].plain;
+        let after = match is_wanted {
+            true => interest.remote.entries.insert((self.link, before)),
+            false => interest.remote.unlist(before, self.link),
+        };
+        interest.patterns[pattern].plain = after;
+        let is_news = before == NONE || after == NONE;
+        let weight = is_news.then_some(u32::from(is_wanted));
+        interest.changed(pattern, b"", weight, announce);
+    }
+
+    fn weigh_group(
+        &self,
+        interest: &mut Interest,
+        group: GroupId,
+        weight: u32,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let groups = &mut interest.own.groups;
+        let of_shard = groups.set_linked(group, self.link, weight);
+        let (pattern, name) = (groups.get(group).pattern, groups.get(group).name.clone());
+        groups.drop_if_empty(group);
+        interest.changed(pattern, &name, Some(of_shard), announce);
+    }
+}
+
+fn key_of<'w>(interest: &Interest, wish: &RemoteWish<'w>) -> Key<'w> {
+    let layer = Layer::links(wish.account);
+    interest.patterns.key(layer, wish.pattern)
+}
+
+fn hash(interest: &Interest, id: u32) -> u64 {
+    interest.hasher.hash_one(id)
+}
+
+fn has(table: &KeyTable, interest: &Interest, id: u32) -> bool {
+    let found = table.find(hash(interest, id), |other| other == id);
+    found.is_some()
+}

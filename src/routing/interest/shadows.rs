@@ -1,0 +1,101 @@
+//! Subscriptions that a stream import makes in the exporting account. *Off the hot path*: needed
+//! when an answer is made.
+//!
+//! Invariants
+//! - A shadow ends with its parent, the subscription for which it was made.
+//! - [`Shadows::has_importers`] is true as long as any shard has a shadow in the account.
+
+use super::SubscriptionId;
+use crate::account::StreamImport;
+use hashbrown::HashMap;
+use std::sync::Arc;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::keyed::Keyed;
+
+/// The shadows of one shard.
+#[derive(Debug)]
+pub(super) struct Shadows {
+    /// The importing account, and the import.
+    made_by: KeyMap<SubscriptionId, (AccountId, Arc<StreamImport>)>,
+    /// Shadows by parent.
+    children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
+    /// How many patterns have shadows, on any shard, by exporting account.
+    patterns: HashMap<AccountId, usize, Keyed>,
+}
+
+impl Shadows {
+    pub(super) fn new(seed: u64) -> Shadows {
+        Shadows {
+            made_by: KeyMap::new(),
+            children: KeyMap::new(),
+            patterns: HashMap::with_hasher(Keyed::with_seed(seed)),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.made_by.len()
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.made_by.is_empty() && self.children.is_empty() && self.patterns.is_empty()
+    }
+
+    pub(super) fn add(
+        &mut self,
+        parent: SubscriptionId,
+        shadow: SubscriptionId,
+        importer: AccountId,
+        import: Arc<StreamImport>,
+    ) {
+        self.made_by.insert(shadow, (importer, import));
+        self.children.get_or_default(parent).push(shadow);
+    }
+
+    /// The shadows of a subscription.
+    pub(super) fn of(&self, parent: SubscriptionId) -> &[SubscriptionId] {
+        self.children.get(parent).map_or(&[], Vec::as_slice)
+    }
+
+    /// Forgets the shadows of a subscription that ends. The caller ends them.
+    pub(super) fn take_of(&mut self, parent: SubscriptionId) -> Vec<SubscriptionId> {
+        if self.children.is_empty() {
+            return Vec::new();
+        }
+        let children = self.children.remove(parent).unwrap_or_default();
+        for shadow in &children {
+            self.made_by.remove(*shadow);
+        }
+        children
+    }
+
+    pub(super) fn contains(&self, id: SubscriptionId) -> bool {
+        self.made_by.contains(id)
+    }
+
+    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
+        let (importer, import) = self.made_by.get(id)?;
+        Some((*importer, import))
+    }
+
+    /// A pattern has its first shadow.
+    pub(super) fn pattern_added(&mut self, exporter: AccountId) {
+        *self.patterns.entry(exporter).or_default() += 1;
+    }
+
+    /// A pattern has no shadow any more.
+    pub(super) fn pattern_removed(&mut self, exporter: AccountId) {
+        if let Some(count) = self.patterns.get_mut(&exporter) {
+            *count -= 1;
+            if *count == 0 {
+                self.patterns.remove(&exporter);
+            }
+        }
+    }
+
+    pub(super) fn has_importers(&self, exporter: AccountId) -> bool {
+        self.patterns.contains_key(&exporter)
+    }
+}

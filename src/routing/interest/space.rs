@@ -1,0 +1,244 @@
+//! The subject space of an account: its patterns, and the audience of a message. *Hot path.*
+//!
+//! Every account has a space of its own. `account` decides what goes from one to another.
+//!
+//! The patterns of a space are in layers, one for each kind of recipient:
+//!
+//! | layer | whose patterns | left out of |
+//! |---|---|---|
+//! | [`Layer::own`] | the clients of the account | |
+//! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
+//! | [`Layer::links`] | other servers of the cluster | [`Audience::ROUTED`] |
+//!
+//! A message has an [`Audience`]: the layers in which its recipients are looked for. Not every kind
+//! of recipient may get every message. For instance, a message that a service import has brought to
+//! an account may have come from one that imports its streams. So the importers are not in its
+//! audience, and `services` gives the message to the right ones.
+//!
+//! A new kind of recipient with rules of its own has a layer and a bit of [`Audience`] here.
+
+use trunkline_configuration::base::ids::AccountId;
+
+/// The patterns of one kind of recipient in an account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layer(u32);
+
+/// Which kinds of recipients may get a message. It holds a bit for each kind that may not, so that
+/// the usual audience is 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Audience(u8);
+
+/// The account that a message is in, and its audience there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope(u32);
+
+const ACCOUNT_BITS: u32 = AccountId::BITS;
+/// The bits of a [`Scope`] that are in use.
+pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
+
+/// How many kinds of layers there are.
+pub(super) const LAYERS: usize = 3;
+const IMPORTERS: u8 = 1;
+const LINKS: u8 = 2;
+/// Has no patterns, and so is not among the [`LAYERS`].
+const PULLS: u8 = 3;
+
+impl Layer {
+    pub const fn own(account: AccountId) -> Layer {
+        Layer(account.0)
+    }
+
+    pub const fn importers(account: AccountId) -> Layer {
+        Layer(account.0 | (IMPORTERS as u32) << ACCOUNT_BITS)
+    }
+
+    pub const fn links(account: AccountId) -> Layer {
+        Layer(account.0 | (LINKS as u32) << ACCOUNT_BITS)
+    }
+
+    /// For announcements of the pulls that an account has sent through service imports. The router
+    /// keeps them itself.
+    pub const fn pulls(account: AccountId) -> Layer {
+        Layer(account.0 | (PULLS as u32) << ACCOUNT_BITS)
+    }
+
+    #[inline]
+    pub fn is_pulls(self) -> bool {
+        self.kind() == usize::from(PULLS)
+    }
+
+    #[inline]
+    pub fn account(self) -> AccountId {
+        account_of(self.0)
+    }
+
+    /// Below [`LAYERS`].
+    #[inline]
+    pub(super) fn kind(self) -> usize {
+        (self.0 >> ACCOUNT_BITS) as usize
+    }
+
+    #[inline]
+    pub fn is_importers(self) -> bool {
+        self.kind() == usize::from(IMPORTERS)
+    }
+
+    #[inline]
+    pub fn is_links(self) -> bool {
+        self.kind() == usize::from(LINKS)
+    }
+
+    /// For a lane.
+    pub fn number(self) -> u32 {
+        self.0
+    }
+
+    /// The layer with that [`Layer::number`].
+    pub fn from_number(number: u32) -> Layer {
+        Layer(number)
+    }
+
+    /// Different for each layer, to be mixed into a hash.
+    pub(super) fn salt(self) -> u64 {
+        salt(self.0)
+    }
+}
+
+impl Audience {
+    /// All kinds of recipients.
+    pub const ALL: Audience = Audience(0);
+    /// For a message that a service import has brought: the clients of the account, on any server.
+    pub const SERVED: Audience = Audience(IMPORTERS);
+    /// For a message of another server. It makes one hop only, and has passed the service imports
+    /// of its account there.
+    pub const ROUTED: Audience = Audience(LINKS);
+    /// The clients of the account on this server.
+    pub const CLIENTS: Audience = Audience(IMPORTERS | LINKS);
+
+    const BITS: u32 = 2;
+
+    #[inline]
+    pub(super) fn has_links(self) -> bool {
+        self.0 & LINKS == 0
+    }
+
+    #[inline]
+    pub(super) fn has_importers(self) -> bool {
+        self.0 & IMPORTERS == 0
+    }
+
+    /// For a lane.
+    #[inline]
+    pub fn bits(self) -> u8 {
+        self.0
+    }
+
+    /// The audience with those [`Audience::bits`].
+    #[inline]
+    pub fn from_bits(bits: u8) -> Audience {
+        Audience(bits)
+    }
+}
+
+impl Scope {
+    #[inline]
+    pub const fn new(account: AccountId, audience: Audience) -> Scope {
+        Scope(account.0 | (audience.0 as u32) << ACCOUNT_BITS)
+    }
+
+    /// For a message that a client of the account publishes.
+    #[inline]
+    pub const fn published(account: AccountId) -> Scope {
+        Scope::new(account, Audience::ALL)
+    }
+
+    /// For a request or a response that a service import has brought to the account.
+    pub const fn served(account: AccountId) -> Scope {
+        Scope::new(account, Audience::SERVED)
+    }
+
+    #[inline]
+    pub fn account(self) -> AccountId {
+        account_of(self.0)
+    }
+
+    #[inline]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "an audience has few bits, and nothing is above it"
+    )]
+    pub fn audience(self) -> Audience {
+        Audience((self.0 >> ACCOUNT_BITS) as u8)
+    }
+
+    #[inline]
+    pub(super) fn bits(self) -> u64 {
+        u64::from(self.0)
+    }
+
+    pub(super) fn from_bits(bits: u64) -> Scope {
+        let number = bits & ((1 << SCOPE_BITS) - 1);
+        Scope(u32::try_from(number).expect("it was cut to size"))
+    }
+
+    /// Different for each scope, to be mixed into the upper half of a hash. 0 for the only scope
+    /// that most servers have.
+    #[inline]
+    pub(super) fn salt(self) -> u64 {
+        salt(self.0)
+    }
+}
+
+#[inline]
+fn account_of(number: u32) -> AccountId {
+    AccountId(number & AccountId::MAX.0)
+}
+
+#[inline]
+fn salt(number: u32) -> u64 {
+    u64::from(number).wrapping_mul(0xd6e8_feb8_6659_fd93)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_places_share_a_number() {
+        let accounts = [0, 1, 2, AccountId::MAX.0 - 1, AccountId::MAX.0].map(AccountId);
+        let mut scopes: Vec<u64> = Vec::new();
+        for account in accounts {
+            for scope in [Scope::published(account), Scope::served(account)] {
+                assert_eq!(scope.account(), account);
+                assert_eq!(Scope::new(account, scope.audience()), scope);
+                assert_eq!(Scope::from_bits(scope.bits() | 5 << SCOPE_BITS), scope);
+                scopes.push(scope.bits());
+            }
+            for layer in [Layer::own(account), Layer::importers(account)] {
+                assert_eq!(layer.account(), account);
+                assert_eq!(Layer::from_number(layer.number()), layer);
+                assert!(layer.kind() < LAYERS);
+            }
+            assert!(Scope::published(account).audience().has_importers());
+            assert!(!Scope::served(account).audience().has_importers());
+            assert!(
+                Layer::importers(account).is_importers() && !Layer::own(account).is_importers()
+            );
+        }
+        let count = scopes.len();
+        scopes.sort_unstable();
+        scopes.dedup();
+        assert_eq!(scopes.len(), count);
+    }
+
+    #[test]
+    fn no_two_scopes_have_the_same_upper_half_of_salt() {
+        let mut upper: Vec<u64> = (0..1 << SCOPE_BITS)
+            .map(|bits| Scope::from_bits(bits).salt() >> 32)
+            .collect();
+        upper.sort_unstable();
+        upper.dedup();
+        assert_eq!(upper.len(), 1 << SCOPE_BITS);
+        assert_eq!(Scope::published(AccountId::GLOBAL).salt(), 0);
+    }
+}

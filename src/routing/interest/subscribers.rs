@@ -1,0 +1,344 @@
+//! The subscriptions of one shard. *Hot path: finding a member of a large queue group. The rest
+//! runs when an answer is made.*
+
+use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
+use super::groups::{GroupId, Groups, merge, sum};
+use super::shadows::Shadows;
+use super::{NONE, PatternId, Scratch, SubscriptionId};
+use crate::account::{Accounts, StreamImport};
+use hashbrown::HashMap;
+use std::borrow::Cow;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, ShardSet, Slot};
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::limits::{GROUP_MEMBERS_LISTED, RENDERED_HEADS_BYTES_MAX};
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::small_bytes::SmallBytes;
+use trunkline_configuration::subject::PatternSet;
+use trunkline_protocols::protocol::dialect::client;
+
+/// The subscriptions of one shard.
+#[derive(Debug)]
+pub struct Subscribers {
+    pub(super) subscriptions: Slab<Subscription>,
+    pub(super) groups: Groups,
+    pub(super) shadows: Shadows,
+    pub(super) accounts: Arc<Accounts>,
+    /// Subjects whose messages a connection must not get. Few connections have any.
+    pub(super) hidden: HashMap<Slot, Arc<PatternSet>, Keyed>,
+    /// The work of making answers, beyond that for each recipient.
+    pub(super) meter: Meter,
+}
+
+/// One subscription of a connection of this shard.
+#[derive(Debug)]
+pub struct Subscription {
+    /// Of the connection.
+    pub slot: Slot,
+    /// What its client calls it.
+    pub sid: SmallBytes<14>,
+    pub(super) pattern: PatternId,
+    pub(super) place: Place,
+}
+
+/// Where a subscription is listed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Place {
+    /// In the list of its pattern's plain subscriptions, between these two. Either may be [`NONE`].
+    Plain { next: u32, previous: u32 },
+    /// In the list of its queue group's members.
+    Member { group: GroupId, index: u32 },
+}
+
+const _: () = assert!(size_of::<Subscription>() <= 40, "there may be millions");
+
+impl Place {
+    /// The next plain subscription.
+    pub(super) fn next(self) -> u32 {
+        match self {
+            Place::Plain { next, .. } => next,
+            Place::Member { .. } => NONE,
+        }
+    }
+
+    pub(super) fn set_next(&mut self, id: u32) {
+        if let Place::Plain { next, .. } = self {
+            *next = id;
+        }
+    }
+
+    pub(super) fn set_previous(&mut self, id: u32) {
+        if let Place::Plain { previous, .. } = self {
+            *previous = id;
+        }
+    }
+}
+
+impl Subscribers {
+    pub(super) fn new(accounts: Arc<Accounts>, seed: u64) -> Subscribers {
+        Subscribers {
+            subscriptions: Slab::new(),
+            groups: Groups::new(seed),
+            shadows: Shadows::new(seed),
+            accounts,
+            hidden: HashMap::with_hasher(Keyed::with_seed(seed)),
+            meter: Meter::default(),
+        }
+    }
+
+    pub fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
+    /// Writes the head of a delivery of `subject`, for targets whose head the answer does not hold.
+    pub fn write_head(&self, id: SubscriptionId, subject: &[u8], into: &mut Vec<u8>) {
+        into.clear();
+        let sid = self.subscriptions[id].sid.as_slice();
+        client::write_head(&self.name_for(id, subject), sid, into);
+    }
+
+    /// The same for a delivery that shows another subject than that by which it is routed.
+    pub fn write_shown_head(&self, id: SubscriptionId, shown: &[u8], into: &mut Vec<u8>) {
+        into.clear();
+        client::write_head(shown, self.subscriptions[id].sid.as_slice(), into);
+    }
+
+    /// A member of a group whose members the answer does not list. `number` is below
+    /// [`GroupFanout::here`]. `None` when the subject is hidden from the member.
+    ///
+    /// The answer is current, so the numbers still mean the same members.
+    pub fn member(
+        &self,
+        group: &GroupFanout,
+        number: u32,
+        subject: &[u8],
+    ) -> Option<(Slot, SubscriptionId)> {
+        let after = group.parts.partition_point(|(_, first)| *first <= number);
+        let (part, first) = group.parts.get(after.checked_sub(1)?)?;
+        let members = &self.groups.get(*part).members;
+        let id = *members.get((number - first) as usize)?;
+        let is_shown = self.hidden.is_empty() || !self.is_hidden(id, subject, &group.name);
+        is_shown.then(|| (self.subscriptions[id].slot, id))
+    }
+
+    /// Whether some connection must not get the messages of some subjects.
+    pub fn hides_some(&self) -> bool {
+        !self.hidden.is_empty()
+    }
+
+    /// The group of an answer with that name.
+    pub fn group_named<'f>(&self, fanout: &'f Fanout, name: &[u8]) -> Option<&'f GroupFanout> {
+        let index = self.index_of_group(fanout, name)?;
+        fanout.groups.get(index)
+    }
+
+    /// The place of the group with that name among the groups of an answer.
+    pub fn index_of_group_in(&self, answer: &Answer, name: &[u8]) -> Option<usize> {
+        match answer.recipients() {
+            Recipients::Many(fanout) => self.index_of_group(fanout, name),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
+        }
+    }
+
+    /// Gives back memory that is not needed any more.
+    pub(super) fn give_back(&mut self) {
+        if self.hidden.capacity() / 8 > self.hidden.len() {
+            self.hidden.shrink_to(self.hidden.len() * 2);
+        }
+    }
+
+    /// The queue group of a subscription. Empty for a plain one.
+    pub(super) fn queue_of(&self, id: SubscriptionId) -> &[u8] {
+        match self.subscriptions[id].place {
+            Place::Plain { .. } => b"",
+            Place::Member { group, .. } => &self.groups.get(group).name,
+        }
+    }
+
+    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
+        self.shadows.import_of(id)
+    }
+
+    /// Whether a subscription must not get messages of a subject. The client's permissions name
+    /// subjects as the client sees them.
+    pub(super) fn is_hidden(&self, id: SubscriptionId, subject: &[u8], queue: &[u8]) -> bool {
+        let Some(hidden) = self.hidden.get(&self.subscriptions[id].slot) else {
+            return false;
+        };
+        self.meter.count(hidden.price());
+        hidden.matches(&self.name_for(id, subject), queue)
+    }
+
+    /// Removes the plain subscriptions from which a subject is hidden. A connection may have
+    /// thousands of them, so its rules are asked once.
+    pub(super) fn keep_shown(&self, plain: &mut Vec<SubscriptionId>, subject: &[u8]) {
+        let mut verdicts: HashMap<Slot, bool, Keyed> = HashMap::default();
+        plain.retain(|id| {
+            let slot = self.subscriptions[*id].slot;
+            let is_shown = || !self.is_hidden(*id, subject, b"");
+            match self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
+                true => *verdicts.entry(slot).or_insert_with(is_shown),
+                false => is_shown(),
+            }
+        });
+    }
+
+    /// A subject as the client of a subscription sees it.
+    fn name_for<'s>(&'s self, id: SubscriptionId, subject: &'s [u8]) -> Cow<'s, [u8]> {
+        match self.import_of(id) {
+            None => subject.into(),
+            Some((_, import)) => import.subject_here(subject),
+        }
+    }
+
+    /// The recipients of a subject: the plain subscriptions, the links and the groups of the
+    /// patterns in `scratch`, and `shards`.
+    pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
+        let mut fanout = Fanout {
+            shards,
+            links: scratch.links.clone(),
+            has_links: !scratch.links.is_empty(),
+            ..Fanout::default()
+        };
+        fanout.targets.reserve_exact(scratch.plain.len());
+        let mut head_bytes = subject.len() * fanout.links.len();
+        for id in &scratch.plain {
+            let before = fanout.targets.last().copied();
+            let target = self.target(&mut fanout, before, *id, subject);
+            fanout.targets.push(target);
+            head_bytes += subject.len() + self.subscriptions[*id].sid.as_slice().len();
+        }
+        let groups = scratch.patterns.iter().map(|id| self.groups.of(*id));
+        for (id, group) in groups.flatten() {
+            // Groups with the same name are one group, whatever patterns their members have
+            // (nats-server, `sublist.go`).
+            let index = self.index_of_group(&fanout, &group.name);
+            let index = index.unwrap_or_else(|| self.add_group(&mut fanout, &group.name));
+            let merged = &mut fanout.groups[index];
+            self.meter
+                .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
+            merged.parts.push((id, merged.here));
+            merged.here = merged.here.saturating_add(group.weight());
+            merge(&mut merged.elsewhere, &group.elsewhere);
+            merge(&mut merged.links, &group.links);
+        }
+        let mut groups = std::mem::take(&mut fanout.groups);
+        for group in &mut groups {
+            if group.here as usize <= GROUP_MEMBERS_LISTED {
+                let all = group.here;
+                self.list_members(&mut fanout, group, subject);
+                fanout.hides_from_members |= group.here < all;
+            } else {
+                fanout.hides_from_members |= self.hides_some();
+                fanout.unlisted = fanout.unlisted.saturating_add(group.here);
+            }
+            group.linked = sum(&group.links);
+            let others = sum(&group.elsewhere).saturating_add(group.linked);
+            group.weight = others.saturating_add(group.here);
+            fanout.has_links |= group.linked > 0;
+        }
+        if groups.iter().any(|group| group.weight == 0) {
+            // The subject is hidden from all of their members.
+            groups.retain(|group| group.weight > 0);
+            fanout.names = self.names_of(&groups);
+        }
+        fanout.groups = groups;
+        fanout.price_of_heads = (fanout.targets.len() + fanout.links.len()) * price::DELIVERY
+            + fanout.groups.len() * price::PICK
+            + head_bytes / price::COPIED;
+        fanout.heads.shrink_to_fit();
+        fanout
+    }
+
+    /// Lists the members of a group.
+    fn list_members(&self, fanout: &mut Fanout, group: &mut GroupFanout, subject: &[u8]) {
+        let parts = std::mem::take(&mut group.parts);
+        group.members.reserve_exact(group.here as usize);
+        let members = parts
+            .iter()
+            .flat_map(|(part, _)| &self.groups.get(*part).members);
+        for id in members {
+            if self.hidden.is_empty() || !self.is_hidden(*id, subject, &group.name) {
+                let before = group.members.last().copied();
+                group
+                    .members
+                    .push(self.target(fanout, before, *id, subject));
+            }
+        }
+        group.here = u32::try_from(group.members.len()).unwrap_or(u32::MAX);
+        let mut slots: Vec<Slot> = group.members.iter().map(|member| member.slot).collect();
+        slots.sort_unstable();
+        group.has_one_for_each_connection = slots.windows(2).all(|pair| pair[0] != pair[1]);
+    }
+
+    /// A subscription as a target. Its head is written as long as there is room for heads, unless
+    /// it equals that of the target `before`.
+    fn target(
+        &self,
+        fanout: &mut Fanout,
+        before: Option<Target>,
+        id: SubscriptionId,
+        subject: &[u8],
+    ) -> Target {
+        let subscription = &self.subscriptions[id];
+        let has_room = fanout.heads.len() < RENDERED_HEADS_BYTES_MAX;
+        fanout.lacks_heads |= !has_room;
+        let start = fanout.heads.len();
+        if has_room {
+            let sid = subscription.sid.as_slice();
+            client::write_head(&self.name_for(id, subject), sid, &mut fanout.heads);
+        }
+        let head = start..fanout.heads.len();
+        match before {
+            Some(before) if fanout.heads[head.clone()] == *fanout.head(&before) => {
+                fanout.heads.truncate(start);
+                before.with_same_head(subscription.slot, id)
+            }
+            _ => Target::new(subscription.slot, id, head),
+        }
+    }
+
+    fn add_group(&self, fanout: &mut Fanout, name: &[u8]) -> usize {
+        let index = fanout.groups.len();
+        fanout.groups.push(GroupFanout {
+            name: name.into(),
+            ..GroupFanout::default()
+        });
+        if fanout.names.is_empty() {
+            fanout.names = self.names_of(&fanout.groups);
+        } else {
+            let index = u32::try_from(index).expect("groups have numbers of 32 bits");
+            fanout.names.insert(self.groups.name_hash(name), index);
+        }
+        index
+    }
+
+    /// The places of groups by name. Empty while the groups are few: then names are compared one by
+    /// one.
+    fn names_of(&self, groups: &[GroupFanout]) -> KeyTable {
+        let mut names = KeyTable::new();
+        if groups.len() > GROUPS_COMPARED {
+            for (index, group) in (0..).zip(groups) {
+                names.insert(self.groups.name_hash(&group.name), index);
+            }
+        }
+        names
+    }
+
+    fn index_of_group(&self, fanout: &Fanout, name: &[u8]) -> Option<usize> {
+        let groups = &fanout.groups;
+        if fanout.names.is_empty() {
+            return groups.iter().position(|group| *group.name == *name);
+        }
+        let is_it = |index: u32| *groups[index as usize].name == *name;
+        let found = fanout.names.find(self.groups.name_hash(name), is_it);
+        found.map(|index| index as usize)
+    }
+}
+
+/// So many groups of an answer are searched by comparing names one by one.
+const GROUPS_COMPARED: usize = 8;

@@ -1,0 +1,135 @@
+//! How many messages each subscription has got. *Hot path.*
+//!
+//! Each delivery writes a count, and with many subscriptions this write is a cache miss. So the
+//! counts are apart from the other data of a subscription, and eight of them share a cache line.
+
+use super::SubscriptionId;
+use trunkline_configuration::base::key_map::KeyMap;
+
+/// Deliveries per subscription of a shard.
+#[derive(Debug, Default)]
+pub struct Tallies {
+    counts: Vec<u64>,
+    /// The last delivery of subscriptions that are marked with [`LIMITED`].
+    limits: KeyMap<SubscriptionId, u64>,
+}
+
+/// Set in the count of a subscription that ends with its `max`-th delivery.
+const LIMITED: u64 = 1 << 63;
+
+impl Tallies {
+    /// Counts from 0 for a new subscription.
+    pub(super) fn begin(&mut self, id: SubscriptionId) {
+        let index = id as usize;
+        if self.counts.len() <= index {
+            self.counts.resize(index + 1, 0);
+        }
+        self.counts[index] = 0;
+    }
+
+    /// Forgets a subscription.
+    pub(super) fn end(&mut self, id: SubscriptionId) {
+        if self.counts[id as usize] & LIMITED != 0 {
+            self.limits.remove(id);
+        }
+    }
+
+    /// Gives back memory. All subscriptions have numbers below `bound`.
+    pub(super) fn give_back(&mut self, bound: SubscriptionId) {
+        self.counts.truncate(bound as usize);
+        if self.counts.capacity() / 4 > self.counts.len() {
+            self.counts.shrink_to(self.counts.len() * 2);
+        }
+    }
+
+    /// For how many subscriptions there are counts.
+    pub(super) fn len(&self) -> usize {
+        self.counts.len()
+    }
+
+    /// How many messages a subscription has got.
+    pub fn delivered(&self, id: SubscriptionId) -> u64 {
+        self.counts[id as usize] & !LIMITED
+    }
+
+    /// Lets a subscription end with its `max`-th delivery (`UNSUB <sid> <max>`). It has had fewer.
+    pub(super) fn limit(&mut self, id: SubscriptionId, max: u64) {
+        self.counts[id as usize] |= LIMITED;
+        self.limits.insert(id, max);
+    }
+
+    /// The delivery with which a subscription ends, if it has a limit.
+    pub(super) fn limit_of(&self, id: SubscriptionId) -> Option<u64> {
+        self.limits.get(id).copied()
+    }
+
+    /// Whether a subscription has had its last delivery.
+    #[inline]
+    pub fn is_spent(&self, id: SubscriptionId) -> bool {
+        let count = self.counts.get(id as usize).copied().unwrap_or_default();
+        count & LIMITED != 0 && self.is_at_limit(id)
+    }
+
+    /// Counts a delivery, and returns whether it was the last.
+    #[inline]
+    pub fn count(&mut self, id: SubscriptionId) -> bool {
+        let count = &mut self.counts[id as usize];
+        *count += 1;
+        *count & LIMITED != 0 && self.is_at_limit(id)
+    }
+
+    /// Counts deliveries of another shard.
+    pub(super) fn count_earlier(&mut self, id: SubscriptionId, deliveries: u64) {
+        self.counts[id as usize] += deliveries;
+    }
+
+    /// Whether a subscription has a last delivery.
+    #[inline]
+    pub fn is_limited(&self, id: SubscriptionId) -> bool {
+        self.counts[id as usize] & LIMITED != 0
+    }
+
+    /// Counts several deliveries to a subscription that is not limited.
+    #[inline]
+    pub fn count_run(&mut self, id: SubscriptionId, deliveries: usize) {
+        debug_assert!(!self.is_limited(id));
+        self.counts[id as usize] += deliveries as u64;
+    }
+
+    #[cold]
+    fn is_at_limit(&self, id: SubscriptionId) -> bool {
+        self.limits
+            .get(id)
+            .is_some_and(|max| self.delivered(id) >= *max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limited_subscription_is_spent_with_its_last_delivery_and_not_before() {
+        let mut tallies = Tallies::default();
+        tallies.begin(3);
+        assert!(!tallies.count(3));
+        tallies.limit(3, 3);
+        assert_eq!((tallies.delivered(3), tallies.is_spent(3)), (1, false));
+        assert!(!tallies.count(3));
+        assert!(tallies.count(3));
+        assert_eq!((tallies.delivered(3), tallies.is_spent(3)), (3, true));
+    }
+
+    #[test]
+    fn the_next_subscription_of_that_name_begins_without_count_and_limit() {
+        let mut tallies = Tallies::default();
+        tallies.begin(0);
+        tallies.limit(0, 1);
+        assert!(tallies.count(0));
+        tallies.end(0);
+        tallies.begin(0);
+        assert!(!tallies.is_spent(0));
+        assert!(!tallies.count(0));
+        assert_eq!(tallies.delivered(0), 1);
+    }
+}

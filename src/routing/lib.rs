@@ -1,0 +1,24 @@
+//! Routing: who may send a message, who gets it, and how it reaches them. It does no I/O.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//!
+//! | module | what is in it |
+//! |---|---|
+//! | [`account`] | accounts, compiled: what crosses between them |
+//! | [`auth`] | users, compiled: who a client is |
+//! | [`interest`] | who wants what, as one shard knows it, and the answers it remembers |
+//! | [`cluster`] | the other servers of the cluster, and which links lead to them |
+//! | [`mesh`] | lanes to the other shards, and the parcels that travel on them |
+//! | [`router`] | publish to fanout to deliveries; outboxes |
+//! | [`tracing`] | message traces: where a message went |
+//! | [`services`] | messages that go on into another account, and their responses |
+#![forbid(unsafe_code)]
+
+pub mod account;
+pub mod auth;
+pub mod cluster;
+pub mod interest;
+pub mod mesh;
+pub mod router;
+pub mod services;
+pub mod tracing;

@@ -1,0 +1,63 @@
+//! Announcements for all other shards that have not been pushed. For each pattern and queue group
+//! there is one: the latest.
+//!
+//! An announcement tells a state, not a change, so a later one replaces an earlier one. A client
+//! may subscribe and unsubscribe as fast as it can: what the other shards pay for it depends on the
+//! number of pushes and patterns, not on the number of operations.
+
+use super::Parcel;
+use crate::interest::Wants;
+use hashbrown::HashTable;
+use std::hash::BuildHasher;
+use trunkline_configuration::base::keyed::Keyed;
+
+/// A table with room for more than twice as many entries is given back after a push.
+const KEPT: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Announcements {
+    parcel: Parcel,
+    /// Where in the parcel each pattern and group is. The hash has a secret key, because clients
+    /// choose the patterns.
+    places: HashTable<usize>,
+    secret: Keyed,
+}
+
+impl Announcements {
+    pub(super) fn put(&mut self, wants: &Wants<'_>) {
+        let Announcements {
+            parcel,
+            places,
+            secret,
+        } = self;
+        let key = (wants.layer.number(), wants.pattern, wants.queue);
+        let hash = secret.hash_one(key);
+        if let Some(place) = places.find(hash, |place| parcel.wants_at(*place) == key) {
+            return parcel.replace_weight(*place, wants.weight);
+        }
+        let place = parcel.put_wants(wants);
+        places.insert_unique(hash, place, |place| {
+            secret.hash_one(parcel.wants_at(*place))
+        });
+    }
+
+    /// The parcel to push, if there is anything to announce.
+    pub(super) fn take(&mut self) -> Option<Parcel> {
+        if self.is_empty() {
+            return None;
+        }
+        self.places.clear();
+        if self.places.capacity() > 2 * KEPT {
+            self.places = HashTable::new();
+        }
+        Some(std::mem::take(&mut self.parcel))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.parcel.is_empty()
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        self.parcel.weight()
+    }
+}

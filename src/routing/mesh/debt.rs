@@ -1,0 +1,43 @@
+//! The debt of a lane: the oldest parcel that is stamped and not on the lane yet, although its
+//! effects may be visible. *Hot path.*
+//!
+//! A debt is one atomic number per lane. No shard waits for it. The sender writes it when a push
+//! goes to several shards, and when a lane is full. The receiver reads it once per drain.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+/// The stamp of the oldest parcel that is owed, or [`Now::NEVER`].
+#[derive(Debug)]
+#[repr(align(64))]
+pub(super) struct Debt(AtomicU64);
+
+impl Default for Debt {
+    fn default() -> Debt {
+        Debt(AtomicU64::new(Now::NEVER.nanos()))
+    }
+}
+
+impl Debt {
+    #[inline]
+    pub(super) fn oldest(&self) -> Now {
+        Now::from_duration(Duration::from_nanos(self.0.load(Ordering::Acquire)))
+    }
+
+    /// Only the sender calls this. A receiver that reads the new value also sees every parcel that
+    /// the sender pushed before.
+    #[inline]
+    pub(super) fn set(&self, oldest: Now) {
+        self.0.store(oldest.nanos(), Ordering::Release);
+    }
+
+    /// Notes that no parcel is owed.
+    #[inline]
+    pub(super) fn pay(&self) {
+        // Mostly no parcel was owed, and a store would take the cache line from the receiver.
+        if self.0.load(Ordering::Relaxed) != Now::NEVER.nanos() {
+            self.set(Now::NEVER);
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! One shard's ends of the lanes to and from all other shards. *Hot path.*
+//!
+//! A lane is a bounded queue of parcels with one writer and one reader. A parcel holds what a whole
+//! turn has for one shard, so a turn pays for one push per shard. Announcements of interest have
+//! lanes of their own, beside those for messages.
+//!
+//! Invariants (they give promise 1 of docs/architecture.md: after the `PONG` that follows a `SUB`,
+//! a publish on any shard reaches the subscription)
+//! - [`Mesh::push`] puts announcements on *every* lane before it puts a message on *any* lane. A
+//!   drain first notes which messages are there, then takes in all announcements, then the noted
+//!   messages. So a shard that takes in a message knows every subscription that was announced
+//!   before the message was published, also if the message came through a third shard.
+//! - While an announcement waits for room on a lane ([`Mesh::announcements_wait`]), no later
+//!   message leaves, and the shard sends nothing to any client. To hold back only the session that
+//!   has subscribed would not be enough: a message that it published in the same turn may be in
+//!   another session's outbox, and tells its reader about the subscription.
+//! - A lane is first in, first out, and so is the queue of parcels that wait for room on it. No
+//!   parcel is dropped.
+//! - No shard waits for another shard. If a lane is full, the parcels stay here, and the shard
+//!   stops reading publishers ([`Mesh::is_congested`]). It goes on draining its own lanes.
+//!
+//! **Cause before effect** (promise 3). Say that parcel `p` of one shard tells a client something,
+//! or a line that the shard sent after it had pushed `p` does. If a parcel `q` is packed because of
+//! that, then every shard takes in `p` before `q`. Lanes alone do not give this, because two lanes
+//! race. Three rules do:
+//! 1. *The stamp.* A push reads the clock when everything is packed, and before any of its parcels
+//!    is visible. So the cause of `q` was visible before `q` was stamped. The time of the turn
+//!    would be too early, because a cause may become visible during the turn.
+//! 2. *The debt.* A shard owes a parcel (`Debt`) from before another parcel of the same push is
+//!    visible until the parcel is on its lane. The debt also begins before the shard sends anything
+//!    to its clients. A parcel that finds its lane full remains owed, with the stamp of its first
+//!    try: its publisher may have its `PONG` meanwhile, and a new stamp would be later than the
+//!    effects of that `PONG`.
+//! 3. *The drain.* A drain reads the clock, then the debt of each lane, then the lanes. It takes
+//!    the parcels whose stamp is before that time and before every debt, in the order of the
+//!    stamps.
+//!
+//! Why this suffices: say that `q` is taken, and that shard `a` pushed `p` at the event `e` from
+//! which `q` follows. Then stamp(p) ≤ e ≤ stamp(q) < the drain's clock, so the drain reads `a`'s
+//! debt after `e`. If `p` is still owed at that moment, the debt is not later than stamp(p), and
+//! `q` is not taken: a contradiction. So `p` is on its lane. The drain reads the lanes after the
+//! debts, so it sees `p`, and `p` has the earlier stamp. The order of stamps is an order of causes
+//! for two reasons. The monotonic clock is one clock for all cores. And from `e` to `q`, the news
+//! crosses from core to core at least once, which takes longer than the clock's resolution and
+//! longer than a core reorders its loads.
+//!
+//! Bytes of clients are like parcels that are stamped when they are reaped. A driver reaps, reads
+//! the clock for the drain, drains, and ingests. While a debt holds a drain back
+//! ([`Mesh::is_held`]), the driver ingests nothing.
+//!
+//! A drain may take several turns. What it has noted remains as it is, in its order, and the next
+//! drain begins only when all of it has been taken ([`Mesh::has_noted`]). So the argument above
+//! holds as if the drain had taken one turn. But bytes that are reaped after the drain began are
+//! later than its clock, and wait for the next drain. They do not wait long: the capacity of the
+//! lanes limits what a drain notes, and a turn that ingests follows each drain.
+//!
+//! A drain that a debt has held is not over either. It reads the debts and the lanes again, but
+//! keeps its clock, and bytes that are reaped meanwhile wait for the next drain. Only a limited
+//! number of parcels is older than that clock, so the drain ends. With a new clock each time, a
+//! peer that keeps its lane full would always owe a parcel, and no client would be read.
+//!
+//! Two shards cannot wait for each other. Everything on the lane with the oldest debt is older than
+//! that debt, so the reader can take it. Then the lane is empty and has room for any parcel, and
+//! the debt is paid.
+
+mod announcements;
+mod debt;
+mod drain;
+mod parcel;
+mod push;
+mod sender;
+
+use crate::interest::Wants;
+use announcements::Announcements;
+use bytes::Bytes;
+use debt::Debt;
+use drain::Drain;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId};
+use trunkline_configuration::base::limits::{PARCEL_BYTES, PARCEL_STEPS};
+use trunkline_protocols::protocol::message::Run;
+
+pub use drain::Fed;
+pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket};
+pub use sender::Sender;
+
+/// The lane ends of one shard.
+#[derive(Debug)]
+pub struct Mesh {
+    shard: ShardId,
+    /// By shard; `None` for the shard itself.
+    peers: Vec<Option<Peer>>,
+    /// Every other shard gets the same.
+    announcements: Announcements,
+    last_stamp: Now,
+    drain: Drain,
+}
+
+/// Another shard, as this one sees it.
+#[derive(Debug)]
+struct Peer {
+    outgoing: Outgoing,
+    incoming: Incoming,
+    /// The open parcel.
+    messages: Parcel,
+    /// How much work the messages in the open parcel cause there, if it is much.
+    steps: usize,
+    /// The same for all parcels since the lane was last seen empty.
+    steps_before: usize,
+    /// Parcels of messages that found the lane full, oldest first.
+    waiting: VecDeque<Parcel>,
+    /// Announcements that found their lane full. Later ones stay in the open parcel until these are
+    /// on the lane.
+    announcements_waiting: Option<Parcel>,
+}
+
+/// The writing ends of the lanes to a peer.
+#[derive(Debug)]
+struct Outgoing {
+    messages: rtrb::Producer<Parcel>,
+    announcements: rtrb::Producer<Parcel>,
+    /// Empty buffers come back to the shard that made them, so that it uses the same few again.
+    emptied: rtrb::Consumer<Vec<u8>>,
+    debt: Arc<Debt>,
+}
+
+/// The reading ends of the lanes from a peer.
+#[derive(Debug)]
+struct Incoming {
+    messages: rtrb::Consumer<Parcel>,
+    announcements: rtrb::Consumer<Parcel>,
+    emptied: rtrb::Producer<Vec<u8>>,
+    debt: Arc<Debt>,
+}
+
+/// Makes the lanes between `shards` shards, each with room for `parcels`. Returns each shard's
+/// ends.
+pub fn build(shards: u8, parcels: usize) -> Vec<Mesh> {
+    let count = usize::from(shards);
+    let empty = |shard| Mesh {
+        shard: ShardId(shard),
+        peers: (0..count).map(|_| None).collect(),
+        announcements: Announcements::default(),
+        last_stamp: Now::ZERO,
+        drain: Drain::new(count),
+    };
+    let mut ends: Vec<Mesh> = (0..shards).map(empty).collect();
+    for left in 0..count {
+        for right in left + 1..count {
+            let (there, from_left) = direction(parcels);
+            let (back, from_right) = direction(parcels);
+            ends[left].peers[right] = Some(Peer::new(there, from_right));
+            ends[right].peers[left] = Some(Peer::new(back, from_left));
+        }
+    }
+    ends
+}
+
+/// The lanes from one shard to another.
+fn direction(parcels: usize) -> (Outgoing, Incoming) {
+    let (to, from) = rtrb::RingBuffer::new(parcels);
+    let (announce_to, announced_from) = rtrb::RingBuffer::new(parcels);
+    let (emptied_to, emptied_from) = rtrb::RingBuffer::new(parcels);
+    let debt = Arc::<Debt>::default();
+    let outgoing = Outgoing {
+        messages: to,
+        announcements: announce_to,
+        emptied: emptied_from,
+        debt: Arc::clone(&debt),
+    };
+    let incoming = Incoming {
+        messages: from,
+        announcements: announced_from,
+        emptied: emptied_to,
+        debt,
+    };
+    (outgoing, incoming)
+}
+
+impl Mesh {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// The other shards.
+    pub fn peers(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let own = self.shard;
+        let count = u8::try_from(self.peers.len()).unwrap_or(u8::MAX);
+        (0..count).map(ShardId).filter(move |shard| *shard != own)
+    }
+
+    /// Announces to every other shard what this one wants. For one pattern and group, only the last
+    /// state before a push is sent.
+    pub fn announce(&mut self, wants: &Wants<'_>) {
+        if self.peers.len() > 1 {
+            self.announcements.put(wants);
+        }
+    }
+
+    /// Packs a message for one other shard.
+    #[inline]
+    pub fn send<'p>(
+        &mut self,
+        to: ShardId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        self.open(to).put_messages(run, shared, routing, picks);
+    }
+
+    /// Notes how much work a message causes on another shard, if that is much for its size.
+    #[cold]
+    pub fn burden(&mut self, shard: ShardId, steps: usize) {
+        if let Some(Some(peer)) = self.peers.get_mut(shard.index()) {
+            peer.steps += steps;
+        }
+    }
+
+    /// Packs a message with a trace.
+    pub fn send_traced<'p>(
+        &mut self,
+        to: ShardId,
+        ticket: Ticket,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        self.open(to)
+            .put_traced(ticket, run, shared, routing, picks);
+    }
+
+    /// Packs a message that shows the subject `shown`.
+    pub fn send_shown<'p>(
+        &mut self,
+        to: ShardId,
+        shown: &[u8],
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        self.open(to).put_shown(shown, run, shared, routing, picks);
+    }
+
+    /// Reports to the publisher's shard what became of a traced message here.
+    pub fn report(&mut self, to: ShardId, report: Report<'_>) {
+        self.open(to).put_report(report);
+    }
+
+    /// Says to another shard who publishes the response that comes next.
+    pub fn introduce(&mut self, shard: ShardId, account: AccountId, subject: &[u8], info: &[u8]) {
+        self.open(shard).put_responder(account, subject, info);
+    }
+
+    /// Asks another shard to pause one of its publishers.
+    pub fn pause(&mut self, shard: ShardId, publisher: ConnectionId, pause: Pause) {
+        self.open(shard).put_pause(publisher, pause);
+    }
+
+    /// Lets a publisher of another shard go on.
+    pub fn resume(&mut self, shard: ShardId, publisher: ConnectionId) {
+        self.open(shard).put_resume(publisher);
+    }
+
+    /// Tells another shard where in the stream of messages to it a connection has moved.
+    pub fn tell_move(&mut self, shard: ShardId, moved: Move) {
+        self.open(shard).put_move(moved);
+    }
+
+    /// Whether an open parcel is so large that it should leave before the turn ends.
+    #[inline]
+    pub fn is_heavy(&self) -> bool {
+        self.peers
+            .iter()
+            .flatten()
+            .any(|peer| peer.messages.weight() >= PARCEL_BYTES)
+            || self.announcements.weight() >= PARCEL_BYTES
+    }
+
+    /// Whether a parcel waits for room on a lane. The shard should not read publishers then.
+    #[inline]
+    pub fn is_congested(&self) -> bool {
+        self.peers
+            .iter()
+            .flatten()
+            .any(|peer| !peer.waiting.is_empty() || peer.announcements_waiting.is_some())
+    }
+
+    /// Whether the parcels on a lane cause much work for their reader ([`PARCEL_STEPS`]). The shard
+    /// should not publish more then: the reader takes in all that it finds before it reads its
+    /// clients again. To pack more messages and let them wait would be no better, because a reader
+    /// that is owed a parcel does not read its clients either.
+    #[inline]
+    pub fn is_burdening(&self) -> bool {
+        let mut peers = self.peers.iter().flatten();
+        peers.any(|peer| peer.steps_before >= PARCEL_STEPS && peer.is_busy())
+    }
+
+    /// How many parcels wait for room.
+    pub fn waiting(&self) -> usize {
+        self.peers.iter().flatten().map(Peer::waiting).sum()
+    }
+
+    /// Whether an announcement waits for room. The shard may not send to any client then.
+    #[inline]
+    pub fn announcements_wait(&self) -> bool {
+        self.peers
+            .iter()
+            .flatten()
+            .any(|peer| peer.announcements_waiting.is_some())
+    }
+
+    /// Whether something is packed that [`Mesh::push`] has not taken yet.
+    pub fn has_open_parcels(&self) -> bool {
+        let mut peers = self.peers.iter().flatten();
+        !self.announcements.is_empty() || peers.any(|peer| !peer.messages.is_empty())
+    }
+
+    /// How many parcels from `shard` are on the lanes and have not been taken in.
+    #[inline]
+    pub fn arrived(&self, shard: ShardId) -> usize {
+        let peer = self.peers.get(shard.index()).and_then(Option::as_ref);
+        peer.map_or(0, |peer| {
+            peer.incoming.messages.slots() + peer.incoming.announcements.slots()
+        })
+    }
+
+    /// How many parcels for `shard` wait for room.
+    pub fn waiting_for(&self, shard: ShardId) -> usize {
+        let peer = self.peers.get(shard.index()).and_then(Option::as_ref);
+        peer.map_or(0, Peer::waiting)
+    }
+
+    /// Returns the buffer of an unpacked parcel to the shard that it came from.
+    pub fn recycle(&mut self, from: ShardId, parcel: Parcel) {
+        let buffer = parcel.into_buffer();
+        // A buffer that has grown far beyond the usual size is not kept.
+        if buffer.capacity() <= PARCEL_BYTES * 2
+            && let Some(Some(peer)) = self.peers.get_mut(from.index())
+        {
+            _ = peer.incoming.emptied.push(buffer);
+        }
+    }
+
+    /// The open parcel for another shard.
+    #[inline]
+    fn open(&mut self, shard: ShardId) -> &mut Parcel {
+        let peer = self.peers.get_mut(shard.index()).and_then(Option::as_mut);
+        let peer = peer.expect("interest names other shards only");
+        if peer.messages.has_no_buffer()
+            && let Ok(buffer) = peer.outgoing.emptied.pop()
+        {
+            peer.messages = Parcel::reusing(buffer);
+        }
+        &mut peer.messages
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,240 @@
+//! A parcel: the items that one shard has for another in one push, packed into one buffer.
+//! *Hot path.*
+//!
+//! | item | meaning for the receiving shard | if it were lost |
+//! |---|---|---|
+//! | `Wants` | how many subscriptions the sender has for a pattern and group | see below |
+//! | `Messages` | a run of messages for its subscriptions | see below |
+//! | `Pause` | one of its publishers fills an outbox here | the publisher is not slowed |
+//! | `Resume` | that outbox has drained | a pause ends by itself |
+//! | `Responder` | who publishes the response that comes next | a measurement lacks a name |
+//! | `Traced` | a message with a trace | see below |
+//! | `Report` | what became of a traced message | see below |
+//! | `Move` | later messages for this connection are for its new shard | see below |
+//! | `Shown` | a message that shows another subject | see below |
+//!
+//! A parcel can be lost only with its shard, and a dead shard ends the process.
+//!
+//! Invariants
+//! - Items come out in the order in which they were packed.
+//! - Only `packing` writes the buffer and only `unpacking` reads it. A buffer that does not parse
+//!   is a mistake of this module, and panics.
+
+mod head;
+mod packing;
+mod unpacking;
+
+use super::Sender;
+use crate::interest::{Layer, Scope};
+use bytes::Bytes;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId};
+use trunkline_configuration::base::limits;
+use trunkline_protocols::protocol::message::Run;
+
+pub use unpacking::{Items, Left};
+
+/// A run of items for one shard.
+#[derive(Debug, Default)]
+pub struct Parcel {
+    packed: Vec<u8>,
+    /// Tails of large messages, which are shared and not copied.
+    shared: Vec<Bytes>,
+    shared_bytes: usize,
+    sealed_at: Now,
+}
+
+/// One item of a parcel.
+#[derive(Debug)]
+pub enum Item<'a> {
+    Wants {
+        layer: Layer,
+        pattern: &'a [u8],
+        queue: &'a [u8],
+        weight: u32,
+    },
+    Messages(Carried<'a>),
+    /// Who publishes the next item, the response to a measured request. Or that the home of the
+    /// account does not respond to a request.
+    Responder {
+        account: AccountId,
+        subject: &'a [u8],
+        /// The responder as JSON, or the headers of "no responders".
+        info: &'a [u8],
+    },
+    Pause(ConnectionId, Pause),
+    Resume(ConnectionId),
+    Traced(Ticket, Carried<'a>),
+    Report(Report<'a>),
+    Move(Move),
+    /// A message, and the subject that subscribers see.
+    Shown(&'a [u8], Carried<'a>),
+}
+
+/// What the publisher's shard wants to know about a traced message. It travels with the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ticket {
+    /// The number of the trace on the publisher's shard.
+    pub number: u32,
+    /// This copy's share in the message. A trace is complete when all shares have been reported.
+    pub weight: u32,
+    /// Where the message was published.
+    pub account: AccountId,
+    /// The message is traced only, and not delivered.
+    pub only: bool,
+}
+
+/// What became of a traced message on another shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Report<'a> {
+    pub number: u32,
+    pub weight: u32,
+    /// Rendered, with commas between them.
+    pub steps: &'a [u8],
+    /// How many steps there are, and how many had no room.
+    pub told: u32,
+    pub omitted: u32,
+    /// Other servers that have got the message, and report on it.
+    pub hops: u32,
+}
+
+/// Messages on their way to another shard.
+#[derive(Debug)]
+pub struct Carried<'a> {
+    pub run: Run<'a>,
+    pub scope: Scope,
+    /// The tail as a shared buffer, if it is large. The run has one message then.
+    pub shared: Option<&'a Bytes>,
+    /// A pause must reach it.
+    pub publisher: Sender,
+    /// Whether plain subscriptions get them, beside the picked queue groups.
+    pub plain: bool,
+    /// Whether subscriptions of the publisher get them.
+    pub echo: bool,
+    /// How often they were handed on because the picked member had left.
+    pub hops: u8,
+    picks: &'a [u8],
+}
+
+/// A connection that moves from one shard to another, with its names on both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    pub from: ShardId,
+    pub old_id: ConnectionId,
+    pub to: ShardId,
+    pub new_id: ConnectionId,
+}
+
+/// Where a message goes and where it comes from.
+#[derive(Clone, Copy, Debug)]
+pub struct Routing {
+    pub scope: Scope,
+    pub publisher: Sender,
+    pub plain: bool,
+    pub echo: bool,
+    pub hops: u8,
+}
+
+/// How long a publisher waits if it is not resumed earlier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pause {
+    /// A consumer is slower than the publisher.
+    Short,
+    /// The shard of its consumers is behind with sending.
+    Long,
+}
+
+impl Pause {
+    pub fn duration(self) -> Duration {
+        match self {
+            Pause::Short => limits::PAUSE,
+            Pause::Long => limits::PAUSE_LONG,
+        }
+    }
+}
+
+// The first byte of each item.
+const WANTS: u8 = 1;
+const MESSAGES: u8 = 2;
+const PAUSE: u8 = 3;
+const RESUME: u8 = 4;
+const RESPONDER: u8 = 5;
+const TRACED: u8 = 6;
+const REPORT: u8 = 7;
+const MOVE: u8 = 8;
+const SHOWN: u8 = 9;
+const PAUSE_LONG: u8 = 10;
+
+impl Parcel {
+    /// An empty parcel with the buffer of an old one.
+    pub(super) fn reusing(mut packed: Vec<u8>) -> Parcel {
+        packed.clear();
+        Parcel {
+            packed,
+            shared: Vec::new(),
+            shared_bytes: 0,
+            sealed_at: Now::ZERO,
+        }
+    }
+
+    /// Stamps the parcel. Nothing is packed into it afterwards.
+    #[inline]
+    pub(super) fn seal(&mut self, now: Now) {
+        self.sealed_at = now;
+    }
+
+    /// The stamp: when the push of the parcel began.
+    #[inline]
+    pub fn sealed_at(&self) -> Now {
+        self.sealed_at
+    }
+
+    pub(super) fn into_buffer(self) -> Vec<u8> {
+        self.packed
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.packed.is_empty()
+    }
+
+    pub(super) fn has_no_buffer(&self) -> bool {
+        self.packed.capacity() == 0
+    }
+
+    /// Its bytes, with those of shared tails.
+    pub fn weight(&self) -> usize {
+        self.packed.len() + self.shared_bytes
+    }
+
+    /// Another parcel with the same announcements.
+    pub(super) fn copy(&self) -> Parcel {
+        assert!(self.shared.is_empty(), "announcements share nothing");
+        Parcel {
+            packed: self.packed.clone(),
+            shared: Vec::new(),
+            shared_bytes: 0,
+            sealed_at: self.sealed_at,
+        }
+    }
+}
+
+impl<'a> Carried<'a> {
+    /// All messages but the first `count`. There are more than `count`.
+    pub fn behind(self, count: usize) -> Carried<'a> {
+        let run = self.run.behind(count);
+        Carried { run, ..self }
+    }
+
+    /// The messages one by one.
+    pub fn singly(&self) -> impl Iterator<Item = Carried<'a>> {
+        self.run.singly().map(|run| Carried { run, ..*self })
+    }
+}
+
+fn narrow(len: usize) -> u32 {
+    u32::try_from(len).expect("subjects, tails and picks fit 4 GiB")
+}
+
+#[cfg(test)]
+mod tests;

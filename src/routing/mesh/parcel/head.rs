@@ -1,0 +1,137 @@
+//! The head of packed messages: what precedes their subject and their tails. *Hot path.*
+//!
+//! The head has a fixed size and is written in one piece. It is short, because many messages have a
+//! payload of a few bytes.
+
+use super::{MESSAGES, Routing, Sender, narrow};
+use crate::interest::{Audience, Scope};
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_protocols::protocol::message::Run;
+
+pub(super) struct MessageHead {
+    flags: u8,
+    pub(super) hops: u8,
+    pub(super) picks: u16,
+    pub(super) subject_len: u16,
+    /// The part of the control line behind the reply. It is apart from the reply, because both
+    /// together may be longer than a control line: a header that the server adds makes the lengths
+    /// longer.
+    pub(super) lengths_len: u16,
+    pub(super) reply_len: u16,
+    header_len: u32,
+    pub(super) tail_len: u32,
+    pub(super) count: u32,
+    account: AccountId,
+    pub(super) publisher: Sender,
+}
+
+pub(super) const PLAIN: u8 = 1;
+pub(super) const ECHO: u8 = 2;
+pub(super) const SHARED: u8 = 4;
+/// The bits from here on are those of the audience.
+const AUDIENCE_AT: u32 = 3;
+
+pub(super) const NO_HEADERS: u32 = u32::MAX;
+
+/// The longest run that is packed as one. A longer run is packed as several. The count shares 32
+/// bits with the account.
+pub(super) const COUNT_MAX: usize = (1 << COUNT_BITS) - 1;
+const COUNT_BITS: u32 = u32::BITS - AccountId::BITS;
+
+/// The most picks of one packed message. More picks go with copies of it.
+pub(super) const PICKS_MAX: usize = u16::MAX as usize;
+
+pub(super) const HEAD: usize = 32;
+pub(super) const PICKS_AT: usize = 4;
+
+impl MessageHead {
+    #[inline]
+    pub(super) fn new(run: &Run<'_>, is_shared: bool, routing: Routing) -> MessageHead {
+        let message = &run.first;
+        let Routing {
+            scope,
+            publisher,
+            plain,
+            echo,
+            hops,
+        } = routing;
+        let short = |len: u32| u16::try_from(len).expect("it fits a control line");
+        MessageHead {
+            flags: (u8::from(plain) * PLAIN)
+                | (u8::from(echo) * ECHO)
+                | (u8::from(is_shared) * SHARED)
+                | (scope.audience().bits() << AUDIENCE_AT),
+            hops,
+            picks: 0,
+            subject_len: short(narrow(message.subject.len())),
+            lengths_len: short(message.line_len - message.reply_len),
+            reply_len: short(message.reply_len),
+            header_len: message.header_len.unwrap_or(NO_HEADERS),
+            tail_len: narrow(message.tail.len()),
+            count: narrow(run.count),
+            account: scope.account(),
+            publisher,
+        }
+    }
+
+    #[inline]
+    pub(super) fn is(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    #[inline]
+    pub(super) fn scope(&self) -> Scope {
+        Scope::new(self.account, Audience::from_bits(self.flags >> AUDIENCE_AT))
+    }
+
+    #[inline]
+    pub(super) fn header_len(&self) -> Option<u32> {
+        Some(self.header_len).filter(|len| *len != NO_HEADERS)
+    }
+
+    #[inline]
+    pub(super) fn pack(&self) -> [u8; HEAD] {
+        let mut packed = [0; HEAD];
+        packed[0] = MESSAGES;
+        packed[1] = self.flags;
+        packed[2] = self.hops;
+        packed[3] = self.publisher.shard.0;
+        packed[PICKS_AT..6].copy_from_slice(&self.picks.to_le_bytes());
+        packed[6..8].copy_from_slice(&self.subject_len.to_le_bytes());
+        packed[8..10].copy_from_slice(&self.lengths_len.to_le_bytes());
+        packed[10..12].copy_from_slice(&self.reply_len.to_le_bytes());
+        packed[12..16].copy_from_slice(&self.header_len.to_le_bytes());
+        packed[16..20].copy_from_slice(&self.tail_len.to_le_bytes());
+        packed[20..24].copy_from_slice(&self.publisher.connection.slot.0.to_le_bytes());
+        packed[24..28].copy_from_slice(&self.publisher.connection.reuse.to_le_bytes());
+        let count_and_account = self.count | (self.account.0 << COUNT_BITS);
+        packed[28..32].copy_from_slice(&count_and_account.to_le_bytes());
+        packed
+    }
+
+    /// Reads a head whose first byte, the kind of the item, has been taken off.
+    #[inline]
+    pub(super) fn unpack(packed: &[u8; HEAD - 1]) -> MessageHead {
+        let two = |at: usize| u16::from_le_bytes([packed[at - 1], packed[at]]);
+        let four = |at: usize| u32::from(two(at)) | (u32::from(two(at + 2)) << 16);
+        MessageHead {
+            flags: packed[0],
+            hops: packed[1],
+            picks: two(PICKS_AT),
+            subject_len: two(6),
+            lengths_len: two(8),
+            reply_len: two(10),
+            header_len: four(12),
+            tail_len: four(16),
+            count: four(28) & ((1 << COUNT_BITS) - 1),
+            account: AccountId(four(28) >> COUNT_BITS),
+            publisher: Sender::new(
+                ShardId(packed[2]),
+                ConnectionId {
+                    slot: Slot(four(20)),
+                    reuse: four(24),
+                },
+            ),
+        }
+    }
+}

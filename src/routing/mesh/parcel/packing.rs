@@ -1,0 +1,195 @@
+//! Packing items into a parcel. *Hot path.*
+
+use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
+use super::{
+    MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing,
+    SHOWN, TRACED, Ticket, WANTS, narrow,
+};
+use crate::interest::{Layer, Wants};
+use bytes::Bytes;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_protocols::protocol::message::Run;
+
+impl Parcel {
+    /// Packs an announcement, and returns its place in the buffer.
+    pub fn put_wants(&mut self, wants: &Wants<'_>) -> usize {
+        let place = self.packed.len();
+        self.packed.push(WANTS);
+        self.put_number(wants.layer.number());
+        self.put_number(wants.weight);
+        self.put_bytes(wants.pattern);
+        self.put_bytes(wants.queue);
+        place
+    }
+
+    /// Changes the weight of the announcement at `place`.
+    pub(in crate::mesh) fn replace_weight(&mut self, place: usize, weight: u32) {
+        let at = place + size_of::<u8>() + size_of::<u32>();
+        self.packed[at..][..size_of::<u32>()].copy_from_slice(&weight.to_le_bytes());
+    }
+
+    /// Packs messages. `picks` names the queue groups for which the other shard chooses a member.
+    #[inline]
+    pub fn put_messages<'p>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        mut picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        if run.count > COUNT_MAX {
+            return self.put_long_run(run, routing, &picks.collect::<Vec<_>>());
+        }
+        let head_at = self.packed.len();
+        let message = &run.first;
+        let tails_len = message.tail.len() * run.count;
+        self.packed
+            .reserve(HEAD + message.subject.len() + if shared.is_some() { 0 } else { tails_len });
+        let head = MessageHead::new(run, shared.is_some(), routing);
+        self.packed.extend_from_slice(&head.pack());
+        self.packed.extend_from_slice(message.subject);
+        match shared {
+            Some(tail) => {
+                assert!(
+                    run.count == 1,
+                    "messages that share their tail come one by one"
+                );
+                self.shared_bytes += tail.len();
+                self.shared.push(tail.clone());
+            }
+            None if run.count == 1 => self.packed.extend_from_slice(message.tail),
+            None => run
+                .tails()
+                .for_each(|tail| self.packed.extend_from_slice(tail)),
+        }
+        let mut count = 0u16;
+        for name in picks.by_ref().take(PICKS_MAX) {
+            count += 1;
+            self.put_bytes(name);
+        }
+        if count > 0 {
+            self.packed[head_at + PICKS_AT..][..2].copy_from_slice(&count.to_le_bytes());
+            if usize::from(count) == PICKS_MAX {
+                self.put_more_picks(run, shared, routing, &mut picks);
+            }
+        }
+    }
+
+    /// Packs another copy of the message for the picks that the first head cannot count.
+    #[cold]
+    #[inline(never)]
+    fn put_more_picks<'p>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: &mut dyn Iterator<Item = &'p [u8]>,
+    ) {
+        let mut picks = picks.peekable();
+        if picks.peek().is_some() {
+            let routing = Routing {
+                plain: false,
+                ..routing
+            };
+            let picks: &mut dyn Iterator<Item = &'p [u8]> = &mut picks;
+            self.put_messages(run, shared, routing, picks);
+        }
+    }
+
+    /// Packs a run in several parts. It has no shared tail: such messages come one by one.
+    #[cold]
+    #[inline(never)]
+    fn put_long_run(&mut self, run: &Run<'_>, routing: Routing, picks: &[&[u8]]) {
+        for part in run.parts(COUNT_MAX) {
+            self.put_messages(&part, None, routing, picks.iter().copied());
+        }
+    }
+
+    pub fn put_responder(&mut self, account: AccountId, subject: &[u8], info: &[u8]) {
+        self.packed.push(RESPONDER);
+        self.put_number(Layer::own(account).number());
+        self.put_bytes(subject);
+        self.put_bytes(info);
+    }
+
+    pub fn put_pause(&mut self, publisher: ConnectionId, pause: Pause) {
+        self.packed.push(match pause {
+            Pause::Short => PAUSE,
+            Pause::Long => PAUSE_LONG,
+        });
+        self.put_connection(publisher);
+    }
+
+    pub fn put_resume(&mut self, publisher: ConnectionId) {
+        self.packed.push(RESUME);
+        self.put_connection(publisher);
+    }
+
+    /// Packs a message with a trace.
+    pub fn put_traced<'p>(
+        &mut self,
+        ticket: Ticket,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        self.packed.push(TRACED);
+        self.put_number(ticket.number);
+        self.put_number(ticket.weight);
+        self.put_number(ticket.account.0);
+        self.packed.push(u8::from(ticket.only));
+        // A copy for further picks has no ticket. If the message is only traced, there must be no
+        // copy, because it would be delivered.
+        let picks_max = if ticket.only { PICKS_MAX } else { usize::MAX };
+        self.put_messages(run, shared, routing, picks.take(picks_max));
+    }
+
+    /// Packs a message that shows the subject `shown`.
+    pub fn put_shown<'p>(
+        &mut self,
+        shown: &[u8],
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        routing: Routing,
+        picks: impl Iterator<Item = &'p [u8]>,
+    ) {
+        self.packed.push(SHOWN);
+        self.put_bytes(shown);
+        // A copy for further picks would show the other subject.
+        self.put_messages(run, shared, routing, picks.take(PICKS_MAX));
+    }
+
+    pub fn put_report(&mut self, report: Report<'_>) {
+        self.packed.push(REPORT);
+        self.put_number(report.number);
+        self.put_number(report.weight);
+        self.put_bytes(report.steps);
+        self.put_number(report.told);
+        self.put_number(report.omitted);
+        self.put_number(report.hops);
+    }
+
+    pub fn put_move(&mut self, moved: Move) {
+        self.packed
+            .extend_from_slice(&[MOVE, moved.from.0, moved.to.0]);
+        self.put_connection(moved.old_id);
+        self.put_connection(moved.new_id);
+    }
+
+    #[inline]
+    fn put_number(&mut self, number: u32) {
+        self.packed.extend_from_slice(&number.to_le_bytes());
+    }
+
+    #[inline]
+    fn put_bytes(&mut self, bytes: &[u8]) {
+        self.put_number(narrow(bytes.len()));
+        self.packed.extend_from_slice(bytes);
+    }
+
+    fn put_connection(&mut self, connection: ConnectionId) {
+        self.put_number(connection.slot.0);
+        self.put_number(connection.reuse);
+    }
+}

@@ -1,0 +1,250 @@
+//! Unpacking the items of a parcel. *Hot path.*
+
+use super::head::{ECHO, MessageHead, PLAIN, SHARED};
+use super::{
+    Carried, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER,
+    RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
+};
+use crate::interest::{Layer, Scope};
+use bytes::Bytes;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_protocols::protocol::message::{Message, Run};
+
+/// The items of a parcel, in order.
+#[derive(Clone, Debug)]
+pub struct Items<'a> {
+    left: &'a [u8],
+    shared: std::slice::Iter<'a, Bytes>,
+}
+
+/// How much of a parcel has not been taken in: packed bytes, and shared tails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Left {
+    packed: usize,
+    shared: usize,
+}
+
+impl Left {
+    pub fn is_nothing(self) -> bool {
+        self.packed == 0
+    }
+}
+
+impl Parcel {
+    /// The items, in order.
+    pub fn items(&self) -> Items<'_> {
+        Items {
+            left: &self.packed,
+            shared: self.shared.iter(),
+        }
+    }
+
+    /// The items that remained when [`Items::left`] was called.
+    pub fn items_left(&self, left: Left) -> Items<'_> {
+        Items {
+            left: &self.packed[self.packed.len() - left.packed..],
+            shared: self.shared[self.shared.len() - left.shared..].iter(),
+        }
+    }
+
+    /// The layer's number, the pattern and the queue group of the announcement at `place`.
+    pub(in crate::mesh) fn wants_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
+        let mut items = self.items();
+        items.left = &items.left[place..];
+        match items.next() {
+            Some(Item::Wants {
+                layer,
+                pattern,
+                queue,
+                ..
+            }) => (layer.number(), pattern, queue),
+            other => panic!("an announcement was packed there, not {other:?}"),
+        }
+    }
+}
+
+impl<'a> Carried<'a> {
+    /// The queue groups of which one member gets the messages.
+    pub fn picks(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let mut left = Items {
+            left: self.picks,
+            shared: [].iter(),
+        };
+        std::iter::from_fn(move || (!left.left.is_empty()).then(|| left.take_bytes()))
+    }
+}
+
+impl<'a> Iterator for Items<'a> {
+    type Item = Item<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Item<'a>> {
+        let (kind, left) = self.left.split_first()?;
+        self.left = left;
+        Some(match *kind {
+            MESSAGES => Item::Messages(self.take_messages()),
+            WANTS => {
+                let layer = Layer::from_number(self.take_number());
+                let weight = self.take_number();
+                Item::Wants {
+                    layer,
+                    pattern: self.take_bytes(),
+                    queue: self.take_bytes(),
+                    weight,
+                }
+            }
+            RESPONDER => Item::Responder {
+                account: Layer::from_number(self.take_number()).account(),
+                subject: self.take_bytes(),
+                info: self.take_bytes(),
+            },
+            PAUSE => Item::Pause(self.take_connection(), Pause::Short),
+            PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
+            RESUME => Item::Resume(self.take_connection()),
+            TRACED => {
+                let ticket = self.take_ticket();
+                let [_kind] = self.take_array();
+                Item::Traced(ticket, self.take_special_message())
+            }
+            SHOWN => {
+                let shown = self.take_bytes();
+                let [_kind] = self.take_array();
+                Item::Shown(shown, self.take_special_message())
+            }
+            REPORT => Item::Report(Report {
+                number: self.take_number(),
+                weight: self.take_number(),
+                steps: self.take_bytes(),
+                told: self.take_number(),
+                omitted: self.take_number(),
+                hops: self.take_number(),
+            }),
+            MOVE => {
+                let [from, to] = *self.take_array();
+                Item::Move(Move {
+                    from: ShardId(from),
+                    old_id: self.take_connection(),
+                    to: ShardId(to),
+                    new_id: self.take_connection(),
+                })
+            }
+            other => unreachable!("no item of kind {other} is ever packed"),
+        })
+    }
+}
+
+impl<'a> Items<'a> {
+    /// How much remains, for [`Parcel::items_left`].
+    pub fn left(&self) -> Left {
+        Left {
+            packed: self.left.len(),
+            shared: self.shared.len(),
+        }
+    }
+
+    /// The subjects of the next runs, up to the first item that is no run.
+    pub fn subjects(&self) -> impl Iterator<Item = (Scope, &'a [u8])> + use<'a> {
+        let mut items = self.clone();
+        std::iter::from_fn(move || match items.next()? {
+            Item::Messages(carried) => Some((carried.scope, carried.run.first.subject)),
+            Item::Wants { .. } | Item::Responder { .. } => None,
+            Item::Pause(..)
+            | Item::Resume(_)
+            | Item::Traced(..)
+            | Item::Report(_)
+            | Item::Move(_)
+            | Item::Shown(..) => None,
+        })
+    }
+
+    #[inline(never)]
+    fn take_special_message(&mut self) -> Carried<'a> {
+        self.take_messages()
+    }
+
+    /// Always inlined: to return so many fields through memory costs as much as to read them.
+    #[inline(always)]
+    fn take_messages(&mut self) -> Carried<'a> {
+        let head = MessageHead::unpack(self.take_array());
+        let subject = self.take_slice(usize::from(head.subject_len));
+        let shared = head.is(SHARED).then(|| {
+            self.shared
+                .next()
+                .expect("a shared tail goes with its message")
+        });
+        let (count, tail_len) = (head.count as usize, head.tail_len as usize);
+        let tails = match shared {
+            Some(tail) => tail,
+            None => self.take_slice(count * tail_len),
+        };
+        let first = Message {
+            subject,
+            tail: &tails[..tail_len],
+            line_len: u32::from(head.reply_len) + u32::from(head.lengths_len),
+            reply_len: u32::from(head.reply_len),
+            header_len: head.header_len(),
+        };
+        let picks = self.left;
+        for _ in 0..head.picks {
+            self.take_bytes();
+        }
+        let picks = &picks[..picks.len() - self.left.len()];
+        Carried {
+            run: Run::new(first, count, tails, tail_len),
+            scope: head.scope(),
+            shared,
+            publisher: head.publisher,
+            plain: head.is(PLAIN),
+            echo: head.is(ECHO),
+            hops: head.hops,
+            picks,
+        }
+    }
+
+    #[inline]
+    fn take_array<const N: usize>(&mut self) -> &'a [u8; N] {
+        let (array, left) = self
+            .left
+            .split_first_chunk()
+            .expect("an item is packed whole");
+        self.left = left;
+        array
+    }
+
+    #[inline]
+    fn take_number(&mut self) -> u32 {
+        u32::from_le_bytes(*self.take_array())
+    }
+
+    #[inline]
+    fn take_bytes(&mut self) -> &'a [u8] {
+        let length = self.take_number() as usize;
+        self.take_slice(length)
+    }
+
+    #[inline]
+    fn take_slice(&mut self, length: usize) -> &'a [u8] {
+        let (bytes, left) = self.left.split_at(length);
+        self.left = left;
+        bytes
+    }
+
+    fn take_ticket(&mut self) -> Ticket {
+        let (number, weight) = (self.take_number(), self.take_number());
+        let account = self.take_number();
+        let [only] = *self.take_array();
+        Ticket {
+            number,
+            weight,
+            account: AccountId(account),
+            only: only != 0,
+        }
+    }
+
+    fn take_connection(&mut self) -> ConnectionId {
+        ConnectionId {
+            slot: Slot(self.take_number()),
+            reuse: self.take_number(),
+        }
+    }
+}

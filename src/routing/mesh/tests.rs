@@ -1,0 +1,397 @@
+//! Lanes: what arrives, in which order, and what waits for what.
+
+use super::*;
+use crate::interest::{Layer, Scope};
+use proptest::prelude::*;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use trunkline_configuration::base::ids::Slot;
+use trunkline_protocols::protocol::message::Message;
+
+fn at(nanos: u64) -> Now {
+    Now::ZERO.after(Duration::from_nanos(nanos))
+}
+
+fn wants_of(pattern: &u8, weight: u32) -> Wants<'_> {
+    Wants {
+        layer: Layer::own(AccountId::GLOBAL),
+        pattern: std::slice::from_ref(pattern),
+        queue: b"q",
+        weight,
+    }
+}
+
+fn send(mesh: &mut Mesh, to: ShardId, text: &[u8]) {
+    let message = Message {
+        subject: b"s",
+        tail: text,
+        line_len: 0,
+        reply_len: 0,
+        header_len: None,
+    };
+    let connection = ConnectionId {
+        slot: Slot(0),
+        reuse: 0,
+    };
+    let routing = Routing {
+        scope: Scope::published(AccountId::GLOBAL),
+        publisher: Sender::new(ShardId(0), connection),
+        plain: true,
+        echo: true,
+        hops: 0,
+    };
+    mesh.send(to, &Run::of_one(message), None, routing, std::iter::empty());
+}
+
+/// Drains once, and returns the payloads of the messages.
+fn drain(mesh: &mut Mesh, now: u64) -> Vec<Vec<u8>> {
+    let mut texts = Vec::new();
+    mesh.begin_drain(|| at(now));
+    while let Some((from, parcel)) = mesh.next_arrival() {
+        for item in parcel.items() {
+            if let Item::Messages(carried) = item {
+                texts.push(carried.run.first.tail.to_vec());
+            }
+        }
+        mesh.recycle(from, parcel);
+    }
+    texts
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Announce(u8),
+    Send,
+    Push,
+    Drain,
+}
+
+fn operation() -> impl Strategy<Value = Operation> {
+    prop_oneof![
+        (0u8..3).prop_map(Operation::Announce),
+        Just(Operation::Send),
+        Just(Operation::Push),
+        Just(Operation::Drain),
+    ]
+}
+
+proptest! {
+    /// Compared with counters. Messages arrive once and in order, also if lanes are full. The
+    /// latest announcement for each pattern arrives, and no message overtakes an earlier
+    /// announcement.
+    #[test]
+    fn everything_arrives_once_and_in_order(
+        capacity in 1usize..4,
+        operations in prop::collection::vec(operation(), 0..200),
+    ) {
+        let mut ends = build(2, capacity);
+        let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
+        let (mut words, mut sent, mut received, mut now) = (0u32, 0u32, 0u32, 0u64);
+        let mut said: HashMap<u8, u32> = HashMap::new();
+        let mut heard: HashMap<u8, u32> = HashMap::new();
+        // For each message: the latest announcements when it was sent.
+        let mut before: Vec<HashMap<u8, u32>> = Vec::new();
+        let end = [Operation::Push, Operation::Drain].into_iter().cycle().take(400);
+        for operation in operations.into_iter().chain(end) {
+            now += 1;
+            match operation {
+                Operation::Announce(pattern) => {
+                    words += 1;
+                    said.insert(pattern, words);
+                    left.announce(&wants_of(&pattern, words));
+                }
+                Operation::Send => {
+                    before.push(said.clone());
+                    send(&mut left, right.shard(), &sent.to_le_bytes());
+                    sent += 1;
+                }
+                Operation::Push => {
+                    let woken = left.push(|| at(now));
+                    prop_assert!(woken.is_empty() || right.has_arrivals());
+                }
+                Operation::Drain => {
+                    right.begin_drain(|| at(now));
+                    while let Some((from, parcel)) = right.next_arrival() {
+                        for item in parcel.items() {
+                            match item {
+                                Item::Wants { pattern, weight, .. } => {
+                                    let earlier = heard.insert(pattern[0], weight);
+                                    prop_assert!(earlier < Some(weight));
+                                }
+                                Item::Messages(carried) => {
+                                    prop_assert_eq!(carried.run.first.tail, received.to_le_bytes());
+                                    let known = &before[received as usize];
+                                    let is_heard = |(pattern, word): (&u8, &u32)| heard.get(pattern) >= Some(word);
+                                    prop_assert!(known.iter().all(is_heard), "a message overtook an announcement");
+                                    received += 1;
+                                }
+                                other => panic!("never sent: {other:?}"),
+                            }
+                        }
+                        right.recycle(from, parcel);
+                    }
+                }
+            }
+        }
+        prop_assert_eq!((said, sent), (heard, received));
+        prop_assert!(!left.is_congested() && !left.has_open_parcels());
+    }
+}
+
+#[test]
+fn a_push_has_only_the_latest_announcement_for_a_pattern() {
+    let mut ends = build(2, 1);
+    let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
+    let mut told = |left: &mut Mesh, now: u64| {
+        left.push(|| at(now));
+        right.begin_drain(|| at(now + 1));
+        let mut told = Vec::new();
+        while let Some((_, parcel)) = right.next_arrival() {
+            told.extend(parcel.items().map(|item| match item {
+                Item::Wants {
+                    pattern, weight, ..
+                } => (pattern[0], weight),
+                other => panic!("never sent: {other:?}"),
+            }));
+        }
+        told
+    };
+    for round in 0..1_000 {
+        left.announce(&wants_of(&b'a', round % 2));
+        left.announce(&wants_of(&b'b', round));
+    }
+    assert_eq!(told(&mut left, 1), [(b'a', 1), (b'b', 999)]);
+    // Also while the lane is full, there is one announcement per pattern.
+    left.announce(&wants_of(&b'a', 1));
+    left.push(|| at(3));
+    for round in 0..1_000 {
+        left.announce(&wants_of(&b'b', round));
+        left.push(|| at(4));
+        assert_eq!(left.waiting(), 1);
+        assert!(left.announcements.weight() < 100);
+    }
+    assert_eq!(told(&mut left, 5), [(b'a', 1)]);
+    assert_eq!(told(&mut left, 7), [(b'b', 0)]);
+    assert_eq!(told(&mut left, 9), [(b'b', 999)]);
+}
+
+#[test]
+fn no_message_leaves_for_any_shard_while_an_announcement_waits() {
+    let mut ends = build(3, 1);
+    let [left, middle, right] = &mut ends[..] else {
+        panic!("three")
+    };
+    left.announce(&wants_of(&b'a', 1));
+    left.push(|| at(1));
+    drain(middle, 2);
+    left.announce(&wants_of(&b'a', 2));
+    send(left, middle.shard(), b"must not overtake");
+    assert_eq!(
+        left.push(|| at(3)).iter().collect::<Vec<_>>(),
+        [middle.shard()],
+        "the lane of announcements to the right is full"
+    );
+    assert!(left.announcements_wait() && left.is_congested());
+    assert!(drain(middle, 4).is_empty());
+    left.push(|| at(5));
+    assert!(drain(middle, 6).is_empty());
+    drain(right, 7);
+    left.push(|| at(8));
+    assert!(!left.announcements_wait());
+    assert_eq!(drain(middle, 9), [b"must not overtake"]);
+}
+
+#[test]
+fn announcements_overtake_messages_that_wait() {
+    let mut ends = build(2, 1);
+    let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
+    for now in 1..4 {
+        send(&mut left, right.shard(), b"x");
+        left.push(|| at(now));
+    }
+    left.announce(&wants_of(&b'a', 1));
+    left.push(|| at(4));
+    assert!(left.is_congested() && !left.announcements_wait());
+    right.begin_drain(|| at(5));
+    let (_, first) = right.next_arrival().expect("there are two");
+    assert!(matches!(first.items().next(), Some(Item::Wants { .. })));
+}
+
+#[test]
+fn parcels_of_several_shards_are_taken_in_the_order_of_their_pushes() {
+    let mut ends = build(4, 8);
+    let (last, senders) = ends.split_last_mut().expect("four");
+    let order = [2usize, 0, 1, 0, 0, 2, 1, 2];
+    for (sender, now) in order.into_iter().zip(1u64..) {
+        send(&mut senders[sender], last.shard(), &now.to_le_bytes());
+        senders[sender].push(|| at(now));
+    }
+    // Parcels that are stamped when the drain begins, or later, wait for the next drain.
+    let expected = |range: std::ops::Range<u64>| range.map(|now| now.to_le_bytes().to_vec());
+    assert_eq!(drain(last, 6), expected(1..6).collect::<Vec<_>>());
+    assert!(last.has_arrivals() && !last.is_held());
+    assert_eq!(drain(last, 100), expected(6..9).collect::<Vec<_>>());
+    assert!(!last.has_arrivals());
+}
+
+#[test]
+fn a_parcel_that_waits_for_room_holds_back_its_effects() {
+    let mut ends = build(3, 1);
+    let [left, middle, right] = &mut ends[..] else {
+        panic!("three")
+    };
+    send(left, right.shard(), b"fills the lane");
+    left.push(|| at(1));
+    send(left, right.shard(), b"cause");
+    left.push(|| at(2));
+    assert_eq!(left.waiting_for(right.shard()), 1);
+    // The publisher of the cause has its PONG now, and a client of another shard acts on that.
+    send(middle, right.shard(), b"effect");
+    middle.push(|| at(3));
+    assert_eq!(drain(right, 4), [b"fills the lane"]);
+    assert!(right.is_held() && !right.has_arrivals());
+    // A client of the receiving shard may act on it too. Its bytes wait while the drain is held.
+    assert!(drain(right, 5).is_empty() && right.is_held());
+    assert_eq!(
+        left.push(|| at(6)).iter().collect::<Vec<_>>(),
+        [right.shard()],
+        "it is woken"
+    );
+    assert!(right.has_arrivals());
+    assert_eq!(drain(right, 7), [&b"cause"[..], b"effect"]);
+    assert!(!right.is_held() && !right.has_arrivals());
+}
+
+#[test]
+fn each_of_several_waiting_parcels_holds_back_its_effects() {
+    let mut ends = build(3, 1);
+    let [left, middle, right] = &mut ends[..] else {
+        panic!("three")
+    };
+    let said: [&[u8]; 3] = [b"first", b"second", b"cause"];
+    for (text, now) in said.into_iter().zip(1..) {
+        send(left, right.shard(), text);
+        left.push(|| at(now));
+    }
+    send(middle, right.shard(), b"effect");
+    middle.push(|| at(4));
+    assert_eq!(drain(right, 5), [b"first"]);
+    left.push(|| at(6));
+    assert_eq!(drain(right, 7), [b"second"], "there is room for one only");
+    assert!(right.is_held());
+    left.push(|| at(8));
+    assert_eq!(drain(right, 9), [&b"cause"[..], b"effect"]);
+}
+
+#[test]
+fn a_lane_that_stays_full_does_not_hold_a_drain_for_ever() {
+    let mut ends = build(2, 1);
+    let [left, right] = &mut ends[..] else {
+        panic!("two")
+    };
+    for (text, now) in [(b"first", 1), (b"owed.", 2)] {
+        send(left, right.shard(), text);
+        left.push(|| at(now));
+    }
+    assert_eq!(drain(right, 3), [b"first"]);
+    assert!(right.is_held());
+    // The sender pays its debt, and has a new one before the reader looks again.
+    send(left, right.shard(), b"later");
+    left.push(|| at(4));
+    assert_eq!(left.waiting_for(right.shard()), 1);
+    assert_eq!(drain(right, 5), [b"owed."]);
+    assert!(
+        !right.is_held(),
+        "bytes from before the first drain may go in"
+    );
+}
+
+#[test]
+fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
+    let mut ends = build(3, 4);
+    let [left, middle, right] = &mut ends[..] else {
+        panic!("three")
+    };
+    send(left, middle.shard(), b"request");
+    send(left, right.shard(), b"request");
+    // The thread loses its core between two lanes.
+    left.owe_messages(at(1));
+    let push = |mesh: &mut Mesh, to: &Mesh| {
+        let peer = mesh.peers[to.shard().index()].as_mut();
+        assert!(peer.expect("another shard").push_messages(at(1)));
+    };
+    push(left, middle);
+    assert_eq!(drain(middle, 2), [b"request"]);
+    send(middle, right.shard(), b"reply");
+    middle.push(|| at(3));
+    assert!(drain(right, 4).is_empty() && right.is_held());
+    assert!(!right.has_arrivals(), "it may sleep until it is woken");
+    push(left, right);
+    assert!(right.has_arrivals());
+    assert_eq!(drain(right, 5), [&b"request"[..], b"reply"]);
+}
+
+/// Two threads push as fast as they can while a third one drains. No message is lost, and what the
+/// second thread sends because of the first one comes later.
+#[test]
+fn drains_and_pushes_may_interleave_anywhere() {
+    const ROUNDS: u64 = 20_000;
+    let mut ends = build(3, 2);
+    let [cause, effect, reader] = &mut ends[..] else {
+        panic!("three")
+    };
+    let (ticks, told) = (AtomicU64::new(1), AtomicU64::new(0));
+    let now = || at(ticks.fetch_add(1, Ordering::SeqCst));
+    let to = reader.shard();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for round in 1..=ROUNDS {
+                send(cause, to, &round.to_le_bytes());
+                cause.push(now);
+                // The other thread learns of it whether or not there was room.
+                told.store(round, Ordering::SeqCst);
+                while cause.is_congested() {
+                    cause.push(now);
+                }
+            }
+        });
+        scope.spawn(|| {
+            let mut last = 0;
+            while last < ROUNDS {
+                let round = told.load(Ordering::SeqCst);
+                if round > last {
+                    send(effect, to, &round.to_le_bytes());
+                    last = round;
+                }
+                effect.push(now);
+                std::thread::yield_now();
+            }
+            while effect.is_congested() {
+                effect.push(now);
+            }
+        });
+        let (mut causes, mut effects) = (0, 0);
+        while effects < ROUNDS {
+            reader.begin_drain(now);
+            while let Some((from, parcel)) = reader.next_arrival() {
+                for item in parcel.items() {
+                    let Item::Messages(carried) = item else {
+                        panic!("never sent: {item:?}")
+                    };
+                    let tail = carried.run.first.tail.try_into().expect("eight bytes");
+                    let round = u64::from_le_bytes(tail);
+                    if from == ShardId(0) {
+                        assert_eq!(round, causes + 1, "a cause is missing");
+                        causes = round;
+                    } else {
+                        assert!(round > effects && round <= causes, "an effect came first");
+                        effects = round;
+                    }
+                }
+                reader.recycle(from, parcel);
+            }
+            std::thread::yield_now();
+        }
+    });
+}

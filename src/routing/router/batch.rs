@@ -1,0 +1,191 @@
+//! The bytes of one send: copied bytes, with shared tails between them. *Hot path.*
+
+use bytes::Bytes;
+use trunkline_configuration::base::limits::{BATCH_BYTES, BATCH_SPLICES};
+
+/// One send. The runtime owns it until the kernel has taken the last byte.
+#[derive(Debug, Default)]
+pub struct Batch {
+    copied: Vec<u8>,
+    splices: Vec<Splice>,
+    spliced_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Splice {
+    /// The number of bytes of `copied` that come before it.
+    at: usize,
+    tail: Bytes,
+    /// It is in a receive buffer.
+    is_borrowed: bool,
+}
+
+impl Batch {
+    /// Gives a buffer to a new batch.
+    pub(super) fn begin_with(&mut self, buffer: Vec<u8>) {
+        debug_assert!(self.is_empty() && buffer.is_empty());
+        self.copied = buffer;
+    }
+
+    pub(super) fn into_buffer(mut self) -> Vec<u8> {
+        self.copied.clear();
+        self.copied
+    }
+
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.copied.len() + self.spliced_bytes
+    }
+
+    /// The bytes that were not copied into it.
+    #[inline]
+    pub fn spliced_bytes(&self) -> usize {
+        self.spliced_bytes
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    #[inline]
+    pub(super) fn is_full(&self) -> bool {
+        self.len() >= BATCH_BYTES || self.splices.len() >= BATCH_SPLICES
+    }
+
+    /// How many pieces of `bytes` each fit until the batch is full. It is not full yet.
+    pub(super) fn room_for(&self, bytes: usize) -> usize {
+        (BATCH_BYTES - self.len()).div_ceil(bytes)
+    }
+
+    pub(super) fn has_no_buffer(&self) -> bool {
+        self.copied.capacity() == 0
+    }
+
+    /// The buffer for copied bytes.
+    #[inline]
+    pub(super) fn copied(&mut self) -> &mut Vec<u8> {
+        &mut self.copied
+    }
+
+    /// Makes room for `bytes` more copied bytes. Buffers have few sizes, so that the next batches
+    /// can use freed ones, and memory does not fragment.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        let len = self.copied.len();
+        if self.copied.capacity() - len < bytes {
+            let capacity = (len + bytes).next_power_of_two();
+            self.copied.reserve_exact(capacity - len);
+        }
+    }
+
+    pub(super) fn splice(&mut self, tail: Bytes) {
+        self.insert(tail, false);
+    }
+
+    /// Appends a tail that is in a receive buffer. [`Batch::keep`] must follow if the batch is not
+    /// sent in this turn.
+    pub(super) fn borrow(&mut self, tail: Bytes) {
+        self.insert(tail, true);
+    }
+
+    fn insert(&mut self, tail: Bytes, is_borrowed: bool) {
+        self.spliced_bytes += tail.len();
+        self.splices.push(Splice {
+            at: self.copied.len(),
+            tail,
+            is_borrowed,
+        });
+    }
+
+    /// Copies tails that are in receive buffers, so that these are free again.
+    pub fn keep(&mut self) {
+        for splice in &mut self.splices {
+            if std::mem::take(&mut splice.is_borrowed) {
+                splice.tail = Bytes::copy_from_slice(&splice.tail);
+            }
+        }
+    }
+
+    /// Frees shared tails and receive buffers. Only the length of the batch is needed any more.
+    pub fn forget_tails(&mut self) {
+        self.splices.clear();
+    }
+
+    /// The bytes in order, without the first `skip`. No slice is empty.
+    pub fn slices(&self, skip: usize) -> impl Iterator<Item = &[u8]> {
+        let starts = std::iter::once(0).chain(self.splices.iter().map(|splice| splice.at));
+        let ends = self
+            .splices
+            .iter()
+            .map(|splice| splice.at)
+            .chain([self.copied.len()]);
+        let copied = starts
+            .zip(ends)
+            .map(|(start, end)| &self.copied[start..end]);
+        let tails = self
+            .splices
+            .iter()
+            .map(|splice| &*splice.tail)
+            .chain([&b""[..]]);
+        let mut skip = skip;
+        copied
+            .zip(tails)
+            .flat_map(|(copied, tail)| [copied, tail])
+            .filter_map(move |slice| {
+                let left = slice.get(skip..);
+                skip = skip.saturating_sub(slice.len());
+                left.filter(|left| !left.is_empty())
+            })
+    }
+
+    /// A copy of the bytes, in batches of [`BATCH_BYTES`].
+    pub(super) fn pieces(&self) -> Vec<Batch> {
+        let mut pieces = Vec::new();
+        let mut piece = Batch::default();
+        for mut slice in self.slices(0) {
+            while !slice.is_empty() {
+                if piece.is_full() {
+                    pieces.push(std::mem::take(&mut piece));
+                }
+                let (first, rest) = slice.split_at(slice.len().min(piece.room_for(1)));
+                piece.copied.extend_from_slice(first);
+                slice = rest;
+            }
+        }
+        pieces.push(piece);
+        pieces
+    }
+
+    /// The whole batch as one slice, if it has no shared tail.
+    pub fn as_one_slice(&self) -> Option<&[u8]> {
+        self.splices.is_empty().then_some(self.copied.as_slice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// Compared with one flat buffer, from every offset.
+        #[test]
+        fn slices_are_the_bytes_in_order(parts in prop::collection::vec((any::<bool>(), "[a-z]{0,9}"), 0..12)) {
+            let mut batch = Batch::default();
+            let mut flat = Vec::new();
+            for (share, part) in parts {
+                flat.extend_from_slice(part.as_bytes());
+                if share {
+                    batch.splice(Bytes::from(part.into_bytes()));
+                } else {
+                    batch.copied().extend_from_slice(part.as_bytes());
+                }
+            }
+            prop_assert_eq!(batch.len(), flat.len());
+            for skip in 0..=flat.len() {
+                let slices: Vec<&[u8]> = batch.slices(skip).collect();
+                prop_assert!(slices.iter().all(|slice| !slice.is_empty()));
+                prop_assert_eq!(slices.concat(), &flat[skip..]);
+            }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! What routing may cost until the budget is renewed. *Hot path.*
+//!
+//! The budget itself is in [`crate::interest`], which pays for look-ups.
+
+use super::Router;
+use super::delivering::{Copy, Delivering};
+use super::watch::Watch;
+use crate::interest::{Answer, Fanout, Recipients};
+use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_protocols::protocol::message::Run;
+
+impl Router {
+    pub fn grant(&mut self, budget: Budget) {
+        self.interest.budget = budget;
+    }
+
+    pub fn budget(&self) -> Budget {
+        self.interest.budget
+    }
+
+    #[inline]
+    pub fn charge(&mut self, steps: usize) {
+        self.interest.budget.charge(steps);
+    }
+
+    /// Whether no more work should begin.
+    #[inline]
+    pub fn is_spent(&self) -> bool {
+        self.interest.budget.is_spent()
+    }
+
+    /// Whether the rest of a run must wait, of which `done` messages have been published.
+    pub fn holds_back(&mut self, run: &Run<'_>, done: usize) -> bool {
+        let holds = done < run.count && self.is_spent();
+        if holds {
+            self.held_back = run.count - done;
+        }
+        holds
+    }
+
+    /// How many messages at the end of the last run have not been published. 0 unless the budget is
+    /// spent.
+    pub fn take_held_back(&mut self) -> usize {
+        std::mem::take(&mut self.held_back)
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers to all recipients, as far as the budget suffices. Returns how many messages had
+    /// one, and how many the budget sufficed for, which is at least one.
+    #[inline(never)]
+    pub(super) fn route(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        budget: &mut Budget,
+    ) -> (usize, usize) {
+        if let Recipients::Many(fanout) = answer.recipients()
+            && let Some(group) = fanout.only_group()
+        {
+            let each = fanout.price(copy.run.first.tail.len()) + self.price_of_refusals(fanout);
+            if copy.run.count == 1 {
+                budget.charge(each);
+                let reached = self.deliver_drawn(copy, fanout, group, group.weight);
+                return (usize::from(reached), 1);
+            }
+            let part = &paid_part(copy.run, each, budget);
+            let copy = Copy { run: part, ..*copy };
+            let reached = self.share_out(&copy, fanout, group, group.weight);
+            return (reached, part.count);
+        }
+        let deliver = Delivering::deliver_everywhere;
+        self.route_by(copy, answer, budget, Fanout::price, deliver)
+    }
+
+    /// What it may cost to find a member that takes a message. All may refuse it: they are the
+    /// publisher's own, or its subject is hidden from them.
+    #[inline]
+    pub(super) fn price_of_refusals(&self, fanout: &Fanout) -> usize {
+        let may_refuse = || self.no_echo.is_some() || self.subscribers.hides_some();
+        match fanout.unlisted > 0 && may_refuse() {
+            true => fanout.unlisted as usize * price::DELIVERY,
+            false => 0,
+        }
+    }
+
+    /// Like [`Delivering::route`], for the recipients of this shard.
+    #[inline]
+    pub(super) fn route_here(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        budget: &mut Budget,
+    ) -> (usize, usize) {
+        let deliver = Delivering::deliver_here;
+        self.route_by(copy, answer, budget, Fanout::price_here, deliver)
+    }
+
+    #[inline(always)]
+    pub(super) fn route_by(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        budget: &mut Budget,
+        price_of_many: impl Fn(&Fanout, usize) -> usize,
+        deliver: impl Fn(&mut Self, &Copy<'_>, &Answer) -> bool,
+    ) -> (usize, usize) {
+        let run = copy.run;
+        let tail_len = run.first.tail.len();
+        if run.count == 1 {
+            if let Recipients::Many(fanout) = answer.recipients() {
+                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
+            }
+            return (usize::from(deliver(self, copy, answer)), 1);
+        }
+        let each = match answer.recipients() {
+            Recipients::Many(fanout) => {
+                price_of_many(fanout, tail_len) + self.price_of_refusals(fanout)
+            }
+            Recipients::One { .. } => answer.price_of_one(),
+            Recipients::None | Recipients::Shards(_) => 0,
+        };
+        let count = budget.affords(run.count, each);
+        if self.takes_whole(&run.beginning(count), answer) {
+            let part = &paid_part(run, each, budget);
+            let reached = deliver(self, &Copy { run: part, ..*copy }, answer);
+            return (usize::from(reached) * count, count);
+        }
+        let (mut reached, mut done) = (0, 0);
+        for one in run.singly() {
+            if let Recipients::Many(fanout) = answer.recipients() {
+                budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
+            }
+            let copy = Copy { run: &one, ..*copy };
+            reached += usize::from(deliver(self, &copy, answer));
+            done += 1;
+            budget.charge(price::OPERATION);
+            if budget.is_spent() {
+                break;
+            }
+        }
+        (reached, done)
+    }
+}
+
+/// The beginning of a run that the budget suffices for, at `each` steps a message. Pays for it.
+#[inline]
+pub(super) fn paid_part<'r>(run: &Run<'r>, each: usize, budget: &mut Budget) -> Run<'r> {
+    let count = budget.affords(run.count, each);
+    budget.charge(each * count);
+    if count == run.count {
+        return *run;
+    }
+    budget.exhaust();
+    run.beginning(count)
+}

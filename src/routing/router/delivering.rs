@@ -1,0 +1,551 @@
+//! The way of messages to their recipients. *Hot path.*
+//!
+//! [`Delivering::deliver_here`] has an arm for each kind of recipient that a shard serves itself.
+//! With an arm there, a new kind gets the messages of this shard's publishers and those from other
+//! shards.
+//!
+//! Invariant: a delivery is counted once, whether it is observed or not.
+
+use super::observed::Observed;
+use super::outbox::{Delivered, Passage};
+use super::sharing::Shares;
+use super::watch::{Miss, Watch};
+use super::{Counters, Links, Outboxes};
+use crate::interest::{
+    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
+};
+use crate::mesh::{Mesh, Routing};
+use bytes::Bytes;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
+use trunkline_configuration::base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
+use trunkline_configuration::base::rng::Rng;
+use trunkline_protocols::protocol::dialect::{Dialect, client};
+use trunkline_protocols::protocol::message::Run;
+
+/// Messages with what recipients, and other shards, must know of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Copy<'a> {
+    pub run: &'a Run<'a>,
+    /// The tail as a shared buffer, if it is in one. The run has one message then.
+    pub shared: Option<&'a Bytes>,
+    pub routing: Routing,
+}
+
+impl Copy<'_> {
+    /// Whether the messages have come from another server, and no link is among their recipients.
+    #[inline]
+    pub(super) fn is_routed(&self) -> bool {
+        self.routing.scope.audience() == Audience::ROUTED
+    }
+}
+
+/// The parts of a router that deliveries need, beside the answer.
+pub(super) struct Delivering<'a, W> {
+    pub(super) outboxes: &'a mut Outboxes,
+    pub(super) mesh: &'a mut Mesh,
+    pub(super) links: &'a mut Links,
+    pub(super) counters: &'a mut Counters,
+    pub(super) spent: &'a mut Vec<SubscriptionId>,
+    pub(super) observed: Option<&'a mut Observed>,
+    pub(super) rng: &'a mut Rng,
+    pub(super) scratch: &'a mut Scratch,
+    pub(super) tallies: &'a mut Tallies,
+    pub(super) subscribers: &'a Subscribers,
+    /// The connection that must not get its own messages.
+    pub(super) no_echo: Option<Slot>,
+    pub(super) watch: &'a mut W,
+}
+
+/// Makes a [`Delivering`] of a router. It is no function, because an answer borrows the router's
+/// interest meanwhile.
+macro_rules! delivering {
+    ($router:ident, $tallies:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
+        $crate::router::delivering::Delivering {
+            no_echo: $no_echo,
+            outboxes: &mut $router.outboxes,
+            mesh: &mut $router.mesh,
+            links: &mut $router.links,
+            counters: &mut $router.counters,
+            spent: &mut $router.spent,
+            observed: $router.observed.as_mut(),
+            rng: &mut $router.rng,
+            scratch: &mut $router.scratch,
+            tallies: $tallies,
+            subscribers: $subscribers,
+            watch: $watch,
+        }
+    };
+}
+pub(super) use delivering;
+
+/// Lists that are filled anew for each message. They are kept because they have memory.
+#[derive(Debug, Default)]
+pub(super) struct Scratch {
+    /// The shards that were picked for queue groups, which are named by their index.
+    picks: Vec<(ShardId, usize)>,
+    /// The same for the links of this shard.
+    pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The queue groups in which no member has taken a message of another server.
+    pub(super) unserved: Vec<usize>,
+    /// The beginning of a line for a link.
+    pub(super) link_head: Vec<u8>,
+    /// A head that the answer does not hold.
+    head: Vec<u8>,
+    /// A head with another subject than that of the answer.
+    shown_head: Vec<u8>,
+    pub(super) shares: Shares,
+    /// A run as several recipients get it.
+    text: Vec<u8>,
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers to all recipients, here and on other shards. Returns whether there was one.
+    pub(super) fn deliver_everywhere(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
+        self.deliver_with_groups(copy, answer, |fanout| 0..fanout.groups.len())
+    }
+
+    /// The same, but of the queue groups only those whose places `groups` gives.
+    #[inline(always)]
+    pub(super) fn deliver_with_groups<G: Iterator<Item = usize>>(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        groups: impl FnOnce(&Fanout) -> G,
+    ) -> bool {
+        let shared = worth_sharing(copy, answer);
+        let copy = Copy {
+            shared: copy.shared.or(shared.as_ref()),
+            ..*copy
+        };
+        let reached = self.deliver_here(&copy, answer);
+        match answer.recipients() {
+            Recipients::None | Recipients::One { .. } => reached,
+            Recipients::Shards(shards) => {
+                for shard in shards.iter() {
+                    self.watch.send(self.mesh, shard, copy, std::iter::empty());
+                }
+                true
+            }
+            Recipients::Many(fanout) => {
+                let (has_member, shards) = self.deliver_to_groups(&copy, fanout, groups(fanout));
+                if !shards.is_empty() {
+                    self.send_to_shards(copy, fanout, shards);
+                }
+                let is_linked = fanout.has_links && self.deliver_to_links(&copy, fanout, true);
+                reached || has_member || is_linked || !shards.is_empty()
+            }
+        }
+    }
+
+    /// Delivers to all recipients of this shard that get a copy of their own. Returns whether there
+    /// was one.
+    pub(super) fn deliver_here(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
+        match answer.recipients() {
+            Recipients::None | Recipients::Shards(_) => false,
+            Recipients::One { slot, subscription } => {
+                self.deliver(copy, *slot, *subscription, answer.head_of_one())
+            }
+            Recipients::Many(fanout) if copy.run.count > 1 => self.deliver_run_to_all(copy, fanout),
+            Recipients::Many(fanout) if fanout.has_all_heads() => {
+                let mut reached = false;
+                for target in &fanout.targets {
+                    let head = fanout.head(target);
+                    reached |= self.deliver(copy, target.slot, target.subscription, head);
+                }
+                reached
+            }
+            Recipients::Many(fanout) => self.deliver_without_heads(copy, fanout),
+        }
+    }
+
+    /// Delivers a run. Targets with the same head get the same bytes, which are written once.
+    fn deliver_run_to_all(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
+        let mut text = std::mem::take(&mut self.scratch.text);
+        let mut reached = false;
+        for alike in fanout.targets.chunk_by(Target::shares_head) {
+            let is_shared = alike.len() > 1;
+            if is_shared {
+                let head = client::head_for(fanout.head(&alike[0]), &copy.run.first);
+                text.clear();
+                copy.run.write_behind(head, &mut text);
+            }
+            let rendered = is_shared.then_some(&text[..]);
+            for target in alike {
+                let (slot, id, head) = (target.slot, target.subscription, fanout.head(target));
+                reached |= self.deliver_run(copy, slot, id, head, rendered);
+            }
+        }
+        // Long heads can make a text many times as large as its run.
+        if text.capacity() <= BATCH_BYTES * 2 {
+            self.scratch.text = text;
+        }
+        reached
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn deliver_without_heads(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
+        let subject = copy.run.first.subject;
+        let mut head = std::mem::take(&mut self.scratch.head);
+        let mut reached = false;
+        for target in &fanout.targets {
+            let id = target.subscription;
+            self.subscribers.write_head(id, subject, &mut head);
+            reached |= self.deliver(copy, target.slot, id, &head);
+        }
+        self.scratch.head = head;
+        reached
+    }
+
+    /// Whether a run can be delivered as a whole. It cannot if a recipient may reach a limit, does
+    /// not get the messages as they are, or is picked anew for each message.
+    pub(super) fn takes_whole(&self, run: &Run<'_>, answer: &Answer) -> bool {
+        match answer.recipients() {
+            Recipients::None | Recipients::Shards(_) => true,
+            Recipients::One { slot, subscription } => {
+                self.takes_all(run, *slot, *subscription, answer.head_of_one())
+            }
+            Recipients::Many(fanout) => {
+                fanout.groups.is_empty()
+                    && fanout.has_all_heads()
+                    && fanout.targets.iter().all(|target| {
+                        let head = fanout.head(target);
+                        self.takes_all(run, target.slot, target.subscription, head)
+                    })
+            }
+        }
+    }
+
+    /// Whether a subscription takes a run as a whole.
+    pub(super) fn takes_all(
+        &self,
+        run: &Run<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let bytes = run.count * (head.len() + run.first.tail.len());
+        self.no_echo != Some(slot)
+            && !self.tallies.is_limited(id)
+            && self.outboxes.has_room(slot, bytes)
+            && self.outboxes.dialect(slot).keeps_tail(&run.first)
+    }
+
+    /// Delivers to one subscription. Returns whether it has taken the messages. A run is taken as a
+    /// whole ([`Delivering::takes_whole`]), unless other subscriptions of the connection have
+    /// filled its outbox.
+    pub(super) fn deliver(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        if copy.run.count > 1 {
+            self.deliver_run(copy, slot, id, head, None)
+        } else {
+            self.deliver_one(copy, slot, id, head)
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn deliver_one(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let is_client = |_: &&[u8]| self.outboxes.dialect(slot) != Dialect::Internal;
+        let Some(shown) = self.watch.shown().filter(is_client) else {
+            return self.deliver_with(copy, slot, id, head);
+        };
+        let mut head = std::mem::take(&mut self.scratch.shown_head);
+        self.subscribers.write_shown_head(id, shown, &mut head);
+        let is_taken = self.deliver_with(copy, slot, id, &head);
+        self.scratch.shown_head = head;
+        is_taken
+    }
+
+    #[inline(always)]
+    fn deliver_with(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        if self.no_echo == Some(slot) {
+            self.watch.saw(slot, id, Some(Miss::NoEcho));
+            return false;
+        }
+        if self.tallies.is_spent(id) {
+            self.watch.saw(slot, id, Some(Miss::Spent));
+            return false;
+        }
+        if self.watch.is_traced() && self.outboxes.is_read_here(slot) {
+            return self.deliver_to_streams(copy, slot, id, head);
+        }
+        if !self.watch.delivers() {
+            self.watch.saw(slot, id, None);
+            return true;
+        }
+        let message = &copy.run.first;
+        let size = message.size();
+        let delivered = if self.outboxes.dialect(slot).keeps_tail(message) {
+            let head = client::head_for(head, message);
+            self.outboxes
+                .deliver(slot, head, message.tail, copy.shared, size)
+        } else {
+            self.outboxes.deliver_rewritten(slot, head, message)
+        };
+        if delivered == Delivered::No {
+            return self.refused(copy, slot, id, head);
+        }
+        self.watch.saw(slot, id, None);
+        if let Some(observed) = &mut self.observed {
+            observed.note_delivery(slot, self.outboxes.dialect(slot), head, message);
+            observed.note_reply(slot, message.reply());
+        }
+        if self.tallies.count(id) {
+            self.spent.push(id);
+        }
+        self.counters.delivered.count(size);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// Gives a traced message to the streams of an account, also one that is only traced. They
+    /// report what becomes of it.
+    #[cold]
+    #[inline(never)]
+    fn deliver_to_streams(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let message = &copy.run.first;
+        let (outboxes, size) = (&mut *self.outboxes, message.size());
+        let import = self.subscribers.import_of(id);
+        let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
+        let mut delivered = None;
+        let mut up_to_sid = head.strip_suffix(b" ").unwrap_or(head).to_vec();
+        self.watch
+            .reach_streams(id, may_be_shown, &mut up_to_sid, &mut |head| {
+                head.push(b' ');
+                let head = client::head_for(head, message);
+                delivered = Some(outboxes.deliver(slot, head, message.tail, copy.shared, size));
+                delivered != Some(Delivered::No)
+            });
+        if delivered == Some(Delivered::No) {
+            return self.refused(copy, slot, id, head);
+        }
+        if self.watch.delivers() {
+            self.counters.delivered.count(size);
+        }
+        if delivered == Some(Delivered::OverShare) {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// The outbox has not taken a message: its connection moves, or is about to be closed.
+    #[cold]
+    #[inline(never)]
+    fn refused(&mut self, copy: &Copy<'_>, slot: Slot, id: SubscriptionId, head: &[u8]) -> bool {
+        match self.outboxes.passage(slot) {
+            Passage::Here => {
+                self.outboxes.open_gate(slot);
+                let is_taken = self.deliver_one(copy, slot, id, head);
+                self.outboxes.shut_gate(slot);
+                is_taken
+            }
+            Passage::OldShard | Passage::NewShard(_) => false,
+            Passage::None => {
+                self.counters.refused_closing += 1;
+                self.watch.saw(slot, id, Some(Miss::Closed));
+                false
+            }
+        }
+    }
+
+    /// Delivers a run. It is never traced, because traced messages come one by one. `rendered` is
+    /// what [`Run::write_behind`] writes, if that is known.
+    #[inline(never)]
+    fn deliver_run(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+        rendered: Option<&[u8]>,
+    ) -> bool {
+        let run = copy.run;
+        let head = client::head_for(head, &run.first);
+        let (count, delivered) = self.outboxes.deliver_run(slot, head, run, rendered);
+        self.counters.refused_closing += (run.count - count) as u64;
+        if count == 0 {
+            return false;
+        }
+        if let Some(observed) = &mut self.observed {
+            observed.note_reply(slot, run.first.reply());
+        }
+        self.tallies.count_run(id, count);
+        self.counters.delivered.count_run(count, run.first.size());
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// Picks a member of each queue group, and delivers to those of this shard. Returns whether
+    /// there was one, and all shards that get a copy.
+    fn deliver_to_groups(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        groups: impl Iterator<Item = usize>,
+    ) -> (bool, ShardSet) {
+        let mut reached = false;
+        let mut shards = fanout.shards;
+        self.scratch.picks.clear();
+        for index in groups {
+            let group = &fanout.groups[index];
+            let number = self.rng.below(group.weight);
+            let is_served = match group.linked {
+                0 => number < group.here && self.deliver_to_member(copy, fanout, group, number),
+                _ => number < group.served_here() && self.pick_here(copy, fanout, index, number),
+            };
+            if is_served {
+                reached = true;
+            } else if let Some(shard) = pick_shard(group, self.rng) {
+                shards.insert(shard);
+                self.scratch.picks.push((shard, index));
+            } else if copy.is_routed() {
+                self.scratch.unserved.push(index);
+            } else {
+                self.counters.refused_by_group += 1;
+            }
+        }
+        (reached, shards)
+    }
+
+    /// Delivers to the member of a group with that number, or to the next one that takes the
+    /// message. `number` is below [`GroupFanout::here`].
+    pub(super) fn deliver_to_member(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> bool {
+        self.watch.enter_group(&group.name);
+        let refused = self.counters.refused_closing;
+        let mut reached = false;
+        let mut next = number;
+        for _ in 0..group.here {
+            reached = match group.members.get(next as usize) {
+                Some(member) if !fanout.head(member).is_empty() => {
+                    let head = fanout.head(member);
+                    self.deliver(copy, member.slot, member.subscription, head)
+                }
+                _ => self.deliver_to_unlisted(copy, group, next),
+            };
+            if reached {
+                break;
+            }
+            next = if next + 1 == group.here { 0 } else { next + 1 };
+        }
+        self.watch.enter_group(b"");
+        // Another member gets what one refuses.
+        self.counters.refused_closing = refused;
+        reached
+    }
+
+    /// Delivers to a member that the answer does not list, or whose head it does not hold.
+    #[inline(never)]
+    fn deliver_to_unlisted(&mut self, copy: &Copy<'_>, group: &GroupFanout, number: u32) -> bool {
+        let subject = copy.run.first.subject;
+        let listed = group.members.get(number as usize);
+        let found = match listed {
+            Some(member) => Some((member.slot, member.subscription)),
+            None => self.subscribers.member(group, number, subject),
+        };
+        let Some((slot, id)) = found else {
+            return false;
+        };
+        let mut head = std::mem::take(&mut self.scratch.head);
+        self.subscribers.write_head(id, subject, &mut head);
+        let reached = self.deliver(copy, slot, id, &head);
+        self.scratch.head = head;
+        reached
+    }
+
+    /// Sends one copy to each of these shards, with the names of the groups that were picked there.
+    fn send_to_shards(&mut self, copy: Copy<'_>, fanout: &Fanout, shards: ShardSet) {
+        let picks = &mut self.scratch.picks;
+        if picks.len() > 1 {
+            picks.sort_unstable_by_key(|(shard, index)| (shard.0, *index));
+        }
+        let mut left = &**picks;
+        for shard in shards.iter() {
+            // Both are in the order of the shards.
+            let count = left.iter().take_while(|(other, _)| *other == shard).count();
+            let (here, others) = left.split_at(count);
+            left = others;
+            let names = here.iter().map(|(_, index)| &*fanout.groups[*index].name);
+            let plain = fanout.shards.contains(shard);
+            let mut steps = count * price::PICK;
+            if plain && fanout.is_expensive_elsewhere() {
+                let run = copy.run;
+                steps += fanout.price_elsewhere(run.first.tail.len()) * run.count;
+            }
+            // The work of a single pick is bounded by the bytes of the parcel.
+            if steps > price::PICK {
+                self.mesh.burden(shard, steps);
+            }
+            let routing = Routing {
+                plain,
+                ..copy.routing
+            };
+            let copy = Copy { routing, ..copy };
+            self.watch.send(self.mesh, shard, copy, names);
+        }
+    }
+}
+
+/// Picks one of the other shards that have members, by the number of these.
+pub(super) fn pick_shard(group: &GroupFanout, rng: &mut Rng) -> Option<ShardId> {
+    let sum = group
+        .elsewhere
+        .iter()
+        .fold(0u32, |sum, (_, weight)| sum.saturating_add(*weight));
+    if sum == 0 {
+        return None;
+    }
+    let mut left = rng.below(sum);
+    for (shard, weight) in &group.elsewhere {
+        if left < *weight {
+            return Some(*shard);
+        }
+        left -= weight;
+    }
+    None
+}
+
+/// A shared copy of a large tail that several outboxes or parcels will hold.
+#[inline]
+fn worth_sharing(copy: &Copy<'_>, answer: &Answer) -> Option<Bytes> {
+    let tail = copy.run.first.tail;
+    if tail.len() < SHARED_TAIL_BYTES || copy.shared.is_some() {
+        return None;
+    }
+    // On its way to another shard, a tail that is not shared is copied twice.
+    let holders = answer.width() + 2 * answer.shards().len() as usize;
+    (holders > 1).then(|| Bytes::copy_from_slice(tail))
+}

@@ -1,0 +1,425 @@
+//! The links of this shard to other servers, and the interest that goes over them in both
+//! directions. *When a subscription begins or ends.* `forwarding` has their messages.
+//!
+//! Invariants
+//! - New interest of any shard is written to the links before any message that is published later.
+//!   So a request never overtakes the subscription for its reply.
+//! - Interest that ends on another shard is taken back only after the drain. A connection that
+//!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
+//! - A line of interest is written only if it changes what the other server knows. While a link
+//!   gets the list of all subscriptions, a line may come twice.
+
+use super::{Outboxes, Router, Traffic};
+use crate::account::Accounts;
+use crate::auth::Permissions;
+use crate::cluster::Share;
+use crate::interest::{Cursor, Entry, Ledger, LinkInterest, RemoteWish, TooMuch, Wants};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::model::SubjectRules;
+use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
+
+/// Ends of interest that may wait for the end of a drain. Further ones push others out.
+const FADING_MAX: usize = 4096;
+/// For a weight that the links were told: it differs from any other.
+const UNKNOWN: u32 = u32::MAX;
+/// The verb, the blanks, the weight and the end of a line of interest.
+const INTEREST_FRAME_BYTES: usize = 20;
+/// Each server answers these requests to the system account itself.
+const LOCAL_ONLY: [&[u8]; 3] = [
+    b"$SYS.REQ.FLUSH.*",
+    b"$SYS.REQ.USER.*.INFO",
+    b"$SYS.DEBUG.SUBSCRIBERS",
+];
+
+/// The links of a shard.
+#[derive(Debug, Default)]
+pub struct Links {
+    /// In the order of their slots.
+    all: Vec<OpenLink>,
+    /// Changes of this shard's subscriptions that the links have not been told, and whether none of
+    /// these subscriptions is left.
+    noted: Vec<(Change, bool)>,
+    /// Interest that has ended on another shard, with the weight that the links were told last.
+    fading: BTreeMap<Change, u32>,
+    /// The links that have got a part of the list of all subscriptions.
+    listing: BTreeSet<Slot>,
+    /// A list may have told a link something else than `fading` says.
+    has_listed: bool,
+    /// Since the start. Accounts without any are not here.
+    pub(super) traffic: KeyMap<AccountId, LinkTraffic>,
+}
+
+/// The messages of one account that have passed links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkTraffic {
+    pub received: Traffic,
+    pub sent: Traffic,
+}
+
+impl LinkTraffic {
+    pub fn add(&mut self, other: &LinkTraffic) {
+        self.received.add(other.received);
+        self.sent.add(other.sent);
+    }
+}
+
+/// A link, as the router sees it.
+#[derive(Debug)]
+pub struct OpenLink {
+    pub id: ConnectionId,
+    pub number: ClientNumber,
+    pub share: Share,
+    pub has_headers: bool,
+    pub is_trunkline: bool,
+    pub has_traces: bool,
+    pub terms: LinkTerms,
+    /// Messages for which the link had no room.
+    pub dropped: u64,
+}
+
+/// What the configuration says about links.
+#[derive(Clone, Debug)]
+pub struct LinkTerms {
+    /// What may be published is imported, and what may be subscribed to is exported.
+    pub permissions: Option<Arc<Permissions>>,
+    /// Bytes of messages that may wait. Other lines may take as many again.
+    pub pending_max: usize,
+}
+
+/// Subscriptions of one shard that have begun or ended.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Change {
+    account: AccountId,
+    pattern: Box<[u8]>,
+    queue: Box<[u8]>,
+}
+
+impl Links {
+    pub fn get(&self, slot: Slot) -> Option<&OpenLink> {
+        self.all.get(self.place_of(slot).ok()?)
+    }
+
+    pub fn get_mut(&mut self, slot: Slot) -> Option<&mut OpenLink> {
+        let place = self.place_of(slot).ok()?;
+        self.all.get_mut(place)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &OpenLink> {
+        self.all.iter()
+    }
+
+    pub fn add(&mut self, link: OpenLink) {
+        if let Err(place) = self.place_of(link.id.slot) {
+            self.all.insert(place, link);
+        }
+    }
+
+    /// The link gets nothing more. What it has announced still has to end.
+    pub fn remove(&mut self, slot: Slot) {
+        self.all.retain(|link| link.id.slot != slot);
+        self.listing.remove(&slot);
+    }
+
+    pub fn traffic_of(&self, account: AccountId) -> LinkTraffic {
+        self.traffic.get(account).copied().unwrap_or_default()
+    }
+
+    /// Counts `count` messages of `size` bytes that have come from another server.
+    #[inline]
+    pub fn count_received(&mut self, account: AccountId, count: usize, size: usize) {
+        let of_account = self.traffic.get_or_default(account);
+        of_account.received.count_run(count, size);
+    }
+
+    /// Whether [`Linking::take_back_one`] has something to do.
+    pub fn has_fading(&self) -> bool {
+        !self.fading.is_empty()
+    }
+
+    /// Notes what this shard announces to the other shards.
+    #[inline]
+    pub(super) fn note(&mut self, wants: &Wants<'_>) {
+        // That there are many plain subscriptions concerns the shards only.
+        if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
+            self.noted.push((Change::of(wants), wants.weight == 0));
+        }
+    }
+
+    /// What the links were told of interest whose end waits. It waits no longer.
+    fn take_fading(&mut self, change: &Change) -> Option<u32> {
+        if self.fading.is_empty() {
+            self.has_listed = !self.listing.is_empty();
+        }
+        let told = self.fading.remove(change)?;
+        Some(if self.has_listed { UNKNOWN } else { told })
+    }
+
+    #[inline]
+    fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
+        !self.all.is_empty() && !wants.layer.is_links()
+    }
+
+    fn place_of(&self, slot: Slot) -> Result<usize, usize> {
+        self.all.binary_search_by_key(&slot, |link| link.id.slot)
+    }
+}
+
+/// The router, for what concerns links.
+#[derive(Debug)]
+pub struct Linking<'a>(pub &'a mut Router);
+
+impl Linking<'_> {
+    /// Appends something other than a message.
+    pub fn write(&mut self, slot: Slot, line: &[u8]) {
+        if let Some(link) = self.0.links.get(slot) {
+            link.write(&mut self.0.outboxes, |into| into.extend_from_slice(line));
+        }
+    }
+
+    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
+    /// wanted it before.
+    ///
+    /// # Errors
+    /// If the pattern or the group is one too many.
+    pub fn want(
+        &mut self,
+        wanted: &mut LinkInterest,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+    ) -> Result<bool, TooMuch> {
+        let Router { interest, mesh, .. } = self.0;
+        wanted.set(interest, wish, weight, &mut |wants| mesh.announce(wants))
+    }
+
+    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+    pub fn end_some(&mut self, wanted: &mut LinkInterest) -> bool {
+        let Router { interest, mesh, .. } = self.0;
+        while wanted.end_one(interest, &mut |wants| mesh.announce(wants))
+            && !interest.budget.is_spent()
+        {}
+        wanted.is_empty()
+    }
+
+    /// Tells a link of the next pattern of this server, unless `is_skipped`. Takes it back if only
+    /// the permissions `before` have imported it. Returns `false` at the end.
+    pub fn tell_next(
+        &mut self,
+        slot: Slot,
+        cursor: &mut Cursor,
+        before: Option<&LinkTerms>,
+        mut is_skipped: impl FnMut(Entry<'_>) -> bool,
+    ) -> bool {
+        let Router {
+            interest,
+            links,
+            outboxes,
+            ..
+        } = self.0;
+        let Some(link) = links.get(slot) else {
+            return false;
+        };
+        let mut steps = price::OPERATION;
+        let has_more = Ledger(interest).step(cursor, |entry, weight| {
+            steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+            if link.terms.imports(entry.pattern) {
+                if !is_skipped(entry) {
+                    link.tell(entry, weight, interest.accounts(), outboxes);
+                }
+            } else if before.is_some_and(|before| before.imports(entry.pattern)) {
+                link.tell(entry, 0, interest.accounts(), outboxes);
+            }
+        });
+        interest.budget.charge(steps);
+        links.has_listed = true;
+        match has_more {
+            true => links.listing.insert(slot),
+            false => links.listing.remove(&slot),
+        };
+        has_more
+    }
+
+    /// Takes back some interest that has ended on another shard.
+    pub fn take_back_one(&mut self) {
+        if let Some((change, _)) = self.0.links.fading.pop_first() {
+            let weight = self.weight_of(change.entry());
+            self.tell_all(change.entry(), weight);
+        }
+    }
+
+    /// Tells the links of the changes that [`Links::note`] has noted.
+    #[inline]
+    pub(super) fn tell_noted(&mut self) {
+        while let Some((change, has_ended)) = self.0.links.noted.pop() {
+            self.tell_own(&change, has_ended);
+        }
+    }
+
+    #[inline(never)]
+    fn tell_own(&mut self, change: &Change, has_ended: bool) {
+        let entry = change.entry();
+        let holders = Ledger(&self.0.interest).weight(entry);
+        self.0.charge(price::SUBSCRIPTION);
+        let weight = on_link(entry, holders);
+        let is_news = match self.0.links.take_fading(change) {
+            Some(told) => told != weight,
+            // Of plain subscriptions, only the first and the last one are news.
+            None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
+        };
+        if is_news {
+            self.tell_all(entry, weight);
+        }
+    }
+
+    /// The weight of the server, before it notes an announcement of another shard. `None` if that
+    /// concerns no link.
+    #[inline]
+    pub(super) fn weight_before(&mut self, wants: &Wants<'_>) -> Option<u32> {
+        let entry = Entry {
+            account: wants.layer.account(),
+            pattern: wants.pattern,
+            queue: wants.queue,
+        };
+        let is_concerned = self.0.links.are_concerned_by(wants);
+        is_concerned.then(|| self.weight_of(entry))
+    }
+
+    /// Tells the links what another shard has announced. `before` is [`Linking::weight_before`].
+    #[inline(never)]
+    pub(super) fn tell_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
+        let change = Change::of(wants);
+        let weight = self.weight_of(change.entry());
+        let told = self.0.links.take_fading(&change).unwrap_or(before);
+        if told == weight {
+            return;
+        }
+        if wants.weight > 0 {
+            return self.tell_all(change.entry(), weight);
+        }
+        if self.0.links.fading.len() >= FADING_MAX {
+            self.take_back_one();
+        }
+        self.0.links.fading.insert(change, told);
+    }
+
+    #[inline(never)]
+    fn weight_of(&mut self, entry: Entry<'_>) -> u32 {
+        self.0.charge(price::SUBSCRIPTION / 2);
+        on_link(entry, Ledger(&self.0.interest).weight(entry))
+    }
+
+    /// Writes one line of interest to each link that has the account.
+    pub(super) fn tell_all(&mut self, entry: Entry<'_>, weight: u32) {
+        let Router {
+            interest,
+            links,
+            outboxes,
+            ..
+        } = self.0;
+        for link in links
+            .iter()
+            .filter(|link| link.terms.imports(entry.pattern))
+        {
+            link.tell(entry, weight, interest.accounts(), outboxes);
+        }
+        let each = price::OPERATION + entry.pattern.len() / price::COPIED;
+        interest.budget.charge(each * links.all.len());
+    }
+}
+
+impl OpenLink {
+    /// The account as the lines of this link name it.
+    #[inline]
+    pub(super) fn name_of<'a>(&self, account: AccountId, accounts: &'a Accounts) -> &'a [u8] {
+        match self.share.pinned_account() {
+            Some(_) => b"",
+            None => accounts.name(account).as_bytes(),
+        }
+    }
+
+    /// Lets `act` use the outbox of the link, with the limit of links.
+    #[inline]
+    pub(super) fn fill<T>(
+        &self,
+        outboxes: &mut Outboxes,
+        act: impl FnOnce(&mut Outboxes) -> T,
+    ) -> T {
+        outboxes.with_limit(self.terms.pending_max * 2, act)
+    }
+
+    fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {
+        self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
+    }
+
+    /// Writes a line of interest, if it belongs on this link.
+    fn tell(&self, entry: Entry<'_>, weight: u32, accounts: &Accounts, outboxes: &mut Outboxes) {
+        let Entry {
+            account,
+            pattern,
+            queue,
+        } = entry;
+        let name = self.name_of(account, accounts);
+        // The other server would close the link for a longer line.
+        let fits =
+            name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES <= LINE_BYTES_MAX;
+        let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
+        if fits
+            && writer::are_words([name, pattern, queue])
+            && !is_local
+            && self.share.has(accounts.name(account))
+        {
+            self.write(outboxes, |into| {
+                writer::write_interest(name, pattern, queue, weight, into);
+            });
+        }
+    }
+}
+
+impl LinkTerms {
+    /// Whether other servers are asked for the messages of a pattern.
+    pub fn imports(&self, pattern: &[u8]) -> bool {
+        let permissions = self.permissions.as_ref();
+        permissions.is_none_or(|permissions| permissions.may_publish(pattern))
+    }
+
+    /// The subjects that other servers may get. `None` for all.
+    pub fn export(&self) -> Option<&SubjectRules> {
+        Some(&self.permissions.as_ref()?.written().subscribe)
+    }
+
+    /// Whether other servers may get the messages of a pattern or a subject.
+    #[inline]
+    pub fn exports(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let permissions = self.permissions.as_ref();
+        permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
+    }
+}
+
+impl Change {
+    fn of(wants: &Wants<'_>) -> Change {
+        Change {
+            account: wants.layer.account(),
+            pattern: wants.pattern.into(),
+            queue: wants.queue.into(),
+        }
+    }
+
+    fn entry(&self) -> Entry<'_> {
+        Entry {
+            account: self.account,
+            pattern: &self.pattern,
+            queue: &self.queue,
+        }
+    }
+}
+
+/// A [`Ledger::weight`] as links are told it: any number of plain subscriptions is 1.
+fn on_link(entry: Entry<'_>, weight: u32) -> u32 {
+    match entry.queue {
+        b"" => weight.min(1),
+        _ => weight,
+    }
+}

@@ -1,0 +1,398 @@
+//! From a publish to its deliveries, for one shard. *Hot path.*
+//!
+//! It owns what a delivery touches: the interest of the shard, the outboxes of its connections, and
+//! its ends of the lanes.
+//!
+//! | file | what |
+//! |---|---|
+//! | `publishing` | messages that are published on this shard |
+//! | `receiving` | messages that other shards send |
+//! | `delivering` | the way to each kind of recipient |
+//! | `sharing` | runs of messages for a queue group |
+//! | `links`, `forwarding` | interest and messages between this server and others |
+//! | `outbox`, `batch` | bytes for each connection |
+//! | `receivers` | whether a message of JetStream would reach anybody |
+//! | `budget` | what routing may cost |
+//! | `observed`, `watch` | deliveries that the log, clients or traces observe |
+//!
+//! Invariants
+//! - A message goes to every plain subscription once, and to one member of each queue group in the
+//!   whole server. The publisher's shard picks the shard of the member, and that shard picks the
+//!   member.
+//! - Another shard gets one copy for all of its recipients, and does not forward it. But if a queue
+//!   group has no member left there, it hands the message on, [`QUEUE_HOPS_MAX`] times at most.
+//! - It routes within one account. If a message may go on into another one, it says so before it
+//!   delivers anything ([`Published::Imported`], [`Router::receive`]), and `services` goes on.
+//! - Each message that is dropped is counted, by reason ([`Counters`]).
+//!
+//! [`QUEUE_HOPS_MAX`]: trunkline_configuration::base::limits::QUEUE_HOPS_MAX
+
+mod batch;
+mod budget;
+mod delivering;
+mod forwarding;
+mod links;
+mod moving;
+mod observed;
+mod outbox;
+mod publishing;
+mod receivers;
+mod receiving;
+mod sharing;
+mod watch;
+
+#[cfg(test)]
+mod tests;
+
+use crate::account::Accounts;
+use crate::interest::{
+    Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
+};
+use crate::mesh::Mesh;
+use delivering::Scratch;
+use observed::Observed;
+use receivers::Pulls;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ShardId, ShardSet, Slot};
+use trunkline_configuration::base::limits::GIVE_BACK_EVERY;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::subject::{Pattern, PatternSet};
+
+pub use crate::mesh::Sender;
+pub use batch::Batch;
+pub use delivering::Copy;
+pub use links::{LinkTerms, LinkTraffic, Linking, Links, OpenLink};
+pub use observed::{Asked, Delivery};
+pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
+pub use publishing::{Published, Publisher};
+pub use receivers::{OtherResponders, PULL_MARK};
+pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
+
+/// Routing for one shard.
+#[derive(Debug)]
+pub struct Router {
+    interest: Interest,
+    pub outboxes: Outboxes,
+    pub mesh: Mesh,
+    pub links: Links,
+    pub counters: Counters,
+    rng: Rng,
+    /// Subscriptions that have had their last delivery. Their sessions end them.
+    spent: Vec<SubscriptionId>,
+    /// `None` unless deliveries are logged, or a client may answer what it gets.
+    observed: Option<Observed>,
+    scratch: Scratch,
+    pulls: Pulls,
+    /// How many messages at the end of the last run were not published, because the budget was
+    /// spent.
+    held_back: usize,
+    now: Now,
+    /// When it last gave back memory.
+    given_back: Now,
+}
+
+/// What this shard has routed, and what it has dropped and why.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Messages that clients of this shard have published.
+    pub published: Traffic,
+    /// Messages put into outboxes of this shard.
+    pub delivered: Traffic,
+    /// Messages without a recipient.
+    pub dropped_no_interest: u64,
+    /// Messages from other shards whose plain subscriptions had ended, and responses that no
+    /// request awaits.
+    pub dropped_interest_gone: u64,
+    /// Messages for queue groups that had no member left.
+    pub dropped_group_gone: u64,
+    /// Deliveries to connections that are about to be closed. Other recipients may have got the
+    /// message.
+    pub refused_closing: u64,
+    /// Messages that no member of a queue group took: each is about to be closed, has had its last
+    /// delivery, or is the publisher without echo. Other recipients may have got the message.
+    pub refused_by_group: u64,
+    /// Messages handed on to another shard because the picked group had no member left here.
+    pub handed_on: u64,
+    /// Messages that other servers have sent to this shard, and those put into its links.
+    pub from_links: Traffic,
+    pub to_links: Traffic,
+    /// Messages for which a link had no room, or whose control line cannot go on a link.
+    pub dropped_link_full: u64,
+}
+
+impl Router {
+    pub fn new(
+        mesh: Mesh,
+        accounts: Arc<Accounts>,
+        limits: OutboxLimits,
+        trace: bool,
+        mut secrets: Secrets,
+    ) -> Router {
+        let mut outboxes = Outboxes::new(limits);
+        outboxes.set_source(mesh.shard());
+        Router {
+            interest: Interest::new(accounts, secrets.next_u64()),
+            outboxes,
+            mesh,
+            counters: Counters::default(),
+            links: Links::default(),
+            now: Now::ZERO,
+            given_back: Now::ZERO,
+            rng: Rng::from_seed(secrets.next_u64()),
+            spent: Vec::new(),
+            observed: Observed::traces(trace),
+            scratch: Scratch::default(),
+            pulls: Pulls::new(),
+            held_back: 0,
+        }
+    }
+
+    /// Takes new accounts and options. They hold for the next message. Returns the accounts that
+    /// have other stream imports than before. The caller calls [`Router::renew`] for their
+    /// subscriptions.
+    pub fn reload(
+        &mut self,
+        accounts: &Arc<Accounts>,
+        limits: OutboxLimits,
+        trace: bool,
+    ) -> BTreeSet<AccountId> {
+        self.outboxes.set_limits(limits);
+        Observed::watch_all(&mut self.observed, trace);
+        self.interest.reload(accounts)
+    }
+
+    /// From now on, a subscription gets what the new stream imports of its account bring.
+    pub fn renew(&mut self, id: SubscriptionId) {
+        self.change(|interest, mut announce| interest.renew(id, &mut announce));
+    }
+
+    /// Changes this shard's subscriptions, and announces that to the other shards and servers.
+    #[inline(always)]
+    fn change<T>(&mut self, act: impl FnOnce(&mut Interest, &mut dyn FnMut(&Wants<'_>)) -> T) -> T {
+        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        let result = act(&mut self.interest, &mut |wants| {
+            mesh.announce(wants);
+            links.note(wants);
+        });
+        Linking(self).tell_noted();
+        result
+    }
+
+    pub fn set_now(&mut self, now: Now) {
+        self.now = now;
+        self.outboxes.set_now(now);
+    }
+
+    pub fn now(&self) -> Now {
+        self.now
+    }
+
+    /// When [`Router::give_back`] has something to do.
+    pub fn give_back_at(&self) -> Option<Now> {
+        let next = self.given_back.after(GIVE_BACK_EVERY);
+        self.interest.has_to_give_back().then_some(next)
+    }
+
+    /// Gives back memory that is not needed any more, if it is time.
+    pub fn give_back(&mut self) {
+        if self.give_back_at().is_some_and(|at| at <= self.now) {
+            self.interest.give_back();
+            self.given_back = self.now;
+        }
+    }
+
+    /// A random number below `below`.
+    pub fn draw(&mut self, below: u32) -> u32 {
+        self.rng.below(below)
+    }
+
+    pub fn interest(&self) -> &Interest {
+        &self.interest
+    }
+
+    /// Adds a subscription, and announces it to the other shards.
+    pub fn subscribe(&mut self, wish: &Wish<'_>) -> Result<SubscriptionId, TooMuch> {
+        self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
+    }
+
+    /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
+    /// `services`, which may await responses for it.
+    pub fn unsubscribe(&mut self, id: SubscriptionId) {
+        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        self.interest.unsubscribe(id, &mut |wants| {
+            mesh.announce(wants);
+            // That fewer plain subscriptions are left concerns the shards only.
+            if wants.weight == 0 || !wants.queue.is_empty() {
+                links.note(wants);
+            }
+        });
+        Linking(self).tell_noted();
+    }
+
+    /// Lets a subscription end with its `max`-th delivery. It has had fewer.
+    pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
+        self.interest.limit_deliveries(id, max);
+    }
+
+    /// A subscription that has had its last delivery. Its session ends it.
+    pub fn next_spent(&mut self) -> Option<SubscriptionId> {
+        // A subscription may have ended meanwhile, and another one may have its number now.
+        let is_spent = |id: &SubscriptionId| self.interest.is_spent(*id);
+        std::iter::from_fn(|| self.spent.pop()).find(is_spent)
+    }
+
+    /// Whether [`Router::next_spent`] may have one.
+    pub fn has_spent(&self) -> bool {
+        !self.spent.is_empty()
+    }
+
+    /// The deliveries since the last call, if deliveries are logged.
+    pub fn take_traced(&mut self) -> Vec<Delivery> {
+        let observed = self.observed.as_mut();
+        observed.map(Observed::take_traced).unwrap_or_default()
+    }
+
+    /// Sets whether [`Router::take_asked`] returns the reply subjects of what a connection gets.
+    pub fn watch_replies(&mut self, slot: Slot, watch: bool) {
+        Observed::watch_replies(&mut self.observed, slot, watch);
+    }
+
+    /// The messages since the last call that clients may answer.
+    pub fn take_asked(&mut self) -> Vec<Asked> {
+        let observed = self.observed.as_mut();
+        observed.map(Observed::take_asked).unwrap_or_default()
+    }
+
+    /// Whether there is something for [`Router::take_traced`] or [`Router::take_asked`].
+    #[inline]
+    pub fn has_observed(&self) -> bool {
+        self.observed
+            .as_ref()
+            .is_some_and(|observed| !observed.is_empty())
+    }
+
+    /// Sets whether [`Router::next_changed_account`] names an account.
+    pub fn watch_account(&mut self, account: AccountId, is_watched: bool) {
+        self.interest.watches.set(account, is_watched);
+    }
+
+    /// A watched account in which subscriptions have begun or ended, on any shard.
+    pub fn next_changed_account(&mut self) -> Option<AccountId> {
+        self.interest.watches.next_changed()
+    }
+
+    /// Makes all remembered answers outdated.
+    pub fn outdate_answers(&mut self) {
+        self.interest.outdate_all();
+    }
+
+    /// From now on, messages of these subjects are not delivered to a connection. If it has
+    /// subscriptions, the caller also calls [`Router::outdate_answers`].
+    pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
+        self.interest.hide(slot, hidden);
+    }
+
+    /// Whether messages of a subject have a recipient.
+    pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
+        let answer = self.interest.answer(scope, subject, memo);
+        answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
+    }
+
+    /// Whether an account has a subscription of exactly this subject, on any shard. Plain ones
+    /// only, or those of queue groups too.
+    pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
+        self.interest.has_subscription(account, subject, is_plain)
+    }
+
+    /// Whether a member of a queue group gets messages of a subject.
+    pub fn is_heard_in_group(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        known.is_some_and(|known| match known.answer.recipients() {
+            Recipients::Many(fanout) => known.subscribers.group_named(fanout, name).is_some(),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => false,
+        })
+    }
+
+    /// The ways into other accounts for messages of a subject. `None` if it is no valid subject.
+    pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
+        let known = self.interest.answer(scope, subject, memo)?;
+        Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
+    }
+
+    /// The other shards that get messages of a subject.
+    pub fn peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
+    }
+
+    /// Announces to the other shards and servers that messages of an account whose subjects begin
+    /// with `prefix` are responses for this shard.
+    pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
+        self.interest.expect_responses(account, prefix);
+        let (pattern, queue) = (&[prefix, b">"].concat(), b"");
+        self.mesh.announce(&Wants {
+            layer: Layer::own(account),
+            pattern,
+            queue,
+            weight: 1,
+        });
+        let entry = Entry {
+            account,
+            pattern,
+            queue,
+        };
+        Linking(self).tell_all(entry, 1);
+    }
+
+    /// Notes what another shard has announced.
+    pub fn peer_wants(
+        &mut self,
+        peer: ShardId,
+        layer: Layer,
+        pattern: &[u8],
+        queue: &[u8],
+        weight: u32,
+    ) {
+        let wants = Wants {
+            layer,
+            pattern,
+            queue,
+            weight,
+        };
+        if layer.is_pulls() {
+            return self.note_pull(&wants);
+        }
+        let checked = Pattern::new(pattern).expect("shards announce patterns they have checked");
+        let before = Linking(self).weight_before(&wants);
+        self.interest
+            .peer_wants(peer, layer, checked, queue, weight);
+        if let Some(before) = before {
+            Linking(self).tell_of_peer(&wants, before);
+        }
+    }
+
+    /// The plain subscription of a connection that gets messages of `subject` in its account.
+    pub fn subscription_for(
+        &mut self,
+        account: AccountId,
+        slot: Slot,
+        subject: &[u8],
+    ) -> Option<SubscriptionId> {
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, subject, &mut Memo::default())?;
+        match known.answer.recipients() {
+            Recipients::One {
+                slot: owner,
+                subscription,
+            } if *owner == slot => Some(*subscription),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
+            Recipients::Many(fanout) => {
+                let mine = fanout.targets.iter().find(|target| target.slot == slot);
+                mine.map(|target| target.subscription)
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Subscriptions and messages of connections that move to another shard. *Per move, not per
+//! message.*
+
+use super::outbox::Passage;
+use super::{Outboxes, Router, SubscriptionId, Wish};
+use crate::interest::{Answer, Recipients};
+use trunkline_configuration::base::ids::Slot;
+
+impl Router {
+    /// Adds a subscription that comes with its connection from another shard.
+    pub fn subscribe_moved(&mut self, wish: &Wish<'_>) -> SubscriptionId {
+        self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
+    }
+
+    /// Counts messages that a subscription of a connection got on another shard.
+    pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
+        self.interest.count_earlier(id, slot, deliveries);
+    }
+}
+
+/// Whether a connection that an answer names is between two shards, and gets the message from the
+/// other one.
+#[cold]
+pub(super) fn is_for_moving(answer: &Answer, outboxes: &Outboxes) -> bool {
+    let is_elsewhere = |slot| match outboxes.passage(slot) {
+        Passage::OldShard => true,
+        // If the connection has ended there, that shard may have got no copy to count.
+        Passage::NewShard(shard) => answer.shards().contains(shard),
+        Passage::Here | Passage::None => false,
+    };
+    match answer.recipients() {
+        Recipients::None | Recipients::Shards(_) => false,
+        Recipients::One { slot, .. } => is_elsewhere(*slot),
+        Recipients::Many(fanout) => {
+            let mut targets = fanout.targets.iter();
+            targets.any(|target| is_elsewhere(target.slot))
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Which subject and which subscription take most of an outbox. *Control path*: needed when a
+//! client is a slow consumer.
+//!
+//! The answer is read back from the bytes of the outbox, so deliveries need not be noted while they
+//! are made.
+//!
+//! - First the subscription with most bytes is found, and then the subject with most of these
+//!   bytes. A subscription to inboxes may have got a thousand messages, each with a subject of its
+//!   own. Then no subject is named.
+//! - The answer comes from a sample: the first [`MESSAGES_MAX`] messages of [`BATCHES_MAX`]
+//!   batches. An outbox may hold a gigabyte, and a shard has no time to read that.
+//! - The batch in flight is not in the sample, because the runtime has it.
+
+use super::Outboxes;
+use crate::router::Batch;
+use hashbrown::HashMap;
+use std::cmp::Reverse;
+use std::collections::hash_map::RandomState;
+use trunkline_configuration::base::ids::Slot;
+use trunkline_protocols::protocol::dialect::Dialect;
+
+/// The most batches in the sample. They are spread evenly over all batches.
+const BATCHES_MAX: usize = 64;
+/// The most messages of a batch in the sample.
+const MESSAGES_MAX: usize = 64;
+/// A subject is named if it takes at least one part in so many of the bytes for its subscription.
+const SUBJECTS_ALIKE: usize = 10;
+
+/// The messages that take most of a backlog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Filler {
+    /// The subject that takes most bytes, as the client sees it. `None` if each of many subjects
+    /// takes little.
+    pub subject: Option<Box<[u8]>>,
+    /// The identifier of the subscription.
+    pub sid: Box<[u8]>,
+    /// The share of the subject in the sample, in percent, and that of the subscription. Without a
+    /// subject, both are the same.
+    pub percent: u8,
+    pub subscription_percent: u8,
+}
+
+impl Outboxes {
+    /// What takes most of an outbox. `None` if no message waits in it.
+    pub fn filler(&self, slot: Slot) -> Option<Filler> {
+        let outbox = self.boxes.get(slot.index())?;
+        let dialect = outbox.dialect;
+        let batches: Vec<&Batch> = outbox.full.iter().chain([&outbox.open]).collect();
+        let step = batches.len().div_ceil(BATCHES_MAX);
+        let mut sums: HashMap<Sort, usize, RandomState> = HashMap::default();
+        // The last batches come first: they hold what was too much.
+        for batch in batches.iter().rev().step_by(step) {
+            let mut reader = Reader::new(batch, dialect);
+            let messages = std::iter::from_fn(|| reader.next_message());
+            for (sort, bytes) in messages.take(MESSAGES_MAX) {
+                *sums.entry(sort).or_default() += bytes;
+            }
+        }
+        let whole: usize = sums.values().sum();
+        let mut of_subscriptions: HashMap<&[u8], usize, RandomState> = HashMap::default();
+        for (sort, bytes) in &sums {
+            *of_subscriptions.entry(&sort.sid).or_default() += bytes;
+        }
+        // Among equals, the order of the names decides, so that the answer does not depend on
+        // chance.
+        let subscriptions = of_subscriptions.into_iter();
+        let (sid, of_all) = subscriptions.max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
+        let subjects = sums.iter().filter(|(sort, _)| &*sort.sid == sid);
+        let (sort, bytes) = subjects.max_by_key(|(sort, bytes)| (**bytes, Reverse(*sort)))?;
+        let percent = |part: usize| u8::try_from(part * 100 / whole).unwrap_or(100);
+        let stands_out = bytes * SUBJECTS_ALIKE >= of_all;
+        Some(Filler {
+            subject: stands_out.then(|| sort.subject.clone()),
+            sid: sid.into(),
+            percent: percent(if stands_out { *bytes } else { of_all }),
+            subscription_percent: percent(of_all),
+        })
+    }
+}
+
+/// Messages with the same subject for the same subscription.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Sort {
+    subject: Box<[u8]>,
+    sid: Box<[u8]>,
+}
+
+/// Reads the lines of a batch, and skips payloads.
+struct Reader<'a> {
+    dialect: Dialect,
+    slices: Vec<&'a [u8]>,
+    line: Vec<u8>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(batch: &'a Batch, dialect: Dialect) -> Reader<'a> {
+        let mut slices: Vec<&[u8]> = batch.slices(0).collect();
+        slices.reverse();
+        Reader {
+            dialect,
+            slices,
+            line: Vec::new(),
+        }
+    }
+
+    /// The next message and its size. Skips other lines of the server.
+    fn next_message(&mut self) -> Option<(Sort, usize)> {
+        while self.read_line() {
+            let line = std::mem::take(&mut self.line);
+            if let Some(delivery) = self.dialect.read_line(&line) {
+                let body = delivery.size + b"\r\n".len();
+                self.skip(body);
+                let sort = Sort {
+                    subject: delivery.subject.into(),
+                    sid: delivery.sid.into(),
+                };
+                return Some((sort, line.len() + body));
+            }
+        }
+        None
+    }
+
+    /// Reads a line with its line feed. Returns whether there was one.
+    fn read_line(&mut self) -> bool {
+        self.line.clear();
+        while let Some(slice) = self.slices.last_mut() {
+            let Some(feed) = memchr::memchr(b'\n', slice) else {
+                self.line.extend_from_slice(slice);
+                self.slices.pop();
+                continue;
+            };
+            let (line, rest) = slice.split_at(feed + 1);
+            self.line.extend_from_slice(line);
+            *slice = rest;
+            return true;
+        }
+        false
+    }
+
+    fn skip(&mut self, bytes: usize) {
+        let mut left = bytes;
+        while let Some(slice) = self.slices.last_mut() {
+            if left < slice.len() {
+                *slice = &slice[left..];
+                return;
+            }
+            left -= slice.len();
+            self.slices.pop();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::OutboxLimits;
+    use super::*;
+    use bytes::Bytes;
+
+    const SLOT: Slot = Slot(0);
+
+    fn outboxes() -> Outboxes {
+        let mut outboxes = Outboxes::new(OutboxLimits {
+            pending: 1 << 30,
+            stall: false,
+        });
+        outboxes.open(SLOT);
+        outboxes
+    }
+
+    fn deliver(outboxes: &mut Outboxes, head: &str, tail: &str, shared: bool) {
+        let shared = shared.then(|| Bytes::from(tail.to_owned()));
+        let _ = outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), shared.as_ref(), 0);
+    }
+
+    fn filler(subject: &str, sid: &str, percent: u8) -> Option<Filler> {
+        filler_of(subject, sid, percent, percent)
+    }
+
+    fn filler_of(subject: &str, sid: &str, percent: u8, of_all: u8) -> Option<Filler> {
+        Some(Filler {
+            subject: Some(subject.as_bytes().into()),
+            sid: sid.as_bytes().into(),
+            percent,
+            subscription_percent: of_all,
+        })
+    }
+
+    #[test]
+    fn the_subscription_counts_before_the_subject() {
+        let mut outboxes = outboxes();
+        for _ in 0..3 {
+            deliver(&mut outboxes, "MSG one 1 ", "3\r\nabc\r\n", false);
+        }
+        // One subscription has more bytes, but fewer of each subject.
+        for number in 0..9 {
+            deliver(
+                &mut outboxes,
+                &format!("MSG i.{number} 2 "),
+                "2\r\nab\r\n",
+                false,
+            );
+        }
+        deliver(&mut outboxes, "MSG i.4 2 ", "2\r\nab\r\n", false);
+        // 3 messages of 18 bytes, and 10 of 17.
+        assert_eq!(outboxes.filler(SLOT), filler_of("i.4", "2", 15, 75));
+    }
+
+    #[test]
+    fn no_subject_is_named_where_none_stands_out() {
+        let mut outboxes = outboxes();
+        deliver(&mut outboxes, "MSG one 1 ", "3\r\nabc\r\n", false);
+        for number in 100..130 {
+            let head = format!("MSG _INBOX.{number} 2 ");
+            deliver(&mut outboxes, &head, "2\r\nab\r\n", false);
+        }
+        let nothing_stands_out = Filler {
+            subject: None,
+            sid: (*b"2").into(),
+            percent: 97,
+            subscription_percent: 97,
+        };
+        assert_eq!(outboxes.filler(SLOT), Some(nothing_stands_out));
+    }
+
+    #[test]
+    fn a_subject_that_has_its_subscription_to_itself_is_named_however_little_it_is() {
+        let mut outboxes = outboxes();
+        for number in 100..140 {
+            let head = format!("MSG prices.{number} {number} ");
+            deliver(&mut outboxes, &head, "2\r\nab\r\n", false);
+        }
+        assert_eq!(outboxes.filler(SLOT), filler("prices.100", "100", 2));
+    }
+
+    #[test]
+    fn whoever_has_most_bytes_fills_it() {
+        let mut outboxes = outboxes();
+        assert_eq!(outboxes.filler(SLOT), None, "nothing waits");
+        outboxes.write(SLOT, |into| into.extend_from_slice(b"PING\r\n+OK\r\n"));
+        assert_eq!(outboxes.filler(SLOT), None, "no message waits");
+        // Payloads that look like messages do not count as messages.
+        deliver(
+            &mut outboxes,
+            "MSG a 1 ",
+            "reply 12\r\nMSG b 2 99\r\n\r\n",
+            false,
+        );
+        assert_eq!(outboxes.filler(SLOT), filler("a", "1", 100));
+        for _ in 0..3 {
+            deliver(&mut outboxes, "MSG b 2 ", "2\r\nhi\r\n", false);
+        }
+        // 32 bytes of `a`, 45 of `b`, 17 of `b` for another subscription.
+        deliver(&mut outboxes, "HMSG b 9 ", "0 1\r\nx\r\n", true);
+        assert_eq!(outboxes.filler(SLOT), filler("b", "2", 47));
+        let large = format!("{}\r\n{}\r\n", 100_000, "x".repeat(100_000));
+        deliver(&mut outboxes, "MSG c 3 ", &large, true);
+        deliver(&mut outboxes, "MSG d 4 ", "0\r\n\r\n", false);
+        assert_eq!(outboxes.filler(SLOT), filler("c", "3", 99));
+    }
+
+    #[test]
+    fn of_many_batches_some_are_looked_at() {
+        let mut outboxes = outboxes();
+        let small = format!("1000\r\n{}\r\n", "x".repeat(1000));
+        for number in 0..100_000 {
+            let head = if number % 10 == 0 {
+                "MSG few 1 "
+            } else {
+                "MSG most 2 "
+            };
+            deliver(&mut outboxes, head, &small, false);
+        }
+        let batches = outboxes.backlog(SLOT).0;
+        assert!(batches > 10 * BATCHES_MAX);
+        let filler = outboxes.filler(SLOT).expect("messages wait");
+        assert_eq!(filler.subject.as_deref(), Some(&b"most"[..]));
+        assert_eq!(*filler.sid, *b"2");
+        assert!((85..=95).contains(&filler.percent), "{filler:?}");
+    }
+}

@@ -1,0 +1,129 @@
+//! Large messages that are sent from the receive buffer in which they came. *Hot path.*
+//!
+//! To copy a large message takes a good part of the processor time that the broker spends on it. So
+//! an outbox refers to the receive buffer, if the message can be sent in the same turn.
+//!
+//! Invariant: no outbox refers to a receive buffer after the turn ([`Outboxes::end_borrowing`]).
+//! There are few of these buffers, and a slow consumer must not keep them.
+
+use super::{Outbox, Outboxes};
+use bytes::Bytes;
+use trunkline_configuration::base::ids::Slot;
+
+/// What outboxes may refer to, and which ones do.
+#[derive(Debug, Default)]
+pub(super) struct Borrowing {
+    /// The receive buffer with the bytes that are handled now.
+    source: Option<Bytes>,
+    borrowers: Vec<Slot>,
+}
+
+impl Outboxes {
+    /// The bytes that are handled from now on are in this receive buffer. `None`: they may be
+    /// anywhere, and are copied.
+    pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
+        self.borrowing.source = buffer;
+    }
+
+    /// Copies what is still in receive buffers. The turn is over.
+    #[inline]
+    pub fn end_borrowing(&mut self) {
+        while let Some(slot) = self.borrowing.borrowers.pop() {
+            let outbox = &mut self.boxes[slot.index()];
+            for batch in outbox.full.iter_mut().chain([&mut outbox.open]) {
+                batch.keep();
+            }
+        }
+    }
+}
+
+impl Borrowing {
+    /// Appends a large tail. It stays in its receive buffer if the outbox can be sent in this turn.
+    #[inline(never)]
+    pub(super) fn put(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {
+        let source = self.source.as_ref().filter(|_| !outbox.in_flight);
+        let Some(source) = source.filter(|source| contains(source, tail)) else {
+            return outbox.open.copied().extend_from_slice(tail);
+        };
+        outbox.open.borrow(source.slice_ref(tail));
+        if self.borrowers.last() != Some(&slot) {
+            self.borrowers.push(slot);
+        }
+    }
+}
+
+fn contains(whole: &[u8], part: &[u8]) -> bool {
+    let (whole, part) = (whole.as_ptr_range(), part.as_ptr_range());
+    whole.start <= part.start && part.end <= whole.end
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::OutboxLimits;
+    use super::*;
+    use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+
+    const SLOT: Slot = Slot(0);
+
+    fn outboxes() -> Outboxes {
+        let mut outboxes = Outboxes::new(OutboxLimits {
+            pending: 1 << 20,
+            stall: false,
+        });
+        outboxes.open(SLOT);
+        outboxes
+    }
+
+    fn deliver(outboxes: &mut Outboxes, tail: &[u8]) {
+        let _ = outboxes.deliver(SLOT, b"MSG a 1 ", tail, None, tail.len());
+    }
+
+    /// Where the tail of the only message in the outbox is.
+    fn place(outboxes: &mut Outboxes) -> *const u8 {
+        let batch = outboxes.take(SLOT).expect("a message waits");
+        let place = batch
+            .slices(b"MSG a 1 ".len())
+            .next()
+            .expect("a tail")
+            .as_ptr();
+        outboxes.sent(SLOT, batch.len());
+        outboxes.finished(SLOT, batch);
+        place
+    }
+
+    #[test]
+    fn a_large_message_is_sent_from_its_receive_buffer() {
+        let buffer = Bytes::from(vec![b'x'; 2 * SHARED_TAIL_BYTES]);
+        let mut outboxes = outboxes();
+        outboxes.set_receive_buffer(Some(buffer.clone()));
+        deliver(&mut outboxes, &buffer[1..]);
+        assert_eq!(place(&mut outboxes), buffer[1..].as_ptr());
+        deliver(&mut outboxes, &buffer[1..SHARED_TAIL_BYTES]);
+        assert_ne!(place(&mut outboxes), buffer[1..].as_ptr(), "too small");
+        let elsewhere = vec![b'x'; SHARED_TAIL_BYTES];
+        deliver(&mut outboxes, &elsewhere);
+        assert_ne!(place(&mut outboxes), elsewhere.as_ptr());
+        outboxes.set_receive_buffer(None);
+        deliver(&mut outboxes, &buffer[1..]);
+        assert_ne!(place(&mut outboxes), buffer[1..].as_ptr());
+    }
+
+    #[test]
+    fn nothing_is_in_receive_buffers_after_the_turn() {
+        let buffer = Bytes::from(vec![b'x'; SHARED_TAIL_BYTES]);
+        let mut outboxes = outboxes();
+        outboxes.set_receive_buffer(Some(buffer.clone()));
+        // Enough for several batches.
+        for _ in 0..100 {
+            deliver(&mut outboxes, &buffer);
+        }
+        let first = outboxes.take(SLOT).expect("messages wait");
+        // While a batch is in flight, the next ones may have to wait for long.
+        deliver(&mut outboxes, &buffer);
+        drop(first);
+        outboxes.set_receive_buffer(None);
+        assert!(!buffer.is_unique());
+        outboxes.end_borrowing();
+        assert!(buffer.is_unique());
+    }
+}

@@ -1,0 +1,319 @@
+//! Which outbox is sent next. *Hot path.*
+//!
+//! A large message for many subscribers is cheap to deliver, because their outboxes share it. But
+//! the kernel copies it for each of them. So a turn has a budget for sending shared bytes. If that
+//! is not enough, the shard is *behind*: outboxes with shared bytes wait in a queue, and each turn
+//! sends a helping of some of them.
+//!
+//! Two things are free, because the budget of steps limits them and they are best sent while they
+//! are in the cache: bytes that were copied into an outbox, and sends in the middle of a turn that
+//! would fit into the budget together.
+//!
+//! Invariants
+//! - An outbox in the queue counts as dirty, and is in the queue once.
+//! - The queue makes no client a slow consumer. Publishers that fill waiting outboxes are paused
+//!   until the shard has caught up. If an outbox grows beyond half of its limit all the same, it is
+//!   sent without a budget.
+
+use super::{Outbox, Outboxes};
+use crate::mesh::{Pause, Sender};
+use std::collections::VecDeque;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::Slot;
+use trunkline_configuration::base::limits::SEND_HELPING_BYTES;
+
+#[derive(Debug)]
+pub(super) struct SendQueue {
+    /// What is left of the budget of this turn.
+    bytes_left: usize,
+    /// The budget is not enough, or outboxes have waited in this turn.
+    is_behind: bool,
+    slots: VecDeque<Slot>,
+    /// The outbox that has left the queue last, and what is left of its helping.
+    served: Option<Slot>,
+    helping_left: usize,
+    /// Publishers in a long pause, and when the first of these pauses ends by itself.
+    paused: Vec<Sender>,
+    paused_until: Now,
+}
+
+impl Default for SendQueue {
+    /// No limit: for tests that drive a shard by hand.
+    fn default() -> SendQueue {
+        SendQueue {
+            bytes_left: usize::MAX,
+            is_behind: false,
+            slots: VecDeque::new(),
+            served: None,
+            helping_left: 0,
+            paused: Vec::new(),
+            paused_until: Now::ZERO,
+        }
+    }
+}
+
+impl SendQueue {
+    #[inline]
+    fn charge(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.helping_left = self.helping_left.saturating_sub(bytes);
+        self.is_behind |= self.bytes_left == 0;
+    }
+
+    pub(super) fn forget(&mut self, slot: Slot) {
+        self.slots.retain(|other| *other != slot);
+    }
+
+    /// Whether a publisher waits until the shard has caught up.
+    pub(super) fn has_paused(&self, publisher: Sender) -> bool {
+        self.paused.contains(&publisher)
+    }
+
+    /// The next of the `dirty` outboxes that needs no budget, or else the first of the queue.
+    #[cold]
+    fn next(
+        &mut self,
+        dirty: &mut Vec<Slot>,
+        boxes: &[Outbox],
+        resumes: &mut Vec<Sender>,
+    ) -> Option<Slot> {
+        while let Some(slot) = dirty.pop() {
+            if !boxes[slot.index()].needs_budget() {
+                return Some(slot);
+            } else if self.served == Some(slot) && self.helping_left > 0 {
+                self.slots.push_front(slot);
+            } else {
+                self.slots.push_back(slot);
+            }
+        }
+        if self.slots.is_empty() {
+            resumes.append(&mut self.paused);
+        }
+        let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
+        if self.served != next || self.helping_left == 0 {
+            (self.served, self.helping_left) = (next, SEND_HELPING_BYTES);
+        }
+        next
+    }
+}
+
+impl Outbox {
+    /// The shared bytes of its next batch.
+    #[inline]
+    fn shared_in_next(&self) -> usize {
+        self.next_batch().spliced_bytes()
+    }
+
+    /// Whether its next batch could be sent, but needs the budget.
+    #[inline]
+    fn needs_budget(&self) -> bool {
+        self.shared_in_next() > 0 && !self.in_flight && !self.is_read_here
+    }
+}
+
+impl Outboxes {
+    /// Sets the budget for the sends of a new turn, in bytes.
+    #[inline]
+    pub fn grant(&mut self, bytes: usize) {
+        let queue = &mut self.queue;
+        queue.bytes_left = bytes;
+        if queue.is_behind {
+            queue.is_behind = !queue.slots.is_empty();
+            if !queue.is_behind || queue.paused_until <= self.now {
+                self.resumes.append(&mut queue.paused);
+            }
+        }
+    }
+
+    /// Charges the rest of the batch in flight to the budget. Says no if that is spent.
+    pub fn may_send_rest(&mut self, slot: Slot) -> bool {
+        let may_send = self.queue.bytes_left > 0;
+        self.queue.charge(self.boxes[slot.index()].unsent);
+        may_send
+    }
+
+    /// A slot whose outbox should be sent at the end of the turn.
+    #[inline]
+    pub fn next_dirty(&mut self) -> Option<Slot> {
+        let slot = match self.queue.is_behind {
+            false => self.waiting.dirty.pop(),
+            true => (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes),
+        }?;
+        let outbox = &mut self.boxes[slot.index()];
+        outbox.is_dirty = false;
+        self.queue.charge(outbox.shared_in_next());
+        Some(slot)
+    }
+
+    /// How many outboxes wait for a send, in this turn or a later one.
+    #[inline]
+    pub fn dirty_count(&self) -> usize {
+        self.waiting.dirty.len() + self.queue.slots.len()
+    }
+
+    /// A slot whose outbox holds enough for a send in the middle of the turn.
+    #[inline]
+    pub fn next_heavy(&mut self) -> Option<Slot> {
+        loop {
+            let slot = self.waiting.heavy.pop()?;
+            let (queue, outbox) = (&mut self.queue, &mut self.boxes[slot.index()]);
+            if !outbox.needs_budget() || outbox.pending > self.limits.pending / 2 {
+                return Some(slot);
+            }
+            // The others have probably got the same messages.
+            let all = outbox.shared_in_next() * (1 + self.waiting.heavy.len());
+            queue.is_behind |= all > queue.bytes_left;
+            if !queue.is_behind {
+                return Some(slot);
+            }
+            outbox.is_heavy = false;
+        }
+    }
+
+    /// Pauses a publisher until the shard has caught up, if an outbox waits for the shard and not
+    /// for its client. Says whether that is the case.
+    pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
+        let (queue, outbox) = (&mut self.queue, &self.boxes[slot.index()]);
+        let waits_for_shard = queue.is_behind && outbox.needs_budget();
+        if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
+            self.pauses.push((publisher, Pause::Long));
+            if queue.paused.is_empty() {
+                queue.paused_until = self.now.after(Pause::Long.duration());
+            }
+            if queue.paused.last() != Some(&publisher) {
+                queue.paused.push(publisher);
+            }
+        }
+        waits_for_shard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Delivered, OutboxLimits};
+    use super::*;
+    use bytes::Bytes;
+    use trunkline_configuration::base::ids::{ConnectionId, ShardId};
+    use trunkline_configuration::base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
+
+    const LARGE: usize = OUTBOX_SHARE_BYTES + 1;
+    const LIMIT: usize = 8 * LARGE;
+    const PUBLISHER: Sender = Sender::new(
+        ShardId(1),
+        ConnectionId {
+            slot: Slot(9),
+            reuse: 0,
+        },
+    );
+
+    /// Five outboxes with a large message each, and an empty one.
+    fn filled() -> Outboxes {
+        let mut outboxes = Outboxes::new(OutboxLimits {
+            pending: LIMIT,
+            stall: true,
+        });
+        (0..6).for_each(|slot| outboxes.open(Slot(slot)));
+        for slot in 0..5 {
+            deliver(&mut outboxes, slot, LARGE);
+        }
+        outboxes
+    }
+
+    fn deliver(outboxes: &mut Outboxes, slot: u32, bytes: usize) -> Delivered {
+        let tail = Bytes::from(vec![b'x'; bytes]);
+        outboxes.deliver(Slot(slot), b"", &tail, Some(&tail), bytes)
+    }
+
+    /// A turn with a budget for two large messages. Returns the slots that were sent.
+    fn turn(outboxes: &mut Outboxes) -> Vec<u32> {
+        outboxes.grant(2 * LARGE);
+        let mut slots = Vec::new();
+        while let Some(slot) = outboxes.next_heavy().or_else(|| outboxes.next_dirty()) {
+            if let Some(batch) = outboxes.take(slot) {
+                outboxes.sent(slot, batch.len());
+                outboxes.finished(slot, batch);
+                slots.push(slot.0);
+            }
+        }
+        slots
+    }
+
+    #[test]
+    fn shared_bytes_take_turns_and_copied_ones_do_not_wait() {
+        let mut outboxes = filled();
+        assert_eq!(turn(&mut outboxes), [4, 3]);
+        deliver(&mut outboxes, 4, 1);
+        outboxes.write(Slot(5), |into| into.resize(LARGE, b'x'));
+        assert_eq!(turn(&mut outboxes), [5, 2, 1]);
+        assert_eq!(turn(&mut outboxes), [0, 4]);
+        assert_eq!(outboxes.dirty_count(), 0);
+    }
+
+    #[test]
+    fn sends_in_the_middle_of_a_turn_are_free_if_they_fit() {
+        for (bytes, wanted) in [(5 * LARGE, Some(Slot(4))), (5 * LARGE - 1, None)] {
+            let mut outboxes = filled();
+            outboxes.grant(bytes);
+            assert_eq!(outboxes.next_heavy(), wanted);
+            assert_eq!(outboxes.queue.bytes_left, bytes);
+        }
+    }
+
+    #[test]
+    fn a_helping_of_small_batches_is_as_large_as_one_of_large_batches() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        let batches = SEND_HELPING_BYTES / BATCH_BYTES;
+        for _ in 0..=batches {
+            deliver(&mut outboxes, 5, BATCH_BYTES);
+        }
+        assert_eq!(turn(&mut outboxes), [2, 1]);
+        deliver(&mut outboxes, 4, 1);
+        let slots = [turn(&mut outboxes), turn(&mut outboxes)].concat();
+        assert_eq!(slots, [&[0][..], &vec![5; batches], &[4, 5]].concat());
+    }
+
+    #[test]
+    fn a_publisher_waits_until_the_shard_has_caught_up() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        assert_eq!(deliver(&mut outboxes, 0, 1), Delivered::OverShare);
+        outboxes.over_share(Slot(0), PUBLISHER);
+        assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Long)));
+        turn(&mut outboxes);
+        assert_eq!(outboxes.next_resume(), None);
+        turn(&mut outboxes);
+        assert_eq!(outboxes.next_resume(), Some(PUBLISHER));
+    }
+
+    #[test]
+    fn a_client_that_does_not_read_causes_no_long_pause() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        let _in_flight = outboxes.take(Slot(0));
+        outboxes.over_share(Slot(0), PUBLISHER);
+        assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Short)));
+        assert!(!outboxes.may_send_rest(Slot(0)));
+        outboxes.grant(1);
+        assert!(outboxes.may_send_rest(Slot(0)));
+    }
+
+    #[test]
+    fn an_outbox_above_half_of_its_limit_does_not_wait() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        deliver(&mut outboxes, 0, LIMIT / 2 - LARGE);
+        assert_eq!(outboxes.next_heavy(), None);
+        deliver(&mut outboxes, 0, 1);
+        assert_eq!(outboxes.next_heavy(), Some(Slot(0)));
+    }
+
+    #[test]
+    fn a_closed_outbox_leaves_the_queue() {
+        let mut outboxes = filled();
+        turn(&mut outboxes);
+        outboxes.close(Slot(1));
+        assert_eq!(turn(&mut outboxes), [2, 0]);
+        assert_eq!(outboxes.dirty_count(), 0);
+    }
+}

@@ -1,0 +1,142 @@
+//! Whether a message of JetStream would reach anybody, across service imports. *Control path.*
+//!
+//! A pull that passes a service import gets a reply subject of the server, `_R_.…`. All of these
+//! subjects have a recipient: the requester's shard. But a consumer must not give a message to a
+//! pull whose client has gone. So that shard announces the client's own reply subject while the
+//! pull's responses are awaited, and the consumer's shard looks for subscriptions to that one.
+//!
+//! Invariant: the announcement is on every lane before the pull is.
+
+use super::Router;
+use crate::interest::{Hop, Layer, Memo, Recipients, Scope, Wants};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::subject::{has_white_space, tokens};
+
+/// Ends the third token of the reply subjects that are announced.
+pub const PULL_MARK: u8 = b'_';
+
+/// The account and the reply subject of each imported pull of any shard, by [`name_of_pull`].
+pub(super) type Pulls = BTreeMap<Box<[u8]>, (AccountId, Box<[u8]>)>;
+
+/// Who gets a request beside the home of its account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherResponders {
+    None,
+    /// Subscribers in other accounts only.
+    Imports,
+    Subscribers,
+}
+
+impl Router {
+    /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
+    pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        if name_of_pull(subject).is_some() {
+            return self.is_pull_wanted(subject);
+        }
+        let is_plain = !has_white_space(subject);
+        is_plain && self.is_heard(Scope::published(account), subject, &mut Memo::default())
+    }
+
+    #[cold]
+    fn is_pull_wanted(&mut self, subject: &[u8]) -> bool {
+        let pull = name_of_pull(subject).and_then(|name| self.pulls.get(name));
+        let Some((importer, reply)) = pull.cloned() else {
+            return false;
+        };
+        let account = self.interest.accounts().get(importer);
+        // A mapping may choose another subject for each message.
+        let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
+        // In a chain of imports, `reply` is that of an earlier pull. So the recursion ends.
+        is_mapped || self.is_wanted(importer, &reply)
+    }
+
+    /// Tells all shards that responses to `subject` go to `reply` in the account `importer`.
+    pub fn begin_pull(&mut self, subject: &[u8], importer: AccountId, reply: &[u8]) {
+        self.announce_pull(&Wants {
+            layer: Layer::pulls(importer),
+            pattern: subject,
+            queue: reply,
+            weight: 1,
+        });
+    }
+
+    /// Tells all shards that responses to `subject` are awaited no more.
+    pub fn end_pull(&mut self, subject: &[u8], importer: AccountId) {
+        self.announce_pull(&Wants {
+            layer: Layer::pulls(importer),
+            pattern: subject,
+            queue: b"",
+            weight: 0,
+        });
+    }
+
+    fn announce_pull(&mut self, wants: &Wants<'_>) {
+        self.mesh.announce(wants);
+        self.note_pull(wants);
+    }
+
+    #[inline(never)]
+    pub(super) fn note_pull(&mut self, wants: &Wants<'_>) {
+        self.charge(price::SUBSCRIPTION);
+        let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
+        if wants.weight > 0 {
+            let requester = (wants.layer.account(), wants.queue.into());
+            self.pulls.insert(name.into(), requester);
+        } else {
+            self.pulls.remove(name);
+        }
+    }
+
+    /// Who gets a request beside the connection in `slot`.
+    pub fn other_responders(
+        &mut self,
+        account: AccountId,
+        slot: Slot,
+        subject: &[u8],
+    ) -> OtherResponders {
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        let fanout = match known.map(|known| known.answer.recipients()) {
+            None | Some(Recipients::None) => return OtherResponders::None,
+            Some(Recipients::One { slot: only, .. }) if *only == slot => {
+                return OtherResponders::None;
+            }
+            Some(Recipients::One { .. } | Recipients::Shards(_)) => {
+                return OtherResponders::Subscribers;
+            }
+            Some(Recipients::Many(fanout)) => fanout,
+        };
+        let has_others = fanout.has_links || !fanout.shards.is_empty() || !fanout.groups.is_empty();
+        if has_others || fanout.targets.iter().any(|target| target.slot != slot) {
+            return OtherResponders::Subscribers;
+        }
+        let hops = fanout.hops.clone().unwrap_or_default();
+        match self.heard_imports(account, &hops) {
+            0 => OtherResponders::None,
+            _ => OtherResponders::Imports,
+        }
+    }
+
+    /// How many of these ways out of an account are imports that lead to a recipient.
+    pub fn heard_imports(&mut self, account: AccountId, hops: &[Hop]) -> usize {
+        let accounts = Arc::clone(self.interest.accounts());
+        let is_heard = |hop: &&Hop| match hop {
+            Hop::Request { import, subject } => {
+                accounts.service(account, *import).is_some_and(|import| {
+                    self.is_heard(Scope::served(import.from), subject, &mut Memo::default())
+                })
+            }
+            Hop::Response => false,
+        };
+        hops.iter().filter(is_heard).count()
+    }
+}
+
+/// The token that names a pull in its reply subject. `None` for any other subject.
+fn name_of_pull(subject: &[u8]) -> Option<&[u8]> {
+    let name = tokens(subject.strip_prefix(b"_R_.")?).nth(1)?;
+    name.ends_with(&[PULL_MARK]).then_some(name)
+}

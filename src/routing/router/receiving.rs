@@ -1,0 +1,170 @@
+//! Messages that other shards send. *Hot path.*
+
+use super::Router;
+use super::budget::paid_part;
+use super::delivering::{Copy, Delivering, delivering};
+use super::moving::is_for_moving;
+use super::watch::{Unwatched, Watch};
+use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
+use crate::mesh::{Carried, Routing};
+use trunkline_configuration::base::budget::price;
+
+/// What became of messages from another shard.
+struct Received {
+    /// How many the budget sufficed for.
+    count: usize,
+    /// They are responses to requests from another account.
+    is_response: bool,
+}
+
+impl Router {
+    /// Delivers messages of another shard. Returns how many the budget sufficed for, which is at
+    /// least one. `None` if they may go on into another account: nothing has been delivered then,
+    /// and `services` is to receive them.
+    #[inline]
+    pub fn receive(&mut self, carried: &Carried<'_>, memo: &mut Memo) -> Option<usize> {
+        let received = self.receive_in::<true, _>(carried, memo, Unwatched);
+        received.map(|received| received.count)
+    }
+
+    /// Delivers one message of another shard within its account, even if it may go on into others.
+    /// Returns whether it is a response to a request from another account.
+    #[inline(never)]
+    pub fn receive_here(
+        &mut self,
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+        watch: impl Watch,
+    ) -> bool {
+        let received = self.receive_in::<false, _>(carried, memo, watch);
+        received.is_some_and(|received| received.is_response)
+    }
+
+    #[inline(always)]
+    fn receive_in<const IS_FIRST: bool, W: Watch>(
+        &mut self,
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+        mut watch: W,
+    ) -> Option<Received> {
+        let subject = carried.run.first.subject;
+        let Some(known) = self.interest.answer(carried.scope, subject, memo) else {
+            unreachable!("shards send no message whose subject has an empty token");
+        };
+        let Known {
+            answer,
+            tallies,
+            subscribers,
+            budget,
+        } = known;
+        if IS_FIRST && answer.hops().is_some() {
+            return None;
+        }
+        let copy = Copy {
+            run: &carried.run,
+            shared: carried.shared,
+            // For the next shard, if the message is handed on.
+            routing: Routing {
+                scope: carried.scope,
+                publisher: carried.publisher,
+                plain: false,
+                echo: carried.echo,
+                hops: carried.hops + 1,
+            },
+        };
+        // A message that is handed on may come back to its publisher's shard.
+        let is_own = carried.publisher.shard == self.mesh.shard();
+        let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
+        let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
+        let mut count = carried.run.count;
+        let mut is_response = false;
+        let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
+        if answer.has_links() {
+            let reached;
+            (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
+            is_response = carried.plain && answer.hops().is_some_and(responds);
+            if carried.plain && !is_response {
+                delivering.counters.dropped_interest_gone += (count - reached) as u64;
+            }
+            watch.conclude(&self.interest, subject);
+            return Some(Received { count, is_response });
+        }
+        if carried.plain {
+            let reached;
+            (reached, count) = delivering.route_here(&copy, answer, budget);
+            is_response = !IS_FIRST && answer.hops().is_some_and(responds);
+            let is_dropped = reached < count && !is_response;
+            if is_dropped && !is_for_moving(answer, delivering.outboxes) {
+                delivering.counters.dropped_interest_gone += (count - reached) as u64;
+            }
+        }
+        let mut gone = Vec::new();
+        for name in carried.picks() {
+            let mut part = carried.run;
+            if !carried.plain {
+                let refusals = match answer.recipients() {
+                    Recipients::Many(fanout) => delivering.price_of_refusals(fanout),
+                    _ => 0,
+                };
+                part = paid_part(&carried.run, price::PICK + refusals, budget);
+                // Only a single message has several picks, so the count is the same for all.
+                count = part.count;
+            }
+            if !delivering.deliver_pick(&Copy { run: &part, ..copy }, answer, name) {
+                gone.push(name);
+            }
+        }
+        if !gone.is_empty() {
+            let run = &carried.run.beginning(count);
+            self.miss_groups(Copy { run, ..copy }, &gone, &watch);
+        }
+        watch.conclude(&self.interest, subject);
+        Some(Received { count, is_response })
+    }
+
+    /// No shard has a member of these groups that takes the messages.
+    #[cold]
+    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
+        if copy.is_routed() {
+            self.hand_to_other_servers(copy, names, watch);
+        } else {
+            self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+        }
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers to a member that has just come from another shard, and would get the message there.
+    /// That shard has no members any more, so the message is as good as handed on there and back.
+    #[cold]
+    pub(super) fn deliver_to_moved(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> bool {
+        let source = self.outboxes.set_source(self.mesh.shard());
+        let is_taken = self.deliver_to_member(copy, fanout, group, number);
+        self.outboxes.set_source(source);
+        self.counters.handed_on += u64::from(is_taken);
+        is_taken
+    }
+
+    /// Delivers to members of a queue group that another shard has picked here. If the group has no
+    /// member left here, hands the messages on. Returns `false` if there is no such group, or if
+    /// other servers are to get the message.
+    fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
+        let Recipients::Many(fanout) = answer.recipients() else {
+            return false;
+        };
+        let Some(group) = self.subscribers.group_named(fanout, name) else {
+            return false;
+        };
+        let is_served = match group.here {
+            0 => self.hand_on(copy, fanout, group, 0),
+            here => self.share_out(copy, fanout, group, here) > 0,
+        };
+        is_served || !copy.is_routed()
+    }
+}

@@ -1,0 +1,418 @@
+//! Routers without shards around them: queue groups on several shards, and runs for outboxes that
+//! are nearly full.
+
+use super::delivering::pick_shard;
+use super::*;
+use crate::interest::GroupFanout;
+use crate::mesh;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_configuration::base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_protocols::protocol::dialect::Dialect;
+use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+
+/// The connection that publishes, on shard 0.
+const SELF: Slot = Slot(0);
+/// A connection that subscribes.
+const OTHER: Slot = Slot(1);
+
+fn routers(shards: u8, pending: usize) -> Vec<Router> {
+    let limits = OutboxLimits {
+        pending,
+        stall: false,
+    };
+    let router = |mesh| {
+        let mut router = Router::new(mesh, Arc::default(), limits, false, Secrets::from_seed(7));
+        for slot in [SELF, OTHER] {
+            router.outboxes.open(slot);
+        }
+        router
+    };
+    mesh::build(shards, 4).into_iter().map(router).collect()
+}
+
+fn join(router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
+    join_as(OTHER, router, subject, queue)
+}
+
+fn join_as(slot: Slot, router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
+    let subscribed = router.subscribe(&Wish {
+        account: AccountId::GLOBAL,
+        slot,
+        pattern: Pattern::new(subject.as_bytes()).expect("valid"),
+        queue: queue.as_bytes(),
+        sid: b"1",
+    });
+    subscribed.expect("not too much")
+}
+
+fn publish(router: &mut Router, run: &Run<'_>, memo: &mut Memo) -> Published {
+    let connection = ConnectionId {
+        slot: SELF,
+        reuse: 0,
+    };
+    let publisher = Publisher {
+        sender: Sender::new(ShardId(0), connection),
+        scope: Scope::published(AccountId::GLOBAL),
+        echo: true,
+        memo,
+    };
+    router.publish(publisher, run, None)
+}
+
+fn message<'a>(subject: &'a str, tail: &'a mut Vec<u8>) -> Message<'a> {
+    Message::write(subject.as_bytes(), b"", b"", b"hi", tail)
+}
+
+/// Publishes `count` times. Returns how many messages this shard delivered itself.
+fn share_of(router: &mut Router, count: u64, memo: &mut Memo) -> u64 {
+    let before = router.counters.delivered.messages;
+    let mut tail = Vec::new();
+    let message = message("a", &mut tail);
+    for _ in 0..count {
+        assert_eq!(
+            publish(router, &Run::of_one(message), memo),
+            Published::Delivered
+        );
+    }
+    router.counters.delivered.messages - before
+}
+
+/// The range of three standard deviations, and a little more, around a share of `count`.
+fn about(count: u64, part: u64, whole: u64) -> std::ops::Range<u64> {
+    let middle = count * part / whole;
+    middle - count / 40..middle + count / 40
+}
+
+#[test]
+fn what_is_refused_beside_a_delivery_is_counted() {
+    const CLOSING: Slot = Slot(2);
+    let mut router = routers(1, 1 << 30).swap_remove(0);
+    router.outboxes.open(CLOSING);
+    join(&mut router, "a", "");
+    let wish = |queue| Wish {
+        account: AccountId::GLOBAL,
+        slot: CLOSING,
+        pattern: Pattern::new(b"a").expect("valid"),
+        queue,
+        sid: b"1",
+    };
+    for queue in [&b""[..], b"q"] {
+        router.subscribe(&wish(queue)).expect("not too much");
+    }
+    router.outboxes.seal(CLOSING);
+    let mut memo = Memo::default();
+    assert_eq!(share_of(&mut router, 3, &mut memo), 3);
+    let counters = router.counters;
+    assert_eq!(
+        (counters.refused_closing, counters.refused_by_group),
+        (3, 3)
+    );
+    // With another member, no message is lost.
+    join(&mut router, "a", "q");
+    assert_eq!(share_of(&mut router, 3, &mut memo), 6);
+    let counters = router.counters;
+    assert_eq!(
+        (counters.refused_closing, counters.refused_by_group),
+        (6, 3)
+    );
+}
+
+#[test]
+fn headers_that_a_client_does_not_get_are_not_counted_for_it() {
+    const HEADERS: &[u8] = b"NATS/1.0\r\nA: b\r\n\r\n";
+    let mut router = routers(1, 1 << 30).swap_remove(0);
+    join(&mut router, "a", "");
+    let mut tail = Vec::new();
+    let message = Message::write(b"a", b"", HEADERS, b"hi", &mut tail);
+    for (dialect, expected) in [(Dialect::Msg, 2), (Dialect::Hmsg, 2 + HEADERS.len() + 2)] {
+        router.outboxes.set_dialect(OTHER, dialect);
+        publish(&mut router, &Run::of_one(message), &mut Memo::default());
+        assert_eq!(router.outboxes.traffic(OTHER).bytes, expected as u64);
+    }
+}
+
+#[test]
+fn picks_are_proportional_to_members_across_shards_and_follow_them() {
+    let count = 8000;
+    for (here, there) in [(1, 3), (3, 1)] {
+        let mut router = routers(2, 1 << 30).swap_remove(0);
+        for _ in 0..here {
+            join(&mut router, "a", "q");
+        }
+        let layer = Layer::own(AccountId::GLOBAL);
+        let mut memo = Memo::default();
+        router.peer_wants(ShardId(1), layer, b"a", b"q", there);
+        let share = share_of(&mut router, count, &mut memo);
+        assert!(
+            about(count, here, here + u64::from(there)).contains(&share),
+            "{share}"
+        );
+        // The answer is remembered now. A member that joins on any shard counts from the next
+        // message on.
+        for _ in 0..2 {
+            join(&mut router, "a", "q");
+        }
+        let share = share_of(&mut router, count, &mut memo);
+        let whole = here + 2 + u64::from(there);
+        assert!(about(count, here + 2, whole).contains(&share), "{share}");
+        router.peer_wants(ShardId(1), layer, b"a", b"q", there + 6);
+        let share = share_of(&mut router, count, &mut memo);
+        assert!(
+            about(count, here + 2, whole + 6).contains(&share),
+            "{share}"
+        );
+        // Members with a wildcard pattern are in the same group.
+        router.peer_wants(ShardId(1), layer, b"*", b"q", 4);
+        let share = share_of(&mut router, count, &mut memo);
+        assert!(
+            about(count, here + 2, whole + 10).contains(&share),
+            "{share}"
+        );
+    }
+}
+
+#[test]
+fn other_shards_are_picked_as_often_as_they_have_members() {
+    let mut group = GroupFanout::default();
+    group.elsewhere = vec![(ShardId(1), 1), (ShardId(2), 3)];
+    let mut rng = Rng::from_seed(3);
+    let picks = (0..8000).map(|_| pick_shard(&group, &mut rng));
+    let of_first = picks.filter(|pick| *pick == Some(ShardId(1))).count();
+    assert!(about(8000, 1, 4).contains(&(of_first as u64)), "{of_first}");
+}
+
+#[test]
+fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
+    let mut router = routers(1, 1 << 30).swap_remove(0);
+    let members = GROUP_MEMBERS_LISTED * 2;
+    let ids: Vec<SubscriptionId> = (0..members).map(|_| join(&mut router, "a", "q")).collect();
+    let count = 64 * members as u64;
+    assert_eq!(share_of(&mut router, count, &mut Memo::default()), count);
+    for id in ids {
+        let delivered = router.interest().delivered(id);
+        assert!((16..160).contains(&delivered), "{delivered}");
+    }
+}
+
+/// Each of two other shards gets one copy of a run, with the groups that were picked there.
+#[test]
+fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
+    let mut all = routers(3, 1 << 30);
+    let router = &mut all[0];
+    let layer = Layer::own(AccountId::GLOBAL);
+    for number in 0..100 {
+        let name = format!("q{number}").into_bytes();
+        router.peer_wants(ShardId(1 + number % 2), layer, b"a", &name, 1);
+    }
+    let mut tail = Vec::new();
+    let run = Run::of_one(message("a", &mut tail));
+    assert_eq!(
+        publish(router, &run, &mut Memo::default()),
+        Published::Delivered
+    );
+    router.mesh.push(|| Now::ZERO);
+    for shard in [1u8, 2] {
+        let router = &mut all[usize::from(shard)];
+        for number in (0..100u8).filter(|number| 1 + number % 2 == shard) {
+            join(router, "a", &format!("q{number}"));
+        }
+        router.mesh.begin_drain(|| Now::NEVER);
+        let (_, parcel) = router.mesh.next_arrival().expect("one copy");
+        for item in parcel.items() {
+            let mesh::Item::Messages(carried) = item else {
+                panic!("only messages were sent");
+            };
+            router.receive(&carried, &mut Memo::default());
+        }
+        assert_eq!(router.counters.delivered.messages, 50);
+        assert_eq!(router.counters.dropped_group_gone, 0);
+    }
+}
+
+/// Each of two shards has been told that the other one has a member.
+#[test]
+fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
+    let mut all = routers(2, 1 << 30);
+    let layer = Layer::own(AccountId::GLOBAL);
+    all[0].peer_wants(ShardId(1), layer, b"a", b"q", 1);
+    all[1].peer_wants(ShardId(0), layer, b"a", b"q", 1);
+    let mut tail = Vec::new();
+    let run = Run::of_one(message("a", &mut tail));
+    publish(&mut all[0], &run, &mut Memo::default());
+    for _ in 0..=QUEUE_HOPS_MAX {
+        for router in &mut all {
+            router.mesh.push(|| Now::ZERO);
+        }
+        for router in &mut all {
+            router.mesh.begin_drain(|| Now::NEVER);
+            while let Some((_, parcel)) = router.mesh.next_arrival() {
+                for item in parcel.items() {
+                    if let mesh::Item::Messages(carried) = item {
+                        router.receive(&carried, &mut Memo::default());
+                    }
+                }
+            }
+        }
+    }
+    let sum = |count: fn(&Counters) -> u64| -> u64 {
+        all.iter().map(|router| count(&router.counters)).sum()
+    };
+    let handed_on = sum(|counters| counters.handed_on);
+    assert_eq!(handed_on, u64::from(QUEUE_HOPS_MAX));
+    assert_eq!(sum(|counters| counters.dropped_group_gone), 1);
+}
+
+#[test]
+fn each_message_of_a_run_reaches_one_member_of_a_group() {
+    check_run_for_group(None);
+}
+
+/// The other members get the rest.
+#[test]
+fn a_run_for_a_group_keeps_to_the_limit_of_a_member() {
+    check_run_for_group(Some(3));
+}
+
+fn check_run_for_group(limit: Option<u64>) {
+    let mut tails = Vec::new();
+    for number in 0..1000 {
+        write_tail(&mut tails, b"", b"", format!("{number:04}").as_bytes());
+    }
+    let stride = tails.len() / 1000;
+    let first = Message {
+        subject: b"a",
+        tail: &tails[..stride],
+        line_len: 3,
+        reply_len: 0,
+        header_len: None,
+    };
+    let run = Run::new(first, 1000, &tails, stride);
+    let mut all = routers(2, 1 << 30);
+    let limited = join(&mut all[0], "a", "q");
+    if let Some(max) = limit {
+        all[0].limit_deliveries(limited, max);
+    }
+    join_as(SELF, &mut all[0], "a", "q");
+    for slot in [SELF, OTHER] {
+        join_as(slot, &mut all[1], "a", "q");
+    }
+    all[0].peer_wants(ShardId(1), Layer::own(AccountId::GLOBAL), b"a", b"q", 2);
+    let published = publish(&mut all[0], &run, &mut Memo::default());
+    assert_eq!(published, Published::Delivered);
+    let delivered = all[0].interest().delivered(limited);
+    assert_eq!(delivered, limit.unwrap_or(delivered));
+    all[0].mesh.push(|| Now::ZERO);
+    all[1].mesh.begin_drain(|| Now::NEVER);
+    while let Some((_, parcel)) = all[1].mesh.next_arrival() {
+        for item in parcel.items() {
+            if let mesh::Item::Messages(carried) = item {
+                all[1].receive(&carried, &mut Memo::default());
+            }
+        }
+    }
+    let mut heard = Vec::new();
+    for router in &mut all {
+        let shares = router.counters.delivered.messages;
+        assert!((400..600).contains(&shares), "{shares}");
+        for slot in [SELF, OTHER] {
+            let batch = router.outboxes.take(slot).expect("its share");
+            let text = batch.slices(0).collect::<Vec<_>>().concat();
+            let text = String::from_utf8(text).expect("text");
+            let payloads: Vec<&str> = text.lines().skip(1).step_by(2).collect();
+            assert!(payloads.is_sorted(), "{payloads:?}");
+            heard.extend(payloads.into_iter().map(str::to_owned));
+        }
+    }
+    heard.sort_unstable();
+    assert!(
+        heard
+            .into_iter()
+            .eq((0..1000).map(|number| format!("{number:04}")))
+    );
+}
+
+#[test]
+fn a_run_stops_where_an_outbox_is_full() {
+    let mut tail = Vec::new();
+    let line_len = u32::try_from(write_tail(&mut tail, b"", b"", b"hi").len()).expect("short");
+    let (tails, stride) = (tail.repeat(100), tail.len());
+    let first = Message {
+        subject: b"a",
+        tail: &tails[..stride],
+        line_len,
+        reply_len: 0,
+        header_len: None,
+    };
+    let run = Run::new(first, 100, &tails, stride);
+    let pending = 50 * (stride + b"MSG a 1 ".len());
+    let mut router = routers(1, pending).swap_remove(0);
+    join(&mut router, "a", "");
+    publish(&mut router, &run, &mut Memo::default());
+    // The outbox takes one message above its limit, and then no more.
+    assert_eq!(router.outboxes.pending(OTHER), pending / 50 * 51);
+    assert_eq!(router.counters.delivered.messages, 51);
+    assert_eq!(router.outboxes.next_overflowed(), Some(OTHER));
+}
+
+/// One message ends many limited subscriptions. Their client has ended some of them itself.
+#[test]
+fn spent_subscriptions_are_told_once_and_only_while_they_live() {
+    let mut router = routers(1, 1 << 30).swap_remove(0);
+    let ids: Vec<SubscriptionId> = (0..1000).map(|_| join(&mut router, "a", "")).collect();
+    for id in &ids {
+        router.limit_deliveries(*id, 1);
+    }
+    share_of(&mut router, 1, &mut Memo::default());
+    for id in ids.iter().step_by(2) {
+        router.unsubscribe(*id);
+    }
+    // The new subscription has the number of a spent one.
+    let fresh = join(&mut router, "b", "");
+    let mut spent = Vec::new();
+    while let Some(id) = router.next_spent() {
+        router.unsubscribe(id);
+        spent.push(id);
+    }
+    spent.sort_unstable();
+    assert_eq!(
+        spent,
+        ids.iter().copied().skip(1).step_by(2).collect::<Vec<_>>()
+    );
+    assert_eq!(router.interest().subscription_count(), 1);
+    assert!(!router.interest().is_spent(fresh));
+}
+
+#[test]
+fn a_message_can_show_another_subject() {
+    let mut router = routers(1, 1 << 30).swap_remove(0);
+    let unheard = router.counters;
+    let mut tail = Vec::new();
+    let message = Message::write(b"inbox.1", b"$JS.ACK.1", b"", b"hi", &mut tail);
+    let connection = ConnectionId {
+        slot: SELF,
+        reuse: 0,
+    };
+    let publish = |router: &mut Router, shown| {
+        let publisher = Publisher {
+            sender: Sender::new(ShardId(0), connection),
+            scope: Scope::published(AccountId::GLOBAL),
+            echo: true,
+            memo: &mut Memo::default(),
+        };
+        router.publish_unasked(publisher, message, shown)
+    };
+    let shown = Some(&b"orders.new"[..]);
+    assert_eq!(publish(&mut router, shown), Published::Undelivered);
+    assert_eq!(router.counters, unheard, "no client has sent it");
+    join(&mut router, "inbox.*", "");
+    for shown in [shown, None] {
+        assert_eq!(publish(&mut router, shown), Published::Delivered);
+    }
+    let batch = router.outboxes.take(OTHER).expect("two messages");
+    let text = "MSG orders.new 1 $JS.ACK.1 2\r\nhi\r\nMSG inbox.1 1 $JS.ACK.1 2\r\nhi\r\n";
+    assert_eq!(
+        batch.slices(0).collect::<Vec<_>>().concat(),
+        text.as_bytes()
+    );
+}

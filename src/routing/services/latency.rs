@@ -1,0 +1,297 @@
+//! Measurements of services. *Off the hot path.* `services` publishes them in the exporting
+//! account.
+//!
+//! As in nats-server (`accounts.go`): which requests are measured, which of their headers a
+//! measurement repeats, and the JSON.
+
+use super::remote_latency::Responder;
+use crate::account::ServiceExport;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::base::clock::{Now, WallClock};
+use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::model::{Sampling, ServiceLatency};
+use trunkline_protocols::events::client_info::{ClientInfo, Describe, Detail};
+use trunkline_protocols::events::rfc3339;
+use trunkline_protocols::protocol::headers;
+
+/// A request that is being measured.
+#[derive(Debug)]
+pub(super) struct Measured {
+    /// Where the measurement goes, in the exporting account.
+    pub(super) subject: String,
+    requestor: ClientInfo,
+    headers: Headers,
+    started: Now,
+    /// The responder, if it is a client of another shard. That shard sends this before the
+    /// response. Another server sends it before or after the response.
+    pub(super) responder: Option<Responder>,
+}
+
+/// How a request ended.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// With the time at which the response came.
+    Answered(Box<Responder>, Now),
+    Failed(Failure),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The request wanted no response.
+    BadRequest,
+    /// The requester has lost interest.
+    InterestLost,
+    /// The service has no subscriber.
+    Unavailable,
+    /// No response came in time.
+    Timeout,
+}
+
+type Headers = BTreeMap<String, Vec<String>>;
+
+/// Field names and order are nats-server's.
+#[derive(Serialize)]
+struct Metric<'a> {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    id: &'a str,
+    timestamp: String,
+    status: u16,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    description: &'static str,
+    requestor: &'a ClientInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    responder: Option<&'a ClientInfo>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    header: &'a Headers,
+    start: String,
+    service: u64,
+    system: u64,
+    total: u64,
+}
+
+const KIND: &str = "io.nats.server.metric.v1.service_latency";
+
+/// Decides whether a request is measured.
+pub(super) fn begin(
+    export: &ServiceExport,
+    (describe, share): (Describe<'_>, bool),
+    block: &[u8],
+    rng: &mut Rng,
+    now: Now,
+) -> Option<Measured> {
+    let latency = export.latency.as_ref()?;
+    let headers = sampled(latency, block, rng)?;
+    let detail = if share { Detail::Full } else { Detail::Little };
+    Some(Measured {
+        subject: latency.subject.clone(),
+        requestor: describe(detail),
+        headers,
+        started: now,
+        responder: None,
+    })
+}
+
+impl Measured {
+    /// About how much memory the request takes.
+    pub(super) fn bytes(&self) -> usize {
+        let texts = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
+        let values: usize = self.headers.values().map(|values| 2 + values.len()).sum();
+        size_of::<Measured>() + values * size_of::<String>() + texts.map_or(0, |texts| texts.len())
+    }
+
+    /// The JSON of how the request has ended.
+    pub(super) fn metric(&self, id: &str, outcome: &Outcome, now: Now, wall: WallClock) -> Vec<u8> {
+        let way = self.requestor.round_trip_nanos;
+        let start = wall.at(self.started) - Duration::from_nanos(way);
+        let (status, description) = outcome.status();
+        let mut metric = Metric {
+            kind: KIND,
+            id,
+            timestamp: rfc3339(wall.at(now)),
+            status,
+            description,
+            requestor: &self.requestor,
+            responder: None,
+            header: &self.headers,
+            start: rfc3339(start),
+            service: 0,
+            system: 0,
+            total: 0,
+        };
+        if let Outcome::Answered(answered, at) = outcome {
+            let (responder, took) = (&answered.responder, nanos(at.since(self.started)));
+            let inside = took.saturating_sub(responder.round_trip_nanos);
+            metric.responder = Some(responder);
+            metric.service = answered.service.unwrap_or(inside);
+            metric.system = inside.saturating_sub(metric.service);
+            metric.total = took + way;
+        }
+        serde_json::to_vec(&metric).expect("plain data turns into JSON")
+    }
+}
+
+impl Outcome {
+    fn status(&self) -> (u16, &'static str) {
+        match self {
+            Outcome::Answered(..) => (200, ""),
+            Outcome::Failed(Failure::BadRequest) => (400, "Bad Request"),
+            Outcome::Failed(Failure::InterestLost) => (408, "Request Timeout"),
+            Outcome::Failed(Failure::Unavailable) => (503, "Service Unavailable"),
+            Outcome::Failed(Failure::Timeout) => (504, "Service Timeout"),
+        }
+    }
+}
+
+/// The headers because of which a request is measured; `None` if it is not measured.
+fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Headers> {
+    // nats-server draws from 0 to 99 and compares with "less or equal".
+    if let Sampling::Percent(percent) = latency.sampling
+        && (percent >= 100 || rng.below(100) <= u32::from(percent))
+    {
+        return Some(Headers::new());
+    }
+    if block.len() > TRACE_HEADERS_BYTES_MAX {
+        return None;
+    }
+    let mut all = Headers::new();
+    for (name, value) in headers::iter(block) {
+        let value = String::from_utf8_lossy(value).into_owned();
+        all.entry(canonical(name)).or_default().push(value);
+    }
+    traced(&all)
+}
+
+/// The headers of a trace context, if that asks for a measurement. Each system of tracing has its
+/// own headers.
+fn traced(all: &Headers) -> Option<Headers> {
+    let first = |name: &str| all.get(name).and_then(|values| values.first());
+    let only = |wanted: &dyn Fn(&str) -> bool| {
+        let kept = all.iter().filter(|(name, _)| wanted(name));
+        kept.map(|(name, values)| (name.clone(), values.clone()))
+            .collect()
+    };
+    if let Some(id) = first("Uber-Trace-Id") {
+        let flags: Vec<&str> = id.split(':').collect();
+        let [_, _, _, flags] = flags[..] else {
+            return None;
+        };
+        let is_short = (1..=2).contains(&flags.len());
+        let is_on = is_short && u8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
+        return is_on
+            .then(|| only(&|name| name == "Uber-Trace-Id" || name.starts_with("Uberctx-")));
+    }
+    let b3 = [
+        "X-B3-Sampled",
+        "X-B3-Traceid",
+        "X-B3-Parentspanid",
+        "X-B3-Spanid",
+    ];
+    match first("X-B3-Sampled").map(String::as_str) {
+        Some("0") => return None,
+        Some("1") => return Some(only(&|name| b3.contains(&name))),
+        _ if all.contains_key("X-B3-Traceid") => return Some(only(&|name| b3.contains(&name))),
+        _ => {}
+    }
+    if let Some(id) = first("B3") {
+        let parts: Vec<&str> = id.split('-').collect();
+        let is_denied = matches!(parts[..], [_, _, "0", ..] | ["0"]);
+        return (!is_denied).then(|| only(&|name| name == "B3"));
+    }
+    let parts: Vec<&str> = first("Traceparent")?.split('-').collect();
+    let [_, _, _, flags] = parts[..] else {
+        return None;
+    };
+    let is_on = flags.len() == 2 && i8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1);
+    is_on.then(|| only(&|name| name == "Traceparent" || name == "Tracestate"))
+}
+
+/// The name of a header as Go spells it: each word begins with a capital letter.
+fn canonical(name: &[u8]) -> String {
+    let mut begins = true;
+    let name = String::from_utf8_lossy(name);
+    let spelled = name.chars().map(|character| {
+        let upper = std::mem::replace(&mut begins, character == '-');
+        if upper {
+            character.to_ascii_uppercase()
+        } else {
+            character.to_ascii_lowercase()
+        }
+    });
+    spelled.collect()
+}
+
+pub(super) fn nanos(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers_kept(block: &str) -> Option<Vec<String>> {
+        let latency = ServiceLatency {
+            sampling: Sampling::Headers,
+            subject: "m".to_owned(),
+        };
+        let block = format!("NATS/1.0\r\n{block}\r\n\r\n");
+        let kept = sampled(&latency, block.as_bytes(), &mut Rng::from_seed(1))?;
+        Some(kept.into_keys().collect())
+    }
+
+    #[test]
+    fn a_trace_context_decides_when_headers_do() {
+        for (block, kept) in [
+            ("", None),
+            ("X: 1", None),
+            (
+                "uber-trace-id: a:b:c:1\r\nUberctx-x: y\r\nB: 1",
+                Some(vec!["Uber-Trace-Id", "Uberctx-X"]),
+            ),
+            ("uber-trace-id: a:b:c:0", None),
+            ("uber-trace-id: a:b:c:03", Some(vec!["Uber-Trace-Id"])),
+            ("uber-trace-id: a:b:c", None),
+            (
+                "X-B3-Sampled: 1\r\nX-B3-TraceId: 9",
+                Some(vec!["X-B3-Sampled", "X-B3-Traceid"]),
+            ),
+            ("X-B3-Sampled: 0\r\nX-B3-TraceId: 9", None),
+            ("X-B3-TraceId: 9", Some(vec!["X-B3-Traceid"])),
+            (
+                "b3: 80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1-1",
+                Some(vec!["B3"]),
+            ),
+            ("b3: a-b-0", None),
+            ("b3: 0", None),
+            (
+                "traceparent: 00-a-b-01\r\ntracestate: s",
+                Some(vec!["Traceparent", "Tracestate"]),
+            ),
+            ("traceparent: 00-a-b-00", None),
+            ("traceparent: 00-a-b", None),
+        ] {
+            let kept = kept.map(|names| names.into_iter().map(str::to_owned).collect());
+            assert_eq!(headers_kept(block), kept, "{block}");
+        }
+    }
+
+    #[test]
+    fn a_share_of_requests_is_measured() {
+        let mut rng = Rng::from_seed(5);
+        let mut count = |percent| {
+            let latency = ServiceLatency {
+                sampling: Sampling::Percent(percent),
+                subject: "m".to_owned(),
+            };
+            (0..10_000)
+                .filter(|_| sampled(&latency, b"", &mut rng).is_some())
+                .count()
+        };
+        assert_eq!(count(100), 10_000);
+        let tenth = count(10);
+        assert!((900..1_300).contains(&tenth), "{tenth}");
+    }
+}

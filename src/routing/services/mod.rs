@@ -1,0 +1,551 @@
+//! Messages that go on into another account: requests through service imports, and their responses.
+//! *Off the hot path.* The router hands a message over when its account imports a service for it.
+//!
+//! ```text
+//! importing account       exporting account
+//!   PUB ask inbox  ──────►  MSG help _R_.<shard>.<number>   request, with another reply subject
+//!   MSG inbox      ◄──────  PUB _R_.<shard>.<number>        response, by the requester's shard
+//! ```
+//!
+//! | file | what is in it |
+//! |---|---|
+//! | this one | the way of a message from account to account |
+//! | `requests` | one request through one service import |
+//! | `responses` | one response back to the account of its requester |
+//! | `import_path` | the accounts that a message has come through |
+//! | `replies` | the responses that a shard awaits |
+//! | `refusals` | "no responders" for requests to JetStream |
+//! | `latency` | measurements of services |
+//! | `remote_latency`, `recent` | measurements whose responder is on another server |
+//! | `server_quota` | how much accounts may ask the server's own services |
+//!
+//! Invariants
+//! - The publisher's shard takes a request through every account of a chain. Other shards only
+//!   deliver it.
+//! - The requester's shard publishes the response. When the reply is wanted on a third shard, the
+//!   response takes a second lane. When too much waits on full lanes, it is dropped and counted
+//!   ([`RELAYED_PARCELS_MAX`]). Apart from it, a shard passes on only messages whose picked queue
+//!   member has left.
+//! - A shard announces its response subjects in an account before the first request goes there. The
+//!   announcement is on every lane before any message, so a responder cannot be quicker.
+//! - A message passes each export once. A chain that comes to the same export again ends there.
+//! - Whatever the imports are, one message causes a limited amount of work and recursion
+//!   ([`CROSSINGS_STEPS_MAX`], [`CROSSINGS_NESTED_MAX`]).
+//! - No response, and nothing that a stream says, becomes a request to JetStream in any account.
+//! - Accounts that import streams of the exporting account get the message too, but not the
+//!   accounts that it has come from.
+//!
+//! [`RELAYED_PARCELS_MAX`]: trunkline_configuration::base::limits::RELAYED_PARCELS_MAX
+
+mod import_path;
+mod latency;
+mod recent;
+mod refusals;
+mod remote_latency;
+mod replies;
+mod requests;
+mod responses;
+mod server_quota;
+
+#[cfg(test)]
+mod tests;
+
+use crate::interest::{Audience, Hop, Memo, Scope, SubscriptionId};
+use crate::mesh::Carried;
+use crate::router::{Publisher, Router, Sender, Shown, Unwatched, Watch as _};
+use crate::tracing::{Journal, TraceEvent};
+use bytes::Bytes;
+use hashbrown::HashSet;
+use import_path::ImportPath;
+use latency::{Failure, Measured, Outcome};
+use recent::Recent;
+use refusals::Refusals;
+use remote_latency::RemoteLatency;
+pub use replies::is_measured;
+use replies::{Awaited, Replies};
+pub use requests::is_for_jetstream;
+use server_quota::ServerQuota;
+use std::borrow::Cow;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::{Now, WallClock};
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::subject::{self, Mapped, Pattern};
+use trunkline_protocols::events::client_info::{ClientInfo, Describe};
+use trunkline_protocols::protocol::message::{Message, Run};
+
+/// The service imports of one shard.
+#[derive(Debug)]
+pub struct Services {
+    pub counters: ServiceCounters,
+    /// The responses that requests of this shard await.
+    replies: Replies,
+    refusals: Recent<Refusals>,
+    remote: RemoteLatency,
+    server_quota: ServerQuota,
+    /// The accounts in which the other shards know that responses of this shard go to it.
+    announced: HashSet<AccountId, Keyed>,
+    /// For the times in measurements.
+    wall: WallClock,
+    rng: Rng,
+    /// The calls of [`Services::travel`] that are under way, and what their crossings have cost.
+    nested: usize,
+    crossings_steps: usize,
+}
+
+/// Messages that did not reach another account, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServiceCounters {
+    /// Requests that were refused: too many responses are awaited, the account has asked the server
+    /// too much, or one message has caused too many.
+    pub requests_refused: u64,
+    /// Responses that were dropped, because too much waits on full lanes.
+    pub responses_congested: u64,
+}
+
+impl Services {
+    pub fn new(mut secrets: Secrets) -> Services {
+        Services {
+            counters: ServiceCounters::default(),
+            replies: Replies::new(secrets.child()),
+            refusals: Recent::new(),
+            remote: RemoteLatency::new(),
+            server_quota: ServerQuota::new(),
+            announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),
+            wall: WallClock::default(),
+            rng: Rng::from_seed(secrets.next_u64()),
+            nested: 0,
+            crossings_steps: 0,
+        }
+    }
+
+    pub fn set_wall_clock(&mut self, wall: WallClock) {
+        self.wall = wall;
+    }
+
+    /// Publishes messages for which [`Router::publish`] said [`Published::Imported`]. Returns
+    /// whether a subscription got one.
+    ///
+    /// [`Published::Imported`]: crate::router::Published::Imported
+    #[cold]
+    pub fn publish(
+        &mut self,
+        router: &mut Router,
+        publisher: Publisher<'_>,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        describe: Describe<'_>,
+    ) -> bool {
+        let Publisher {
+            scope,
+            sender,
+            echo,
+            ..
+        } = publisher;
+        let mut reached_any = false;
+        for (one, done) in run.singly().zip(1..) {
+            router.charge(price::LOOK_UP);
+            let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
+            let reached = self.travel(router, scope, &one.first, shared, &mut import_path);
+            router.counters.dropped_no_interest += u64::from(!reached);
+            reached_any |= reached;
+            if router.holds_back(run, done) {
+                break;
+            }
+        }
+        reached_any
+    }
+
+    /// Publishes what a stream says, if [`Router::publish_unasked`] said [`Published::Imported`].
+    /// Subscribers see the subject `shown`. Returns whether one got it.
+    ///
+    /// [`Published::Imported`]: crate::router::Published::Imported
+    #[cold]
+    pub fn publish_shown(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        sender: Sender,
+        message: &Message<'_>,
+        shown: Option<&[u8]>,
+    ) -> bool {
+        router.charge(price::IMPORT);
+        let describe = |_| ClientInfo::default();
+        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        import_path.shown = shown;
+        import_path.is_answer = true;
+        let scope = Scope::published(account);
+        self.travel(router, scope, message, None, &mut import_path)
+    }
+
+    /// Publishes a traced message. Returns whether a subscription got it. For a message that
+    /// is only traced, returns whether one would have got it.
+    pub fn publish_traced(
+        &mut self,
+        router: &mut Router,
+        journal: Option<&mut Journal>,
+        publisher: Publisher<'_>,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        describe: Describe<'_>,
+    ) -> bool {
+        let scope = publisher.scope;
+        let sender = publisher.sender;
+        let mut import_path = ImportPath::new(scope.account(), sender, publisher.echo, describe);
+        import_path.journal = journal;
+        let reached = self.travel(router, scope, message, shared, &mut import_path);
+        router.counters.dropped_no_interest += u64::from(!reached);
+        reached
+    }
+
+    /// Delivers messages of another shard that [`Router::receive`] has not taken. Returns how many
+    /// the budget sufficed for.
+    #[cold]
+    pub fn receive(
+        &mut self,
+        router: &mut Router,
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+    ) -> usize {
+        if carried.run.count == 1 {
+            self.receive_one(router, carried, memo);
+            return 1;
+        }
+        for (one, done) in carried.singly().zip(1..) {
+            self.receive_one(router, &one, memo);
+            router.charge(price::OPERATION);
+            if router.is_spent() {
+                return done;
+            }
+        }
+        carried.run.count
+    }
+
+    fn receive_one(&mut self, router: &mut Router, carried: &Carried<'_>, memo: &mut Memo) {
+        if router.receive_here(carried, memo, Unwatched) {
+            self.respond_from_lane(router, carried, None, None);
+        }
+    }
+
+    /// Delivers a traced message of another shard.
+    pub fn receive_traced(
+        &mut self,
+        router: &mut Router,
+        carried: &Carried<'_>,
+        journal: &mut Journal,
+    ) {
+        let mut memo = Memo::default();
+        if router.receive_here(carried, &mut memo, &mut *journal) {
+            self.respond_from_lane(router, carried, None, Some(journal));
+        }
+    }
+
+    /// Delivers a message of another shard that shows the subject `shown`.
+    pub fn receive_shown(
+        &mut self,
+        router: &mut Router,
+        shown: &[u8],
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+    ) {
+        if router.receive_here(carried, memo, Shown(shown)) {
+            self.respond_from_lane(router, carried, Some(shown), None);
+        }
+    }
+
+    /// Publishes the event of a traced message.
+    pub fn say_event(&mut self, router: &mut Router, event: &TraceEvent) {
+        let TraceEvent {
+            account,
+            destination,
+            headers,
+            body,
+        } = event;
+        router.charge(body.len());
+        self.say(router, *account, destination, headers, body);
+    }
+
+    /// Publishes a message of the server itself.
+    pub fn say(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        headers: &[u8],
+        payload: &[u8],
+    ) {
+        let mut tail = Vec::with_capacity(headers.len() + payload.len() + 16);
+        let message = Message::write(subject, b"", headers, payload, &mut tail);
+        let describe = |_| ClientInfo::default();
+        let mut import_path = ImportPath::of_server(account, router.mesh.shard(), &describe);
+        let scope = Scope::published(account);
+        self.travel(router, scope, &message, None, &mut import_path);
+    }
+
+    /// A new identifier for an event.
+    pub fn event_id(&mut self) -> String {
+        self.replies.event_id()
+    }
+
+    /// Ends a subscription. Stops awaiting the responses that only this subscription would get.
+    pub fn unsubscribe(&mut self, router: &mut Router, id: SubscriptionId) {
+        let awaited = self.awaited_by(router, id);
+        router.unsubscribe(id);
+        for key in awaited {
+            self.forget_if_unwanted(router, key);
+        }
+        self.end_pulls(router);
+    }
+
+    /// Stops awaiting the responses whose time is over, as many as the budget allows.
+    pub fn expire(&mut self, router: &mut Router) {
+        while !router.is_spent()
+            && let Some(awaited) = self.replies.expired(router.now())
+        {
+            router.charge(price::LOOK_UP);
+            self.report_failure(router, &awaited, Failure::Timeout);
+            self.end_pulls(router);
+        }
+    }
+
+    /// Tells all shards of the pulls whose responses are awaited no more.
+    #[inline]
+    fn end_pulls(&mut self, router: &mut Router) {
+        while let Some((subject, importer)) = self.replies.next_ended_pull() {
+            router.end_pull(&subject, importer);
+        }
+    }
+
+    /// When [`Services::expire`] has something to do.
+    pub fn deadline(&self) -> Option<Now> {
+        self.replies.deadline()
+    }
+
+    /// How many responses the requests of this shard await.
+    pub fn responses_awaited(&self) -> usize {
+        self.replies.len()
+    }
+
+    /// Publishes a message in the account of `scope`, and takes it on into the accounts that this
+    /// one imports services from. Returns whether a subscription got it.
+    fn travel(
+        &mut self,
+        router: &mut Router,
+        scope: Scope,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        import_path: &mut ImportPath<'_>,
+    ) -> bool {
+        if import_path.is_answer && is_for_jetstream(message.subject) {
+            return false;
+        }
+        if self.nested == 0 {
+            self.crossings_steps = 0;
+        }
+        self.nested += 1;
+        let reached = self.deliver_and_cross(router, scope, message, shared, import_path);
+        self.nested -= 1;
+        self.end_pulls(router);
+        reached
+    }
+
+    /// Pays for taking a message to another account. Returns `false` at the limits.
+    fn may_cross(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
+        if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
+            self.counters.requests_refused += 1;
+            return false;
+        }
+        let steps = price::IMPORT
+            + message.subject.len() / price::SUBJECT_BYTES
+            + message.headers().len() / price::HEADER_BYTES
+            + message.tail.len() / price::COPIED;
+        self.crossings_steps += steps;
+        router.charge(steps);
+        true
+    }
+
+    fn deliver_and_cross(
+        &mut self,
+        router: &mut Router,
+        scope: Scope,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        import_path: &mut ImportPath<'_>,
+    ) -> bool {
+        let account = scope.account();
+        let mut memo = Memo::default();
+        let Some(hops) = router.hops(scope, message.subject, &mut memo) else {
+            return false;
+        };
+        let publisher = Publisher {
+            sender: import_path.sender,
+            scope,
+            // The publisher has no subscriptions in another account. Its slot may also be that of
+            // another connection here, if it is a connection of another shard.
+            echo: import_path.echo || scope.audience() == Audience::SERVED,
+            memo: &mut memo,
+        };
+        let mut reached = match (&mut import_path.journal, import_path.shown) {
+            (Some(journal), _) => router.publish_here(publisher, *message, shared, &mut **journal),
+            (None, Some(shown)) => router.publish_here(publisher, *message, shared, Shown(shown)),
+            (None, None) => router.publish_here(publisher, *message, shared, Unwatched),
+        };
+        let imports = match hops.len() {
+            // If the only import leads to no subscriber, nothing is awaited.
+            ..=1 => 1,
+            _ => router.heard_imports(account, &hops),
+        };
+        let responders = usize::from(reached) + imports;
+        for hop in &hops {
+            import_path.responders = responders;
+            if !self.may_cross(router, message) {
+                break;
+            }
+            reached |= match hop {
+                Hop::Request { import, subject } => {
+                    self.request(router, account, *import, subject, message, import_path)
+                }
+                Hop::Response => {
+                    self.take_response(router, account, message, shared, import_path);
+                    // As in nats-server, a response counts as delivered even if no request awaits
+                    // it.
+                    true
+                }
+            };
+        }
+        if scope.audience() == Audience::SERVED {
+            self.feed_streams(router, account, message, shared, import_path);
+        }
+        reached
+    }
+
+    /// Delivers a message that came through a service import to the accounts that import streams of
+    /// `exporter`, except for those that it has come through: they would get it twice.
+    ///
+    /// No subscriber there can answer a request. So whether one gets the message does not count,
+    /// and a queue group there gets a copy of its own.
+    fn feed_streams(
+        &mut self,
+        router: &mut Router,
+        exporter: AccountId,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        import_path: &mut ImportPath<'_>,
+    ) {
+        if !router.interest().has_importers(exporter) {
+            return;
+        }
+        let accounts = Arc::clone(router.interest().accounts());
+        for (importer, import) in accounts.streams_from(exporter) {
+            router.charge(price::LOOK_UP);
+            if import_path.has_been_in(importer) || !import.takes(message.subject) {
+                continue;
+            }
+            let subject = import.subject_here(message.subject);
+            // Other servers get the message in the exporting account, and do the same.
+            let scope = Scope::new(importer, Audience::CLIENTS);
+            let mut memo = Memo::default();
+            if !router.is_heard(scope, &subject, &mut memo) {
+                continue;
+            }
+            let publisher = Publisher {
+                sender: import_path.sender,
+                scope,
+                echo: true,
+                memo: &mut memo,
+            };
+            let message = Message {
+                subject: &subject,
+                ..*message
+            };
+            if let Some(journal) = &mut import_path.journal {
+                journal.cross_stream(importer, &subject);
+            }
+            match &mut import_path.journal {
+                Some(journal) if import.allow_trace => {
+                    router.publish_here(publisher, message, shared, &mut **journal);
+                }
+                // The message is only traced.
+                Some(journal) if !journal.delivers() => {}
+                _ => {
+                    router.publish_here(publisher, message, shared, Unwatched);
+                }
+            }
+        }
+    }
+
+    /// The subject after the account's mappings; `None` if they drop the message.
+    fn mapped<'s>(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &'s [u8],
+    ) -> Option<Cow<'s, [u8]>> {
+        let accounts = Arc::clone(router.interest().accounts());
+        let mappings = accounts.get(account).map(|account| &account.mappings);
+        let steps = mappings.map_or(0, |mappings| mappings.price(subject));
+        self.crossings_steps += steps;
+        router.charge(steps);
+        let mapping = mappings.and_then(|mappings| mappings.find(subject));
+        let subject = match mapping {
+            None => Cow::Borrowed(subject),
+            Some(mapping) => match mapping.map(subject, &mut |below| self.rng.below(below)) {
+                Mapped::To(mapped) => Cow::Owned(mapped),
+                Mapped::Nowhere => return None,
+            },
+        };
+        subject::is_short_enough(&subject).then_some(subject)
+    }
+
+    /// The awaited responses that a subscription may be for.
+    fn awaited_by(&self, router: &Router, id: SubscriptionId) -> Vec<u32> {
+        if self.replies.len() == 0 {
+            return Vec::new();
+        }
+        let (account, pattern) = router.interest().wish_of(id);
+        Pattern::new(pattern).map_or_else(Vec::new, |pattern| self.replies.of(account, pattern))
+    }
+
+    /// Stops awaiting a response if no subscription would get it.
+    fn forget_if_unwanted(&mut self, router: &mut Router, key: u32) {
+        let Some((importer, reply)) = self.replies.get(key).map(Awaited::home) else {
+            return;
+        };
+        let scope = Scope::published(importer);
+        if !router.is_heard(scope, reply, &mut Memo::default())
+            && let Some(awaited) = self.replies.remove(key)
+        {
+            self.report_failure(router, &awaited, Failure::InterestLost);
+        }
+    }
+
+    /// Publishes how a measured request has ended, in the exporting account.
+    fn report(
+        &mut self,
+        router: &mut Router,
+        exporter: AccountId,
+        measured: &Measured,
+        outcome: &Outcome,
+    ) {
+        let id = self.event_id();
+        let json = measured.metric(&id, outcome, router.now(), self.wall);
+        self.say(router, exporter, measured.subject.as_bytes(), b"", &json);
+    }
+
+    /// Publishes why a response will not come, if its request is measured.
+    fn report_failure(&mut self, router: &mut Router, awaited: &Awaited, failure: Failure) {
+        if let Some(measured) = &awaited.measured {
+            let outcome = Outcome::Failed(failure);
+            self.report(router, awaited.exporter, measured, &outcome);
+        }
+    }
+}
+
+/// Lengths of messages, whose limits fit in 32 bits.
+fn narrow(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,68 @@
+//! What a shard remembers of requests while it waits for news that may never come. *Off the hot
+//! path.*
+//!
+//! Invariant: there are two generations of at most [`GENERATION_BYTES_MAX`] and one entry. When the
+//! young one is full, the old one is dropped. So entries that are never taken need no timer.
+
+use std::collections::BTreeMap;
+use trunkline_configuration::base::ids::AccountId;
+
+const GENERATION_BYTES_MAX: usize = 2 << 20;
+/// Bytes that an entry counts beside its subject and what its value refers to.
+const ENTRY_BYTES: usize = 128;
+
+/// Values by the account and the subject of a response.
+#[derive(Debug)]
+pub(super) struct Recent<T> {
+    young: Generation<T>,
+    old: Generation<T>,
+    young_bytes: usize,
+}
+
+/// Each value has its bytes.
+type Generation<T> = BTreeMap<(AccountId, Box<[u8]>), (T, usize)>;
+
+impl<T> Recent<T> {
+    pub(super) fn new() -> Recent<T> {
+        Recent {
+            young: BTreeMap::new(),
+            old: BTreeMap::new(),
+            young_bytes: 0,
+        }
+    }
+
+    /// Remembers a value that refers to so many bytes.
+    pub(super) fn insert(&mut self, account: AccountId, subject: &[u8], value: T, bytes: usize) {
+        self.take(account, subject);
+        if self.young_bytes >= GENERATION_BYTES_MAX {
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
+        }
+        let bytes = ENTRY_BYTES + subject.len() + bytes;
+        self.young_bytes += bytes;
+        self.young.insert((account, subject.into()), (value, bytes));
+    }
+
+    pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<T> {
+        let key = (account, subject.into());
+        let young = self.young.remove(&key);
+        self.young_bytes -= young.as_ref().map_or(0, |(_, bytes)| *bytes);
+        Some(young.or_else(|| self.old.remove(&key))?.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_entries_are_dropped() {
+        let (mut recent, account) = (Recent::new(), AccountId::GLOBAL);
+        for number in 0..5 {
+            recent.insert(account, &[number], number, GENERATION_BYTES_MAX / 2);
+        }
+        let kept = (0..5).filter_map(|number| recent.take(account, &[number]));
+        assert_eq!(kept.collect::<Vec<u8>>(), [2, 3, 4]);
+        assert_eq!(recent.young_bytes, 0);
+    }
+}

@@ -1,0 +1,106 @@
+//! "No responders" for requests to JetStream that pass service imports. *Off the hot path.*
+//!
+//! A home subscribes to all requests and acks of its account. If it lacks the stream or the
+//! consumer, it *refuses*: it answers with status 503, as if nothing had subscribed. But through
+//! imports a request may reach the homes of several accounts, and other subscribers.
+//!
+//! Invariant: the requester gets one 503, with the subject that it has used, and only if all that
+//! got the request have refused it. The requester's shard counts the refusals.
+
+use super::Services;
+use crate::interest::Scope;
+use crate::router::{OtherResponders, Router, Sender};
+use crate::services::is_for_jetstream;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::reply::{no_responders_headers, unanswered_subject};
+
+/// A request to JetStream, as the importing account has made it.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub(super) subject: Box<[u8]>,
+    /// The number of the import that it has passed.
+    pub(super) import: usize,
+    /// The imports that lead to a subscriber, and one more if the account itself has any.
+    pub(super) responders: usize,
+}
+
+/// The refusals of one request.
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    /// Numbers of imports. `None` stands for the account's own home.
+    from: Vec<Option<usize>>,
+    /// [`Asked::responders`], once a refusal has come through an import.
+    responders: Option<usize>,
+}
+
+impl Services {
+    /// Looks at what the home in `slot` is about to say to `reply`. Returns `true` for a refusal of
+    /// a request that others have got too. The home must not publish that.
+    #[inline]
+    pub fn takes_refusal(
+        &mut self,
+        router: &mut Router,
+        (account, slot): (AccountId, Slot),
+        reply: &[u8],
+        headers: &[u8],
+    ) -> bool {
+        let Some(subject) = unanswered_subject(headers).filter(|one| is_for_jetstream(one)) else {
+            return false;
+        };
+        router.charge(price::LOOK_UP);
+        let others = router.other_responders(account, slot, subject);
+        if others == OtherResponders::Imports {
+            for peer in router.peers_for(Scope::published(account), reply).iter() {
+                router.mesh.introduce(peer, account, reply, headers);
+            }
+            self.count_own_refusal(router, account, reply, subject);
+        }
+        others != OtherResponders::None
+    }
+
+    /// Counts a refusal by the home of the requester's own account.
+    pub(super) fn count_own_refusal(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        reply: &[u8],
+        subject: &[u8],
+    ) {
+        self.count_refusal(router, (account, reply), subject, None);
+    }
+
+    /// Counts a refusal, which may have come `through` an import. Answers if it is the last one.
+    pub(super) fn count_refusal(
+        &mut self,
+        router: &mut Router,
+        (account, reply): (AccountId, &[u8]),
+        subject: &[u8],
+        through: Option<&Asked>,
+    ) {
+        router.charge(price::IMPORT);
+        let request = [reply, b" ", subject].concat();
+        let mut refusals = self.refusals.take(account, &request).unwrap_or_default();
+        let from = through.map(|asked| asked.import);
+        if !refusals.from.contains(&from) {
+            refusals.from.push(from);
+        }
+        refusals.responders = through
+            .map(|asked| asked.responders)
+            .or(refusals.responders);
+        if refusals
+            .responders
+            .is_none_or(|all| refusals.from.len() < all)
+        {
+            let bytes = size_of_val(&*refusals.from);
+            return self.refusals.insert(account, &request, refusals, bytes);
+        }
+        if let Some(reply) = self.mapped(router, account, reply) {
+            let (headers, mut tail) = (no_responders_headers(subject), Vec::new());
+            let message = Message::write(&reply, b"", &headers, b"", &mut tail);
+            let sender = Sender::server(router.mesh.shard());
+            self.publish_shown(router, account, sender, &message, None);
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Measurements of a service whose responder is on another server. *Off the hot path.*
+//!
+//! ```text
+//! requester's server                         responder's server
+//!   request, reply _R_.….<hash>.T  ───────►  the link's shard notes the time
+//!   the time of the service        ◄───────  $SYS.LATENCY.M2.<hash>, with the response
+//!   the total time                 ◄───────  the response
+//! ```
+//!
+//! The two halves come over different links, in any order. The requester's shard publishes the
+//! measurement when it has both. Subjects and JSON are nats-server's (`remoteLatency`).
+
+use super::latency::{Measured, Outcome, nanos};
+use super::recent::Recent;
+use super::{Services, is_measured};
+use crate::interest::Scope;
+use crate::router::Router;
+use serde::{Deserialize, Serialize};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_protocols::events::{MEASUREMENTS, rfc3339, server_hash};
+
+/// Of a reply subject. Those of both kinds of servers have less than 50 bytes.
+const REPLY_BYTES_MAX: usize = 128;
+/// Of the half that another server sends. It may hold the token of a user.
+const HALF_BYTES_MAX: usize = 64 << 10;
+
+/// The measurements of one shard that concern other servers.
+#[derive(Debug)]
+pub(super) struct RemoteLatency {
+    /// Where this server gets halves. Empty outside a cluster.
+    subject: Box<[u8]>,
+    /// When requests of other servers came.
+    arrivals: Recent<Now>,
+    /// Requests of this shard whose response has come before the other half, and when.
+    answered: Recent<(Box<Measured>, Now)>,
+}
+
+/// Who has responded, as one shard tells another.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Responder {
+    pub(super) responder: ClientInfo,
+    /// Nanoseconds that the service took, if another server has measured them.
+    pub(super) service: Option<u64>,
+}
+
+/// What the responder's server sends.
+#[derive(Serialize, Deserialize)]
+struct Half<M> {
+    account: String,
+    req_id: String,
+    m2: M,
+}
+
+#[derive(Serialize)]
+struct OwnHalf {
+    status: u16,
+    responder: ClientInfo,
+    start: String,
+    service: u64,
+    total: u64,
+}
+
+impl RemoteLatency {
+    pub(super) fn new() -> RemoteLatency {
+        RemoteLatency {
+            subject: Box::default(),
+            arrivals: Recent::new(),
+            answered: Recent::new(),
+        }
+    }
+
+    /// Whether other servers send their halves.
+    pub(super) fn is_on(&self) -> bool {
+        !self.subject.is_empty()
+    }
+
+    /// Keeps a request whose response has come, until the other half comes.
+    pub(super) fn keep(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        measured: Box<Measured>,
+        now: Now,
+    ) {
+        let bytes = measured.bytes();
+        self.answered
+            .insert(account, subject, (measured, now), bytes);
+    }
+}
+
+impl Services {
+    /// The server has this name in a cluster, and has a system account.
+    pub fn join_cluster(&mut self, server_name: &str) {
+        let hash = server_hash(server_name);
+        self.remote.subject = format!("{MEASUREMENTS}{hash}").into_bytes().into();
+        self.replies.name_server(&hash);
+    }
+
+    /// Whether a message of the system account is for [`Services::take_half`].
+    #[inline]
+    pub fn is_half(&self, subject: &[u8]) -> bool {
+        *self.remote.subject == *subject
+    }
+
+    /// Notes the time of a request that another server measures.
+    #[cold]
+    pub fn note_arrival(&mut self, router: &mut Router, account: AccountId, reply: &[u8]) {
+        router.charge(price::LOOK_UP);
+        if self.remote.is_on() && reply.len() <= REPLY_BYTES_MAX && hash_in(reply).is_some() {
+            self.remote.arrivals.insert(account, reply, router.now(), 0);
+        }
+    }
+
+    /// Takes the half of another server to the shard of the requester. Ignores one that is not
+    /// valid.
+    #[cold]
+    pub fn take_half(&mut self, router: &mut Router, json: &[u8]) {
+        let json = if json.len() <= HALF_BYTES_MAX {
+            json
+        } else {
+            b""
+        };
+        router.charge(price::IMPORT + json.len());
+        let Ok(half) = serde_json::from_slice::<Half<Responder>>(json) else {
+            return;
+        };
+        let account = router.interest().accounts().named(half.account.as_bytes());
+        let subject = half.req_id.as_bytes();
+        let is_valid = subject.len() <= REPLY_BYTES_MAX && is_measured(subject);
+        if let Some(account) = account.filter(|_| is_valid && half.m2.service.is_some()) {
+            self.spread_responder(router, account, subject, half.m2);
+        }
+    }
+
+    /// Tells the shards that get a response who publishes it.
+    pub(super) fn spread_responder(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        responder: Responder,
+    ) {
+        for peer in router.peers_for(Scope::published(account), subject).iter() {
+            let info = serde_json::to_vec(&responder).expect("plain data turns into JSON");
+            router.mesh.introduce(peer, account, subject, &info);
+        }
+        self.take_responder(router, account, subject, responder);
+    }
+
+    /// Uses the responder for the request that this shard has made, or has got over a link.
+    pub(super) fn take_responder(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        responder: Responder,
+    ) {
+        if let Some(key) = self.replies.find(account, subject) {
+            let awaited = self.replies.get_mut(key);
+            if let Some(measured) = awaited.and_then(|awaited| awaited.measured.as_mut()) {
+                measured.responder = Some(responder);
+            }
+        } else if responder.service.is_some() {
+            if let Some((measured, at)) = self.remote.answered.take(account, subject) {
+                let outcome = Outcome::Answered(Box::new(responder), at);
+                self.report(router, account, &measured, &outcome);
+            }
+        } else if let Some(arrived) = self.remote.arrivals.take(account, subject) {
+            self.send_half(router, account, subject, responder.responder, arrived);
+        }
+    }
+
+    fn send_half(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        subject: &[u8],
+        responder: ClientInfo,
+        arrived: Now,
+    ) {
+        let accounts = router.interest().accounts();
+        let total = nanos(router.now().since(arrived));
+        let half = Half {
+            account: accounts.name(account).to_owned(),
+            req_id: String::from_utf8_lossy(subject).into_owned(),
+            m2: OwnHalf {
+                status: 200,
+                start: rfc3339(self.wall.at(arrived)),
+                service: total.saturating_sub(responder.round_trip_nanos),
+                total,
+                responder,
+            },
+        };
+        let json = serde_json::to_vec(&half).expect("plain data turns into JSON");
+        let to = [
+            MEASUREMENTS.as_bytes(),
+            hash_in(subject).unwrap_or_default(),
+        ]
+        .concat();
+        let system = accounts.system();
+        self.say(router, system, &to, b"", &json);
+    }
+}
+
+/// The token of a measured reply subject that names the requester's server.
+fn hash_in(reply: &[u8]) -> Option<&[u8]> {
+    let hash = reply.rsplit(|byte| *byte == b'.').nth(1)?;
+    (!hash.is_empty() && hash.iter().all(u8::is_ascii_alphanumeric)).then_some(hash)
+}

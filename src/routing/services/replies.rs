@@ -1,0 +1,439 @@
+//! The responses that requests through service imports await, on the requester's shard.
+//!
+//! A request that crosses gets a reply subject of the server's own, `_R_.<shard>.<number>`. This
+//! shard receives what is published there in the exporting account, wherever the responder is. The
+//! entry says which requester it is for. The number is a key and a random part, so finding an entry
+//! takes one look, and a responder cannot guess another one.
+//!
+//! Invariants
+//! - An entry is in the list of its threshold, oldest first. So expired entries are at the fronts.
+//! - An entry is in the index of its importing account and reply.
+//! - The number and the bytes of the entries have limits, for each importing account and for all
+//!   together. At a limit no new response is awaited; the entries that are there stay.
+
+use super::latency::Measured;
+use super::refusals::Asked;
+use crate::account::ExportId;
+use crate::router::PULL_MARK;
+use std::hash::BuildHasher;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::limits::{
+    RESPONSE_BYTES, RESPONSES_AWAITED_MAX, RESPONSES_BYTES_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
+    RESPONSES_SEARCHED_MAX,
+};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::model::ResponseKind;
+use trunkline_configuration::subject::{Pattern, matches};
+
+const NONE: u32 = u32::MAX;
+
+/// The first token of these reply subjects.
+const REPLY_PREFIX: &[u8] = b"_R_.";
+/// The last token of the subject of a response that is measured.
+const MEASURED: &[u8] = b".T";
+/// Characters of a number: a key of 32 bits and a random part of 64 bits. Every responder knows the
+/// prefix, and an entry may wait for minutes, so a responder could try all values of 32 bits.
+const NUMBER_LEN: usize = TOKEN_LEN + TAG_LEN;
+const TOKEN_LEN: usize = 6;
+const TAG_LEN: usize = 11;
+const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+/// The responses that one shard awaits.
+#[derive(Debug)]
+pub(super) struct Replies {
+    /// `_R_.<shard>.`
+    prefix: Box<[u8]>,
+    /// The end of the subject of a response that is measured.
+    measured_suffix: Box<[u8]>,
+    entries: Slab<Entry>,
+    /// One list for each threshold. There are few.
+    lists: Vec<List>,
+    /// The last entry for each importing account and reply. It leads to the earlier ones.
+    by_reply: KeyTable,
+    hasher: Keyed,
+    /// For the random parts of numbers.
+    numbers: Secrets,
+    /// For identifiers that subscribers see. They must not tell anything about `numbers`.
+    event_ids: Secrets,
+    max: usize,
+    /// Bytes of the entries, by importing account.
+    bytes_of: Vec<usize>,
+    /// Bytes of all entries.
+    bytes: usize,
+    /// The subjects and importing accounts of removed pulls, until the shards are told.
+    ended_pulls: Vec<(Vec<u8>, AccountId)>,
+}
+
+/// A response that is awaited.
+#[derive(Debug)]
+pub(super) struct Awaited {
+    /// The account in which the responder publishes it.
+    pub(super) exporter: AccountId,
+    /// The account of the requester.
+    pub(super) importer: AccountId,
+    /// The subject that the requester wants it on.
+    pub(super) reply: Box<[u8]>,
+    pub(super) export: ExportId,
+    pub(super) kind: ResponseKind,
+    pub(super) threshold: Duration,
+    /// The measurement, if there is one.
+    pub(super) measured: Option<Box<Measured>>,
+    /// The request asks a consumer for messages. All shards know whom it is for.
+    pub(super) is_pull: bool,
+    /// For a request to JetStream, which a home may refuse.
+    pub(super) asked: Option<Box<Asked>>,
+}
+
+impl Awaited {
+    /// The account and the subject that the requester gets it on.
+    pub(super) fn home(&self) -> (AccountId, &[u8]) {
+        (self.importer, &self.reply)
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    awaited: Awaited,
+    /// What it counts for the limits.
+    bytes: usize,
+    tag: u64,
+    since: Now,
+    list: u32,
+    next: u32,
+    previous: u32,
+    /// The entries before and after this one that have the same importing account and reply.
+    earlier: u32,
+    later: u32,
+}
+
+/// Entries of one threshold, oldest first.
+#[derive(Debug)]
+struct List {
+    threshold: Duration,
+    first: u32,
+    last: u32,
+}
+
+impl Replies {
+    pub(super) fn new(mut secrets: Secrets) -> Replies {
+        let mut prefix = REPLY_PREFIX.to_vec();
+        write_number(secrets.next_u64(), TOKEN_LEN, &mut prefix);
+        prefix.push(b'.');
+        Replies {
+            prefix: prefix.into(),
+            measured_suffix: MEASURED.into(),
+            entries: Slab::new(),
+            lists: Vec::new(),
+            by_reply: KeyTable::new(),
+            hasher: Keyed::with_seed(secrets.next_u64()),
+            event_ids: secrets.child(),
+            numbers: secrets,
+            max: RESPONSES_AWAITED_MAX,
+            bytes_of: Vec::new(),
+            bytes: 0,
+            ended_pulls: Vec::new(),
+        }
+    }
+
+    /// From now on, the subjects of measured responses name this server by its hash.
+    pub(super) fn name_server(&mut self, hash: &str) {
+        self.measured_suffix = [b".", hash.as_bytes(), MEASURED].concat().into();
+    }
+
+    /// The beginning of all reply subjects of this shard.
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// A new identifier for an event. It is as unlikely to repeat as one of nats-server.
+    pub(super) fn event_id(&mut self) -> String {
+        self.event_ids.name()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Begins to await a response. Returns the key of the entry.
+    ///
+    /// # Errors
+    /// Gives `awaited` back if a limit is reached.
+    pub(super) fn wait_for(&mut self, awaited: Awaited, now: Now) -> Result<u32, Awaited> {
+        let bytes = weight(&awaited);
+        let account = awaited.importer.index();
+        if self.bytes_of.len() <= account {
+            self.bytes_of.resize(account + 1, 0);
+        }
+        // An account holds at most as many bytes as are still free. So some are always free,
+        // however many accounts work together.
+        let free = RESPONSES_BYTES_MAX - self.bytes;
+        let share = RESPONSES_OF_ACCOUNT_BYTES_MAX.min(free);
+        if self.entries.len() >= self.max || self.bytes_of[account] + bytes > share {
+            return Err(awaited);
+        }
+        self.bytes += bytes;
+        self.bytes_of[account] += bytes;
+        let list = self.list_of(awaited.threshold);
+        let tag = self.numbers.next_u64();
+        let hash = self.hash(awaited.importer, &awaited.reply);
+        let earlier = self.last_of(awaited.importer, &awaited.reply);
+        let key = self.entries.insert(Entry {
+            awaited,
+            bytes,
+            tag,
+            since: now,
+            list,
+            next: NONE,
+            previous: NONE,
+            earlier: earlier.unwrap_or(NONE),
+            later: NONE,
+        });
+        self.append(key);
+        if let Some(earlier) = earlier {
+            self.entries[earlier].later = key;
+            self.by_reply.remove(hash, earlier);
+        }
+        self.by_reply.insert(hash, key);
+        Ok(key)
+    }
+
+    /// The reply subject of an entry.
+    pub(super) fn subject(&self, key: u32) -> Vec<u8> {
+        let mut subject = Vec::with_capacity(self.prefix.len() + NUMBER_LEN);
+        subject.extend_from_slice(&self.prefix);
+        let entry = &self.entries[key];
+        write_number(u64::from(key), TOKEN_LEN, &mut subject);
+        write_number(entry.tag, TAG_LEN, &mut subject);
+        if entry.awaited.is_pull {
+            subject.push(PULL_MARK);
+        }
+        if entry.awaited.measured.is_some() {
+            subject.extend_from_slice(&self.measured_suffix);
+        }
+        subject
+    }
+
+    /// The entry for a message that was published to `subject` in `account`.
+    pub(super) fn find(&self, account: AccountId, subject: &[u8]) -> Option<u32> {
+        let digits = subject.strip_prefix(&*self.prefix)?;
+        let digits = digits
+            .strip_suffix(&*self.measured_suffix)
+            .unwrap_or(digits);
+        let digits = digits.strip_suffix(&[PULL_MARK]).unwrap_or(digits);
+        let (slot, tag) = digits.split_first_chunk::<TOKEN_LEN>()?;
+        let key = u32::try_from(read_number(slot)?).ok()?;
+        let tag = read_number(
+            tag.first_chunk::<TAG_LEN>()
+                .filter(|all| all.len() == tag.len())?,
+        )?;
+        let entry = self.entries.get(key)?;
+        (entry.tag == tag && entry.awaited.exporter == account).then_some(key)
+    }
+
+    pub(super) fn get(&self, key: u32) -> Option<&Awaited> {
+        self.entries.get(key).map(|entry| &entry.awaited)
+    }
+
+    pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut Awaited> {
+        self.entries.get_mut(key).map(|entry| &mut entry.awaited)
+    }
+
+    /// Begins the time of an entry anew: one response of several has come.
+    pub(super) fn refresh(&mut self, key: u32, now: Now) {
+        self.unlink(key);
+        self.entries[key].since = now;
+        self.append(key);
+    }
+
+    pub(super) fn remove(&mut self, key: u32) -> Option<Awaited> {
+        let awaited = self.get(key)?;
+        if awaited.is_pull {
+            let ended = (self.subject(key), awaited.importer);
+            self.ended_pulls.push(ended);
+        }
+        self.unlink(key);
+        let Entry {
+            awaited,
+            bytes,
+            earlier,
+            later,
+            ..
+        } = self.entries.remove(key)?;
+        if earlier != NONE {
+            self.entries[earlier].later = later;
+        }
+        if later != NONE {
+            self.entries[later].earlier = earlier;
+        } else {
+            let hash = self.hash(awaited.importer, &awaited.reply);
+            self.by_reply.remove(hash, key);
+            if earlier != NONE {
+                self.by_reply.insert(hash, earlier);
+            }
+        }
+        self.bytes -= bytes;
+        self.bytes_of[awaited.importer.index()] -= bytes;
+        if self.entries.is_empty() {
+            // After a flood they are large.
+            self.by_reply = KeyTable::new();
+            self.bytes_of = Vec::new();
+        }
+        Some(awaited)
+    }
+
+    /// Removes the entry for messages to `subject` in `account`, if there is one.
+    pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<Awaited> {
+        let key = self.find(account, subject)?;
+        self.remove(key)
+    }
+
+    /// The subject and the importing account of a pull that has been removed.
+    pub(super) fn next_ended_pull(&mut self) -> Option<(Vec<u8>, AccountId)> {
+        self.ended_pulls.pop()
+    }
+
+    /// The account and the reply subject that the responses of an entry go to. In a chain of
+    /// imports, skips the entries that other shards do not know.
+    pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
+        let mut home = self.entries[key].awaited.home();
+        while let Some(earlier) = self.find(home.0, home.1).and_then(|key| self.get(key))
+            && !earlier.is_pull
+        {
+            home = earlier.home();
+        }
+        home
+    }
+
+    /// When the next entry expires.
+    pub(super) fn deadline(&self) -> Option<Now> {
+        let key = self.earliest()?;
+        Some(self.expiry(key))
+    }
+
+    /// Removes an entry whose time is over.
+    pub(super) fn expired(&mut self, now: Now) -> Option<Awaited> {
+        let key = self.earliest()?;
+        (self.expiry(key) <= now).then(|| self.remove(key))?
+    }
+
+    /// The entries whose reply matches `pattern`. Returns some or none of them when there are too
+    /// many to search at once.
+    pub(super) fn of(&self, importer: AccountId, pattern: Pattern<'_>) -> Vec<u32> {
+        let bytes = pattern.as_bytes();
+        if pattern.is_literal() {
+            let earlier = |key: &u32| Some(self.entries[*key].earlier).filter(|key| *key != NONE);
+            let found = std::iter::successors(self.last_of(importer, bytes), earlier);
+            return found.take(RESPONSES_SEARCHED_MAX).collect();
+        }
+        if self.entries.len() > RESPONSES_SEARCHED_MAX {
+            return Vec::new();
+        }
+        let entries = self.entries.iter();
+        let of = entries.filter(|(_, entry)| {
+            entry.awaited.importer == importer && matches(bytes, &entry.awaited.reply)
+        });
+        of.map(|(key, _)| key).collect()
+    }
+
+    fn earliest(&self) -> Option<u32> {
+        let fronts = self.lists.iter().map(|list| list.first);
+        fronts
+            .filter(|key| *key != NONE)
+            .min_by_key(|key| self.expiry(*key))
+    }
+
+    fn expiry(&self, key: u32) -> Now {
+        let entry = &self.entries[key];
+        entry.since.after(entry.awaited.threshold)
+    }
+
+    /// The last entry with this reply.
+    fn last_of(&self, importer: AccountId, reply: &[u8]) -> Option<u32> {
+        let is_it = |key: u32| {
+            let awaited = &self.entries[key].awaited;
+            awaited.importer == importer && *awaited.reply == *reply
+        };
+        self.by_reply.find(self.hash(importer, reply), is_it)
+    }
+
+    fn hash(&self, importer: AccountId, reply: &[u8]) -> u64 {
+        self.hasher.hash_one((importer, reply))
+    }
+
+    fn list_of(&mut self, threshold: Duration) -> u32 {
+        let known = self
+            .lists
+            .iter()
+            .position(|list| list.threshold == threshold);
+        let index = known.unwrap_or_else(|| {
+            self.lists.push(List {
+                threshold,
+                first: NONE,
+                last: NONE,
+            });
+            self.lists.len() - 1
+        });
+        u32::try_from(index).expect("each threshold is that of an export")
+    }
+
+    fn append(&mut self, key: u32) {
+        let list = &mut self.lists[self.entries[key].list as usize];
+        let last = std::mem::replace(&mut list.last, key);
+        if last == NONE {
+            list.first = key;
+        } else {
+            self.entries[last].next = key;
+        }
+        let entry = &mut self.entries[key];
+        (entry.previous, entry.next) = (last, NONE);
+    }
+
+    fn unlink(&mut self, key: u32) {
+        let entry = &self.entries[key];
+        let (list, previous, next) = (entry.list as usize, entry.previous, entry.next);
+        match previous {
+            NONE => self.lists[list].first = next,
+            before => self.entries[before].next = next,
+        }
+        match next {
+            NONE => self.lists[list].last = previous,
+            after => self.entries[after].previous = previous,
+        }
+    }
+}
+
+fn weight(awaited: &Awaited) -> usize {
+    let measured = awaited.measured.as_deref().map_or(0, Measured::bytes);
+    let asked = awaited.asked.as_ref();
+    let asked = asked.map_or(0, |asked| size_of::<Asked>() + asked.subject.len());
+    RESPONSE_BYTES + awaited.reply.len() + measured + asked
+}
+
+/// Whether messages to a subject are responses that some shard measures.
+#[inline]
+pub fn is_measured(subject: &[u8]) -> bool {
+    subject.starts_with(REPLY_PREFIX) && subject.ends_with(MEASURED)
+}
+
+/// Writes the lowest digits of a number, lowest first.
+fn write_number(mut number: u64, len: usize, into: &mut Vec<u8>) {
+    for _ in 0..len {
+        into.push(DIGITS[(number % 62) as usize]);
+        number /= 62;
+    }
+}
+
+fn read_number(digits: &[u8]) -> Option<u64> {
+    digits.iter().rev().try_fold(0u64, |number, digit| {
+        let value = DIGITS.iter().position(|other| other == digit)?;
+        number.checked_mul(62)?.checked_add(value as u64)
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,303 @@
+//! One request through one service import. *Off the hot path.*
+
+use super::import_path::ImportPath;
+use super::latency::{self, Failure, Outcome};
+use super::refusals::Asked;
+use super::replies::Awaited;
+use super::{Services, narrow};
+use crate::account::ServiceImport;
+use crate::interest::Scope;
+use crate::router::Router;
+use crate::tracing::request::TraceRequest;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::limits::{IMPORT_CHAIN_MAX, SHARED_TAIL_BYTES};
+use trunkline_configuration::model::ResponseKind;
+use trunkline_configuration::subject::tokens;
+use trunkline_protocols::events::client_info::{Detail, FAST_BATCH_SUFFIX, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::message::{Message, write_tail};
+
+/// A request is refused, because the responses that are awaited have reached a limit of `replies`.
+#[derive(Debug)]
+pub(super) struct TooManyAwaited;
+
+/// How long other servers have for the events of a trace.
+const EVENTS_WITHIN: Duration = Duration::from_secs(10);
+
+/// The description of a requester up to this length is in the price of each request.
+const USUAL_REQUESTER_BYTES: usize = 1024;
+
+const PULL_CALL: &[u8] = b"CONSUMER.MSG.NEXT.";
+
+/// The beginning of the subjects of the server's own services.
+const SYSTEM_PREFIX: &[u8] = b"$SYS.";
+
+impl Services {
+    /// Takes a request through the service import `number` of `importer`. `subject` is its subject
+    /// in the exporting account. Returns whether a service got it.
+    pub(super) fn request(
+        &mut self,
+        router: &mut Router,
+        importer: AccountId,
+        number: usize,
+        subject: &[u8],
+        message: &Message<'_>,
+        import_path: &mut ImportPath<'_>,
+    ) -> bool {
+        let accounts = Arc::clone(router.interest().accounts());
+        let Some(import) = accounts.service(importer, number) else {
+            return false;
+        };
+        let passed = &import_path.passed;
+        if passed.contains(&import.export) || passed.len() >= IMPORT_CHAIN_MAX {
+            return false;
+        }
+        let asks_server = import.from == accounts.system() && subject.starts_with(SYSTEM_PREFIX);
+        if asks_server && is_ack(message.reply()) {
+            // This reply subject would stay as it is, like that of an operator's request.
+            return false;
+        }
+        let bytes = message.tail.len() + subject.len();
+        if asks_server && !self.server_quota.may_ask(importer, bytes, router.now()) {
+            self.counters.requests_refused += 1;
+            return false;
+        }
+        let subject = self.mapped(router, import.from, subject);
+        let there = subject.as_deref().unwrap_or_default();
+        if import.from == accounts.system() && is_for_asset(there) {
+            // Streams and consumers subscribe to these in their own account.
+            return false;
+        }
+        let awaited = self.await_response(router, (importer, number), there, message, import_path);
+        let Ok(awaited) = awaited else {
+            return false;
+        };
+        let reply = match awaited {
+            Some(key) => self.replies.subject(key),
+            None if is_ack(message.reply()) => message.reply().to_vec(),
+            None => Vec::new(),
+        };
+        let before = (import_path.requester.clone(), import_path.shares_requester);
+        let requester = introduce(router, importer, import, message.reply(), import_path);
+        // A client chooses its name and other texts in it.
+        let unusual_bytes = requester.len().saturating_sub(USUAL_REQUESTER_BYTES);
+        router.charge(unusual_bytes * price::JSON_BYTE);
+        if asks_server {
+            self.server_quota.take_more(importer, unusual_bytes);
+        }
+        let export = accounts.export(import.export);
+        let allows_trace = export.is_some_and(|export| export.allow_trace);
+        let to = subject.as_deref();
+        let crossing = import_path.cross(import.from, message.subject, to, allows_trace);
+        let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
+        let is_followed = import_path.journal.is_some() && router.interest().has_remote_interest();
+        let way_back = is_followed.then(|| self.await_events(router, importer, import, message));
+        let changed = crossing.headers(&headers, way_back.flatten().as_deref());
+        let headers = changed.unwrap_or(headers);
+        let mut tail = Vec::with_capacity(reply.len() + headers.len() + message.tail.len());
+        let line = write_tail(&mut tail, &reply, &headers, message.payload());
+        let tail = Bytes::from(tail);
+        let shared = (tail.len() >= SHARED_TAIL_BYTES).then_some(&tail);
+        let reached = subject.filter(|_| crossing.goes_on).is_some_and(|subject| {
+            let message = Message {
+                subject: &subject,
+                tail: &tail,
+                line_len: narrow(line.len()),
+                reply_len: narrow(reply.len()),
+                header_len: Some(narrow(headers.len())),
+            };
+            let scope = Scope::served(import.from);
+            import_path.passed.push(import.export);
+            // The exporter must see the subject that it has exported, whatever a stream shows.
+            let shown = import_path.shown.take();
+            let reached = self.travel(router, scope, &message, shared, import_path);
+            import_path.shown = shown;
+            import_path.passed.pop();
+            reached
+        });
+        (import_path.requester, import_path.shares_requester) = before;
+        let is_delivered = crossing.is_delivered;
+        import_path.come_back(crossing);
+        if (!reached || !is_delivered)
+            && let Some(awaited) = self.replies.take(import.from, &reply)
+            && !reached
+        {
+            self.report_failure(router, &awaited, Failure::Unavailable);
+        }
+        reached
+    }
+
+    /// Begins to await the response to a request, whose subject in the exporting account is
+    /// `there`. Returns `None` if the request wants none.
+    fn await_response(
+        &mut self,
+        router: &mut Router,
+        (importer, number): (AccountId, usize),
+        there: &[u8],
+        message: &Message<'_>,
+        import_path: &ImportPath<'_>,
+    ) -> Result<Option<u32>, TooManyAwaited> {
+        let accounts = Arc::clone(router.interest().accounts());
+        let import = accounts.service(importer, number);
+        let both = import.and_then(|import| Some((import, accounts.export(import.export)?)));
+        let Some((import, export)) = both else {
+            return Ok(None);
+        };
+        let requester = (import_path.describe, import.share);
+        let block = message.headers();
+        let measured = latency::begin(export, requester, block, &mut self.rng, router.now());
+        if is_ack(message.reply()) {
+            return Ok(None);
+        }
+        if message.reply_len == 0 {
+            if let Some(measured) = measured {
+                let outcome = Outcome::Failed(Failure::BadRequest);
+                self.report(router, import.from, &measured, &outcome);
+            }
+            return Ok(None);
+        }
+        let measured = measured.filter(|_| export.responses == ResponseKind::Singleton);
+        let awaited = Awaited {
+            exporter: import.from,
+            importer,
+            reply: message.reply().into(),
+            export: import.export,
+            kind: export.responses,
+            threshold: export.response_threshold,
+            measured: measured.map(Box::new),
+            is_pull: is_pull(there, message.payload()),
+            asked: is_for_jetstream(there).then(|| {
+                Box::new(Asked {
+                    subject: message.subject.into(),
+                    import: number,
+                    responders: import_path.responders,
+                })
+            }),
+        };
+        let is_pull = awaited.is_pull;
+        let key = self.wait_for(router, awaited)?;
+        if is_pull {
+            let (account, reply) = self.replies.requester(key);
+            router.begin_pull(&self.replies.subject(key), account, reply);
+        }
+        Ok(Some(key))
+    }
+
+    /// Begins to await the events that other servers send about a traced request. Returns their
+    /// destination in the exporting account.
+    #[cold]
+    fn await_events(
+        &mut self,
+        router: &mut Router,
+        importer: AccountId,
+        import: &ServiceImport,
+        message: &Message<'_>,
+    ) -> Option<Vec<u8>> {
+        let awaited = Awaited {
+            exporter: import.from,
+            importer,
+            reply: TraceRequest::read(message.headers())?.destination?.into(),
+            export: import.export,
+            kind: ResponseKind::Stream,
+            threshold: EVENTS_WITHIN,
+            measured: None,
+            is_pull: false,
+            asked: None,
+        };
+        let key = self.wait_for(router, awaited).ok()?;
+        Some(self.replies.subject(key))
+    }
+
+    /// Begins to await a response, unless too many are awaited.
+    pub(super) fn wait_for(
+        &mut self,
+        router: &mut Router,
+        awaited: Awaited,
+    ) -> Result<u32, TooManyAwaited> {
+        if self.announced.insert(awaited.exporter) {
+            router.expect_responses(awaited.exporter, self.replies.prefix());
+        }
+        match self.replies.wait_for(awaited, router.now()) {
+            Ok(key) => Ok(key),
+            Err(refused) => {
+                self.counters.requests_refused += 1;
+                self.report_failure(router, &refused, Failure::Unavailable);
+                Err(TooManyAwaited)
+            }
+        }
+    }
+}
+
+/// Whether an answer is an acknowledgement for a stream. Its subject says which message it is for,
+/// so it stays as it is in all accounts. The operator imports the service `$JS.ACK.>` for it.
+pub(super) fn is_ack(reply: &[u8]) -> bool {
+    reply.starts_with(b"$JS.ACK.")
+}
+
+/// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where
+/// answers and deliveries go, and could so ask for what they may not publish.
+pub fn is_for_jetstream(subject: &[u8]) -> bool {
+    subject.strip_prefix(b"$JS.").is_some_and(|rest| {
+        let mut tokens = tokens(rest);
+        matches!(tokens.next(), Some(b"API" | b"ACK")) || tokens.next() == Some(b"API")
+    })
+}
+
+/// What follows `API.` in a request to JetStream, with or without a domain.
+fn call_of(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.strip_prefix(b"$JS.")?;
+    let after_domain = || rest.get(memchr::memchr(b'.', rest)? + 1..);
+    rest.strip_prefix(b"API.")
+        .or_else(|| after_domain()?.strip_prefix(b"API."))
+}
+
+/// Whether a request asks a consumer for messages.
+fn is_pull(subject: &[u8], payload: &[u8]) -> bool {
+    call_of(subject).is_some_and(|call| call.starts_with(PULL_CALL))
+        || is_ack(subject) && payload.starts_with(b"+NXT")
+}
+
+/// Whether a stream or a consumer itself answers a request to JetStream.
+fn is_for_asset(subject: &[u8]) -> bool {
+    call_of(subject)
+        .is_some_and(|call| call.starts_with(PULL_CALL) || call.starts_with(b"DIRECT.GET."))
+}
+
+/// What a service is told of its requester, as JSON.
+fn introduce(
+    router: &Router,
+    importer: AccountId,
+    import: &ServiceImport,
+    reply: &[u8],
+    import_path: &mut ImportPath<'_>,
+) -> String {
+    let accounts = router.interest().accounts();
+    let for_system = import.from == accounts.system();
+    let is_first = import_path.passed.is_empty();
+    let shares = match is_first {
+        true => import.share,
+        false => import_path.shares_requester,
+    };
+    if is_first {
+        let detail = if shares { Detail::Full } else { Detail::Little };
+        import_path.requester = Some((import_path.describe)(detail));
+    }
+    let requester = import_path.requester.get_or_insert_default();
+    if reply.ends_with(FAST_BATCH_SUFFIX) {
+        requester.reply = String::from_utf8_lossy(reply).into_owned();
+    }
+    if !is_first {
+        // A further step is taken in the name of the account that took the first one.
+        accounts.name(importer).clone_into(&mut requester.service);
+    }
+    if !shares && (for_system || !is_first && import.share) {
+        let full = (import_path.describe)(Detail::Full);
+        (requester.server, requester.cluster) = (full.server, full.cluster);
+    }
+    import_path.shares_requester = import.share;
+    serde_json::to_string(requester).expect("plain data turns into JSON")
+}

@@ -1,0 +1,319 @@
+//! What bounds the traffic between accounts, each at its limit.
+
+use super::*;
+use crate::account::Accounts;
+use crate::interest::{Layer, Wish};
+use crate::mesh::{self, Item, Mesh, Sender};
+use crate::router::{OutboxLimits, Published};
+use std::time::Duration;
+use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::limits::{
+    IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
+};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::model;
+use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind, ResponseKind};
+use trunkline_protocols::protocol::dialect::Dialect;
+
+const REQUESTER: Slot = Slot(0);
+const RESPONDER: Slot = Slot(1);
+
+/// Accounts of which each asks the next one the service `a`.
+fn chain(length: usize) -> Arc<Accounts> {
+    chain_with(length, ResponseKind::Singleton)
+}
+
+fn chain_with(length: usize, responses: ResponseKind) -> Arc<Accounts> {
+    let list = chain_of(length, responses);
+    Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"))
+}
+
+fn chain_of(length: usize, responses: ResponseKind) -> Vec<model::Account> {
+    let mut list = model::predefined();
+    list.truncate(1);
+    for index in 1..=length {
+        list.push(model::Account {
+            name: format!("A{index}"),
+            exports: vec![Export {
+                subject: "a".to_owned(),
+                accounts: None,
+                account_token_position: 0,
+                kind: ExportKind::Service {
+                    responses,
+                    response_threshold: Duration::from_secs(60),
+                    latency: None,
+                },
+                allow_trace: false,
+            }],
+            ..model::Account::default()
+        });
+    }
+    for (index, account) in list.iter_mut().take(length).enumerate() {
+        account.imports.push(Import {
+            from: account_id(index + 1),
+            subject: "a".to_owned(),
+            kind: ImportKind::Service {
+                to: None,
+                share: false,
+            },
+            allow_trace: false,
+        });
+    }
+    list
+}
+
+fn account_id(index: usize) -> AccountId {
+    AccountId(u32::try_from(index).expect("few"))
+}
+
+/// What routes between accounts, without a shard around it.
+struct Shard {
+    router: Router,
+    services: Services,
+}
+
+fn shard(mesh: Mesh, accounts: &Arc<Accounts>) -> Shard {
+    let limits = OutboxLimits {
+        pending: 1 << 20,
+        stall: false,
+    };
+    let mut router = Router::new(
+        mesh,
+        Arc::clone(accounts),
+        limits,
+        false,
+        Secrets::from_seed(7),
+    );
+    for slot in [REQUESTER, RESPONDER] {
+        router.outboxes.open(slot);
+        router.outboxes.set_dialect(slot, Dialect::Hmsg);
+    }
+    Shard {
+        router,
+        services: Services::new(Secrets::from_seed(8)),
+    }
+}
+
+fn subscribe(shard: &mut Shard, slot: Slot, account: AccountId, pattern: &str) -> SubscriptionId {
+    shard
+        .router
+        .subscribe(&Wish {
+            account,
+            slot,
+            pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
+            queue: b"",
+            sid: b"1",
+        })
+        .expect("not too much")
+}
+
+/// Publishes as a client of this shard. Returns whether a subscription got the message.
+fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) -> bool {
+    let mut tail = Vec::new();
+    let message = Message::write(subject.as_bytes(), reply.as_bytes(), b"", b"hi", &mut tail);
+    let run = Run::of_one(message);
+    let connection = ConnectionId {
+        slot: REQUESTER,
+        reuse: 0,
+    };
+    let publisher = |memo| Publisher {
+        sender: Sender::new(ShardId(0), connection),
+        scope: Scope::published(account),
+        echo: true,
+        memo,
+    };
+    let describe = |_| ClientInfo::default();
+    let Shard { router, services } = shard;
+    match router.publish(publisher(&mut Memo::default()), &run, None) {
+        Published::Undelivered => false,
+        Published::Delivered => true,
+        Published::Imported => {
+            let mut memo = Memo::default();
+            services.publish(router, publisher(&mut memo), &run, None, &describe)
+        }
+    }
+}
+
+/// The reply subject of what a connection was sent last.
+fn reply_of(shard: &mut Shard, slot: Slot) -> String {
+    let outboxes = &mut shard.router.outboxes;
+    let batch = outboxes.take(slot).expect("something was sent");
+    let bytes: Vec<u8> = batch.slices(0).flatten().copied().collect();
+    outboxes.finished(slot, batch);
+    let text = String::from_utf8(bytes).expect("text");
+    let mut words = text.split(' ');
+    words
+        .find(|word| word.starts_with("_R_."))
+        .expect("a request")
+        .to_owned()
+}
+
+#[test]
+fn a_request_goes_through_as_many_accounts_as_it_may() {
+    for (length, arrives) in [
+        (1, true),
+        (IMPORT_CHAIN_MAX, true),
+        (IMPORT_CHAIN_MAX + 1, false),
+    ] {
+        let mut shard = shard(mesh::build(1, 1).remove(0), &chain(length));
+        subscribe(&mut shard, RESPONDER, account_id(length), "a");
+        subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in");
+        assert_eq!(
+            publish(&mut shard, AccountId::GLOBAL, "a", "in"),
+            arrives,
+            "{length}"
+        );
+        // Nothing is waited for that cannot come.
+        assert_eq!(
+            shard.services.responses_awaited(),
+            if arrives { length } else { 0 }
+        );
+        if arrives {
+            let reply = reply_of(&mut shard, RESPONDER);
+            assert!(publish(&mut shard, account_id(length), &reply, ""));
+            assert_eq!(shard.services.responses_awaited(), 0);
+            assert_eq!(shard.router.counters.delivered.messages, 2);
+        }
+    }
+}
+
+#[test]
+fn one_message_crosses_only_so_often() {
+    let most = CROSSINGS_STEPS_MAX / price::IMPORT;
+    for (services, refused) in [(most, 0), (most + 1, 1)] {
+        let (mut list, model) = (model::predefined(), chain_of(1, ResponseKind::Singleton));
+        list.truncate(1);
+        for index in 1..=services {
+            let (name, from) = (format!("A{index}"), account_id(index));
+            list.push(model::Account {
+                name,
+                ..model[1].clone()
+            });
+            list[0].imports.push(Import {
+                from,
+                ..model[0].imports[0].clone()
+            });
+        }
+        let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
+        let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+        // The count begins again with each message.
+        for round in 1..=2 {
+            publish(&mut shard, AccountId::GLOBAL, "a", "");
+            assert_eq!(shard.services.counters.requests_refused, round * refused);
+        }
+    }
+}
+
+#[test]
+fn measurements_count_among_the_bytes_of_awaited_responses() {
+    const BYTES: usize = 60_000;
+    let mut list = chain_of(1, ResponseKind::Singleton);
+    if let ExportKind::Service { latency, .. } = &mut list[1].exports[0].kind {
+        *latency = Some(model::ServiceLatency {
+            sampling: model::Sampling::Percent(100),
+            subject: "m".repeat(BYTES),
+        });
+    }
+    let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
+    let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+    subscribe(&mut shard, RESPONDER, account_id(1), "a");
+    let most = RESPONSES_OF_ACCOUNT_BYTES_MAX / BYTES;
+    let is_taken = |_: &usize| publish(&mut shard, AccountId::GLOBAL, "a", "r");
+    let taken = (0..2 * most).take_while(is_taken).count();
+    assert!((most * 9 / 10..=most).contains(&taken), "{taken}");
+}
+
+#[test]
+fn what_is_waited_for_ends_with_the_requesters_interest_or_with_its_time() {
+    let mut shard = shard(mesh::build(1, 1).remove(0), &chain(1));
+    subscribe(&mut shard, RESPONDER, account_id(1), "a");
+    let inbox = subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in.*");
+    assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in.1"));
+    let other = subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in.1");
+    shard.services.unsubscribe(&mut shard.router, inbox);
+    assert_eq!(
+        shard.services.responses_awaited(),
+        1,
+        "another one wants it"
+    );
+    shard.services.unsubscribe(&mut shard.router, other);
+    assert_eq!(shard.services.responses_awaited(), 0);
+    assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in.1"));
+    let deadline = Now::ZERO.after(Duration::from_secs(60));
+    assert_eq!(shard.services.deadline(), Some(deadline));
+    shard.services.expire(&mut shard.router);
+    assert_eq!(shard.services.responses_awaited(), 1);
+    shard.router.set_now(deadline);
+    shard.services.expire(&mut shard.router);
+    assert_eq!(
+        (
+            shard.services.responses_awaited(),
+            shard.services.deadline()
+        ),
+        (0, None)
+    );
+}
+
+#[test]
+fn each_response_of_several_may_take_as_long_as_the_first() {
+    let accounts = chain_with(1, ResponseKind::Stream);
+    let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+    subscribe(&mut shard, RESPONDER, account_id(1), "a");
+    subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in");
+    assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
+    let reply = reply_of(&mut shard, RESPONDER);
+    let at = |second| Now::ZERO.after(Duration::from_secs(second));
+    for second in [50, 100, 150] {
+        shard.router.set_now(at(second));
+        shard.services.expire(&mut shard.router);
+        assert!(publish(&mut shard, account_id(1), &reply, ""));
+    }
+    assert_eq!(shard.services.deadline(), Some(at(210)));
+    assert_eq!(shard.router.counters.delivered.messages, 4);
+}
+
+#[test]
+fn a_response_is_not_passed_on_behind_too_much() {
+    for (waiting, is_passed_on) in [
+        (RELAYED_PARCELS_MAX, true),
+        (RELAYED_PARCELS_MAX + 1, false),
+    ] {
+        let mut ends = mesh::build(2, 1);
+        let mut there = ends.pop().expect("two");
+        let mut shard = shard(ends.pop().expect("two"), &chain(1));
+        subscribe(&mut shard, RESPONDER, account_id(1), "a");
+        // The requester's reply is wanted on the other shard only.
+        let layer = Layer::own(AccountId::GLOBAL);
+        shard.router.peer_wants(there.shard(), layer, b"in", b"", 1);
+        shard
+            .router
+            .peer_wants(there.shard(), layer, b"fill", b"", 1);
+        assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
+        let reply = reply_of(&mut shard, RESPONDER);
+        // One parcel fits the lane.
+        for _ in 0..=waiting {
+            assert!(publish(&mut shard, AccountId::GLOBAL, "fill", ""));
+            shard.router.mesh.push(|| Now::ZERO);
+        }
+        assert_eq!(shard.router.mesh.waiting(), waiting);
+        publish(&mut shard, account_id(1), &reply, "");
+        assert_eq!(
+            shard.services.counters.responses_congested,
+            u64::from(!is_passed_on)
+        );
+        assert_eq!(shard.router.counters.dropped_interest_gone, 0);
+        let mut passed_on = 0;
+        for _ in 0..=waiting + 1 {
+            there.begin_drain(|| Now::NEVER);
+            while let Some((_, parcel)) = there.next_arrival() {
+                passed_on += parcel.items().filter(is_response).count();
+            }
+            shard.router.mesh.push(|| Now::ZERO);
+        }
+        assert_eq!(passed_on, usize::from(is_passed_on));
+    }
+}
+
+fn is_response(item: &Item<'_>) -> bool {
+    matches!(item, Item::Messages(carried) if carried.run.first.subject == b"in")
+}

@@ -1,0 +1,383 @@
+//! Message traces: a message may ask where it goes, and one event tells. *Off the hot path:
+//! untraced messages do not come here.*
+//!
+//! Each shard that handles the message notes the steps in a [`Journal`]. The publisher's shard puts
+//! the steps of all shards together. When it has all of them, it makes the event.
+//!
+//! ```text
+//! publisher's shard                              another shard
+//!   begin: a Trace of weight 2^31
+//!   publish, with a Journal ─── Ticket ───────►  receive, with a Journal
+//!   write_up: steps into the Trace  ◄─ Report ─  write_up
+//!   the whole weight is back: the event
+//! ```
+//!
+//! | file | what is in it |
+//! |---|---|
+//! | this one | the traces of a shard |
+//! | [`request`] | what the headers of a message ask for |
+//! | `journal` | the steps of one message on one shard |
+//! | `stream_step` | how a trace follows its message into a stream |
+//! | `event` | the JSON of the event |
+//!
+//! In a cluster, each server makes an event of its own. For a message of another server, the shard
+//! of the link is the publisher's shard.
+//!
+//! Invariants
+//! - Each copy of the message carries a share of its weight, and the report of the copy brings the
+//!   share back. So the event is complete when the weight is, in whatever order reports come, and
+//!   also when a shard has handed the message on.
+//! - A journal is written up in the turn in which it was begun. So the connections that it names
+//!   are still there.
+//! - At most [`TRACES_WAITING_MAX`] traces of a shard wait for reports, with
+//!   [`TRACES_WAITING_BYTES_MAX`] in all. Messages beyond that are delivered, but their steps on
+//!   other shards are not told. The broker counts them.
+//! - An event has a limit in bytes, and so has the report of each shard. Beyond it, the event says
+//!   how many steps it leaves out. The publisher's budget pays for the steps.
+
+mod event;
+mod journal;
+pub mod request;
+mod stream_step;
+#[cfg(test)]
+mod tests;
+
+use crate::account::Accounts;
+use crate::mesh::{Report, Ticket};
+use crate::router::Router;
+use event::TraceStep;
+pub use journal::{Connection, Journal};
+use std::collections::BTreeMap;
+use std::time::Duration;
+pub use stream_step::StreamTicket;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::{Now, WallClock};
+use trunkline_configuration::base::encoding::{CONTENT_ENCODING, Encoding};
+use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
+use trunkline_configuration::base::limits::{
+    TRACE_BYTES_MAX, TRACE_COMPRESSED_BYTES_MAX, TRACES_WAITING_BYTES_MAX, TRACES_WAITING_MAX,
+};
+use trunkline_configuration::base::sequence::Sequence;
+use trunkline_configuration::base::slab::Slab;
+pub use trunkline_protocols::events::trace::StreamStep;
+use trunkline_protocols::events::{EventServer, rfc3339};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::info::ServerInfo;
+
+/// A message that is to be traced, and who published it.
+#[derive(Debug)]
+pub struct Traced {
+    pub account: AccountId,
+    /// The subject of the event, in that account.
+    pub destination: Vec<u8>,
+    pub encoding: Option<Encoding>,
+    pub headers: BTreeMap<String, Vec<String>>,
+    /// Bytes of headers and payload.
+    pub size: usize,
+    /// Whether the message is only traced, and not delivered.
+    pub only: bool,
+    pub connection: Connection,
+    pub subject: String,
+}
+
+/// The traces of one shard.
+#[derive(Debug)]
+pub struct Traces {
+    shard: ShardId,
+    wall: WallClock,
+    /// Messages that were published on this shard and whose steps are not complete.
+    waiting: Slab<Trace>,
+    /// The memory of `waiting`.
+    bytes: usize,
+    /// The journal of the message that is being published.
+    journal: Option<Journal>,
+    /// The journals of this turn that are not written up.
+    journals: Vec<Journal>,
+    /// Numbers the events of the server. All threads share it.
+    events: Sequence,
+    /// Traced messages whose event is not complete: there were too many traces or too many steps.
+    cut_short: u64,
+}
+
+/// A trace that waits for reports.
+#[derive(Debug)]
+struct Trace {
+    traced: Traced,
+    began: Duration,
+    error: String,
+    /// The steps that have been reported, as JSON.
+    steps: Vec<u8>,
+    /// Steps that there was no room for.
+    omitted: usize,
+    /// Other servers that have got the message, and report on it.
+    hops: u32,
+    /// The weight of the copies that are not reported yet.
+    weight: u32,
+}
+
+/// The event of a traced message, as it is published.
+#[derive(Debug)]
+pub struct TraceEvent {
+    pub account: AccountId,
+    pub destination: Vec<u8>,
+    pub headers: Vec<u8>,
+    pub body: Vec<u8>,
+}
+
+impl Traces {
+    pub fn new(shard: ShardId) -> Traces {
+        Traces {
+            shard,
+            wall: WallClock::default(),
+            waiting: Slab::new(),
+            bytes: 0,
+            journal: None,
+            journals: Vec::new(),
+            events: Sequence::default(),
+            cut_short: 0,
+        }
+    }
+
+    pub fn set_wall_clock(&mut self, wall: WallClock) {
+        self.wall = wall;
+    }
+
+    /// Numbers the events together with those of other threads.
+    pub fn number_events(&mut self, events: Sequence) {
+        self.events = events;
+    }
+
+    /// Begins to trace the message that is published next. [`Traces::end`] follows.
+    pub fn begin(&mut self, traced: Traced, now: Now) {
+        let bytes = self.bytes + traced.bytes();
+        let has_room = self.waiting.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
+        self.bytes = bytes;
+        self.cut_short += u64::from(!has_room);
+        let weight = if has_room {
+            journal::WHOLE
+        } else {
+            journal::LEAST
+        };
+        let (account, only) = (traced.account, traced.only);
+        let began = self.wall.at(now);
+        let number = self.waiting.insert(Trace {
+            traced,
+            began,
+            error: String::new(),
+            steps: Vec::new(),
+            omitted: 0,
+            hops: 0,
+            weight,
+        });
+        let ticket = Ticket {
+            number,
+            weight,
+            account,
+            only,
+        };
+        self.journal = Some(Journal::new(self.shard, ticket, began));
+    }
+
+    /// Notes why the message that is being traced is refused. Does nothing without such a message.
+    pub fn note_refusal(&mut self, error: &str) {
+        if let Some(journal) = &self.journal
+            && let Some(trace) = self.waiting.get_mut(journal.number())
+        {
+            error.clone_into(&mut trace.error);
+        }
+    }
+
+    /// Notes the subject that mappings give to the message that is being traced. Does nothing
+    /// without such a message.
+    pub fn note_mapping(&mut self, subject: &[u8]) {
+        if let Some(journal) = &mut self.journal {
+            journal.map(subject);
+        }
+    }
+
+    /// The journal of the message that is being traced.
+    pub fn journal(&mut self) -> Option<&mut Journal> {
+        self.journal.as_mut()
+    }
+
+    /// Ends the trace of a message on this shard. Charges the steps to the router's budget.
+    pub fn end(&mut self, router: &mut Router) {
+        if let Some(journal) = self.journal.take() {
+            self.keep(journal, router);
+        }
+    }
+
+    /// A journal for a message of the shard `home`. [`Traces::keep`] follows.
+    pub fn journal_for(&self, home: ShardId, ticket: Ticket, now: Now) -> Journal {
+        Journal::new(home, ticket, self.wall.at(now))
+    }
+
+    /// Keeps a journal until it is written up. Charges its steps to the router's budget.
+    pub fn keep(&mut self, journal: Journal, router: &mut Router) {
+        router.charge(price::TRACE + price::TRACE_STEP * journal.steps());
+        self.journals.push(journal);
+    }
+
+    /// Reports what the streams of an account have done with a traced message. `None`: it was for
+    /// no stream.
+    pub fn report_stream(
+        &mut self,
+        StreamTicket { home, ticket }: StreamTicket,
+        step: Option<StreamStep>,
+        router: &mut Router,
+    ) {
+        if ticket.weight > 0 {
+            let mut journal = self.journal_for(home, ticket, router.now());
+            if let Some(step) = step {
+                journal.reach_stream(step);
+            }
+            self.keep(journal, router);
+        }
+    }
+
+    /// How many traces wait for reports.
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// How many traced messages had an event that was not complete.
+    pub fn cut_short(&self) -> u64 {
+        self.cut_short
+    }
+
+    /// Whether [`Traces::take_journals`] has something.
+    #[inline]
+    pub fn has_journals(&self) -> bool {
+        !self.journals.is_empty()
+    }
+
+    /// The journals of this turn, for [`Traces::write_up`].
+    pub fn take_journals(&mut self) -> Vec<Journal> {
+        std::mem::take(&mut self.journals)
+    }
+
+    /// Turns a journal into steps, and reports them to the publisher's shard. Returns the event if
+    /// that is this shard and the steps were the last ones. `connection` describes the connection
+    /// in a slot.
+    #[cold]
+    pub fn write_up(
+        &mut self,
+        journal: &Journal,
+        router: &mut Router,
+        server: &ServerInfo,
+        connection: &dyn Fn(Slot) -> Connection,
+    ) -> Option<TraceEvent> {
+        let written = journal.write(router.interest().accounts(), connection);
+        let report = journal.report(&written);
+        if journal.home() == self.shard {
+            return self.hear(report, router, server);
+        }
+        router.mesh.report(journal.home(), report);
+        None
+    }
+
+    /// Takes in the steps that a shard reports. Returns the event if they were the last ones.
+    #[cold]
+    pub fn hear(
+        &mut self,
+        report: Report<'_>,
+        router: &Router,
+        server: &ServerInfo,
+    ) -> Option<TraceEvent> {
+        let Some(trace) = self.waiting.get_mut(report.number) else {
+            unreachable!("a trace waits until its whole weight has come back");
+        };
+        trace.weight -= report.weight;
+        let is_whole = trace.weight == 0;
+        // The steps of the last report do not wait.
+        let may_wait = is_whole || self.bytes + report.steps.len() <= TRACES_WAITING_BYTES_MAX;
+        self.bytes += trace.hear(&report, may_wait);
+        if !is_whole {
+            return None;
+        }
+        let trace = self.waiting.remove(report.number)?;
+        self.bytes -= trace.traced.bytes() + trace.steps.len();
+        self.cut_short += u64::from(trace.omitted > 0);
+        Some(self.event(trace, router, server))
+    }
+
+    fn event(&self, trace: Trace, router: &Router, server: &ServerInfo) -> TraceEvent {
+        let time = rfc3339(self.wall.at(router.now()));
+        let server = EventServer::new(server, self.events.next_number(), &time);
+        let steps = trace.all_steps(router.interest().accounts());
+        let Trace {
+            traced,
+            omitted,
+            hops,
+            ..
+        } = trace;
+        let mut body = event::render(&server, &traced.headers, traced.size, &steps, hops, omitted);
+        let mut headers = Vec::new();
+        if let Some(encoding) = traced.encoding {
+            let used;
+            (body, used) = encoding.apply(body, TRACE_COMPRESSED_BYTES_MAX);
+            headers = headers::with(b"", CONTENT_ENCODING, used.name().as_bytes());
+        }
+        TraceEvent {
+            account: traced.account,
+            destination: traced.destination,
+            headers,
+            body,
+        }
+    }
+}
+
+impl Traced {
+    /// The memory that a trace of this message takes.
+    fn bytes(&self) -> usize {
+        let text = |text: &String| size_of::<String>() + text.len();
+        let headers = self.headers.iter();
+        let headers =
+            headers.map(|(name, values)| text(name) + values.iter().map(text).sum::<usize>());
+        let texts = self.destination.len() + self.subject.len() + self.connection.name.len();
+        size_of::<Trace>() + texts + headers.sum::<usize>()
+    }
+}
+
+impl Trace {
+    /// Adds the steps of a report, if there is room for them. Returns how many bytes they take.
+    fn hear(&mut self, report: &Report<'_>, may_grow: bool) -> usize {
+        let before = self.steps.len();
+        self.hops += report.hops;
+        self.omitted += report.omitted as usize;
+        if !may_grow || before + report.steps.len() > TRACE_BYTES_MAX {
+            self.omitted += report.told as usize;
+            return 0;
+        }
+        if !self.steps.is_empty() && !report.steps.is_empty() {
+            self.steps.push(b',');
+        }
+        self.steps.extend_from_slice(report.steps);
+        self.steps.len() - before
+    }
+
+    fn all_steps(&self, accounts: &Accounts) -> Vec<u8> {
+        let mut steps = Vec::with_capacity(self.steps.len() + 256);
+        let Traced {
+            account,
+            connection,
+            subject,
+            ..
+        } = &self.traced;
+        let ingress = TraceStep::Ingress {
+            ts: &rfc3339(self.began),
+            kind: connection.kind(),
+            cid: connection.number,
+            name: &connection.name,
+            account: accounts.name(*account),
+            subject,
+            error: &self.error,
+        };
+        ingress.write(&mut steps);
+        if !self.steps.is_empty() {
+            steps.push(b',');
+            steps.extend_from_slice(&self.steps);
+        }
+        steps
+    }
+}

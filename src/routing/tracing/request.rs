@@ -1,0 +1,261 @@
+//! What the headers of a message ask of message tracing. *Hot path for messages with headers:
+//! [`TraceRequest::may_be_in`]. The rest is for messages that ask.*
+//!
+//! | header | meaning |
+//! |---|---|
+//! | `Nats-Trace-Dest` | publish the event of the trace to this subject |
+//! | `Nats-Trace-Only` | trace the message and do not deliver it |
+//! | `Nats-Trace-Hop` | names the link over which the message has come from another server |
+//! | `traceparent` | W3C trace context. If it says "sampled", the account may want an event |
+//! | `Accept-Encoding` | how the event may be compressed |
+//!
+//! As in nats-server (`msgtrace.go`): which of them count, and in which letter case.
+
+use memchr::memmem::Finder;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use trunkline_configuration::base::encoding::{ACCEPT_ENCODING, Encoding};
+use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
+
+/// A request to trace a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TraceRequest {
+    /// The subject of the event; `None` if the account decides.
+    pub destination: Option<Vec<u8>>,
+    /// The headers, as the event shows them.
+    pub headers: BTreeMap<String, Vec<String>>,
+}
+
+const ONLY: &str = "Nats-Trace-Only";
+const HOP: &str = "Nats-Trace-Hop";
+const ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
+const CONTEXT: &[u8] = b"traceparent";
+const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
+
+impl TraceRequest {
+    /// Whether a block of headers may ask for a trace. A quick look: `false` is certain, `true` is
+    /// not. `has_context` says whether the account wants events for trace contexts.
+    #[inline]
+    pub fn may_be_in(block: &[u8], has_context: bool) -> bool {
+        static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DESTINATION));
+        block.len() > FIRST_LINE.len() + DESTINATION.len() && FINDER.find(block).is_some()
+            || has_context && may_have_context(block)
+    }
+
+    /// Reads what the headers ask for, if they ask for a trace. Ignores headers behind the first
+    /// [`TRACE_HEADERS_BYTES_MAX`].
+    pub fn read(block: &[u8]) -> Option<TraceRequest> {
+        let block = &block[..block.len().min(TRACE_HEADERS_BYTES_MAX)];
+        let mut destination = None;
+        let mut has_context = false;
+        let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (name, value) in entries(block.strip_prefix(FIRST_LINE)?) {
+            if name.eq_ignore_ascii_case(CONTEXT) {
+                has_context |= is_sampled(value);
+            } else if name == DESTINATION.as_bytes() && destination.is_none() {
+                if value == DISABLED.as_bytes() {
+                    return None;
+                }
+                destination = Some(value.to_vec());
+            }
+            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+            headers.entry(text(name)).or_default().push(text(value));
+        }
+        (destination.is_some() || has_context).then_some(TraceRequest {
+            destination,
+            headers,
+        })
+    }
+
+    /// Whether the message is not to be delivered. A trace context alone cannot ask for that.
+    pub fn is_only(&self) -> bool {
+        let asked = self.first(ONLY).map(str::to_ascii_lowercase);
+        self.destination.is_some() && matches!(asked.as_deref(), Some("1" | "true" | "on"))
+    }
+
+    /// A header of early versions of nats-server. A message that has it is not traced.
+    pub fn origin_account(&self) -> Option<&str> {
+        self.first(ORIGIN_ACCOUNT)
+    }
+
+    /// How the event is compressed; `None` if it is not.
+    pub fn encoding(&self) -> Option<Encoding> {
+        self.first(ACCEPT_ENCODING).map(Encoding::accepted)
+    }
+
+    fn first(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.first().map(String::as_str)
+    }
+}
+
+/// Whether only the server may publish to a subject. `is_system`: in the system account.
+pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
+    subject.starts_with(b"_GR_.") || subject.starts_with(b"$NRG.") && !is_system
+}
+
+/// The headers for the server behind the link `hop`. `None` if they ask it for no trace.
+///
+/// The new header is the first one, and no line is removed. Otherwise, the other server could find
+/// another destination in malformed headers than the one that this server has checked.
+pub(super) fn with_hop(block: &[u8], hop: u64) -> Option<Vec<u8>> {
+    let rest = block.strip_prefix(FIRST_LINE)?;
+    let destination = entries(rest).find(|(name, _)| *name == DESTINATION.as_bytes());
+    let is_disabled = destination.is_some_and(|(_, value)| value == DISABLED.as_bytes());
+    (!is_disabled).then(|| [FIRST_LINE, format!("{HOP}: {hop}\r\n").as_bytes(), rest].concat())
+}
+
+#[cold]
+fn may_have_context(block: &[u8]) -> bool {
+    let mut lines = block.split(|byte| *byte == b'\n');
+    lines.any(|line| {
+        let name = line.get(..CONTEXT.len());
+        name.is_some_and(|name| name.eq_ignore_ascii_case(CONTEXT))
+    })
+}
+
+/// The names and values of headers, without empty ones. Ends at the first line that is no header.
+fn entries(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let next = move || {
+        let colon = memchr::memchr(b':', rest)?;
+        let (name, behind) = (&rest[..colon], &rest[colon + 1..]);
+        let start = behind.iter().position(|byte| !is_blank(*byte))?;
+        let behind = &behind[start..];
+        let len = memchr::memmem::find(behind, b"\r\n")?;
+        rest = &behind[len + 2..];
+        let end = behind[..len].iter().rposition(|byte| !is_blank(*byte));
+        Some((name, &behind[..end.map_or(0, |last| last + 1)]))
+    };
+    std::iter::from_fn(next).filter(|(name, value)| !name.is_empty() && !value.is_empty())
+}
+
+fn is_blank(byte: u8) -> bool {
+    byte == b' ' || byte == b'\t'
+}
+
+/// `version-trace-parent-flags`, with the lowest bit of the flags set.
+fn is_sampled(context: &[u8]) -> bool {
+    let mut parts = context.split(|byte| *byte == b'-');
+    let (Some(flags), None) = (parts.nth(3), parts.next()) else {
+        return false;
+    };
+    let flags = std::str::from_utf8(flags)
+        .ok()
+        .filter(|text| text.len() == 2);
+    let number = flags.and_then(|text| i8::from_str_radix(text, 16).ok());
+    number.is_some_and(|flags| flags & 1 == 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn block(headers: &str) -> Vec<u8> {
+        let lines: String = headers.lines().map(|line| format!("{line}\r\n")).collect();
+        format!("NATS/1.0\r\n{lines}\r\n").into_bytes()
+    }
+
+    fn read(headers: &str) -> Option<TraceRequest> {
+        let block = block(headers);
+        let request = TraceRequest::read(&block);
+        assert!(request.is_none() || TraceRequest::may_be_in(&block, true));
+        request
+    }
+
+    #[test]
+    fn a_destination_asks_and_a_sampled_context_does() {
+        let asked = |headers: &str| read(headers).map(|request| request.destination);
+        let to = |subject: &str| Some(Some(subject.as_bytes().to_vec()));
+        assert_eq!(asked("A: 1"), None);
+        assert_eq!(asked("Nats-Trace-Dest:  there \t"), to("there"));
+        assert_eq!(
+            asked("A:1\nNats-Trace-Dest: first\nNats-Trace-Dest: second"),
+            to("first")
+        );
+        assert_eq!(asked("nats-trace-dest: there"), None);
+        assert_eq!(asked("Nats-Trace-Dest:"), None);
+        assert_eq!(
+            asked("Nats-Trace-Dest: trace disabled\ntraceparent: 0-0-0-01"),
+            None
+        );
+        assert_eq!(asked("no header\nNats-Trace-Dest: there"), None);
+        for (context, sampled) in [
+            ("00-a-b-01", true),
+            ("00-a-b-7f", true),
+            ("00-a-b-00", false),
+            ("00-a-b-ff", false),
+            ("00-a-b-1", false),
+            ("00-a-b-01-x", false),
+            ("00-a-01", false),
+        ] {
+            for name in ["traceparent", "TraceParent"] {
+                let found = asked(&format!("{name}: {context}"));
+                assert_eq!(found, sampled.then_some(None), "{context}");
+            }
+        }
+        let both = asked("traceparent: 00-a-b-01\nNats-Trace-Dest: there");
+        assert_eq!(both, to("there"));
+    }
+
+    #[test]
+    fn a_long_block_is_read_up_to_a_limit() {
+        let filler = |count: usize| "a:b\n".repeat(count);
+        // The first line of the block, its last line, and the header that asks.
+        let (ask, ends) = ("Nats-Trace-Dest: t", FIRST_LINE.len() + 2);
+        let room = TRACE_HEADERS_BYTES_MAX - ask.len() - ends;
+        let request = read(&format!("{}{ask}", filler(room / 5))).expect("asked");
+        assert_eq!(request.headers["a"].len(), room / 5);
+        assert_eq!(read(&format!("{}{ask}", filler(room / 5 + 1))), None);
+        let request = read(&format!("{ask}\n{}", filler(200_000))).expect("asked");
+        assert!(request.headers["a"].len() <= TRACE_HEADERS_BYTES_MAX / 5);
+    }
+
+    #[test]
+    fn a_status_is_not_traced() {
+        let block = b"NATS/1.0 503\r\nNats-Trace-Dest: there\r\n\r\n";
+        assert_eq!(TraceRequest::read(block), None);
+    }
+
+    #[test]
+    fn all_headers_are_shown() {
+        let request = read("b: 1\nNats-Trace-Dest: t\nA:\t2 \nb: 3\nempty: ").expect("asked");
+        let shown: Vec<(&str, usize)> = request
+            .headers
+            .iter()
+            .map(|(name, values)| (name.as_str(), values.len()))
+            .collect();
+        assert_eq!(shown, [("A", 1), ("Nats-Trace-Dest", 1), ("b", 2)]);
+    }
+
+    #[test]
+    fn what_else_is_asked_counts_in_its_exact_spelling() {
+        let is_only = |line: &str| {
+            let request = read(&format!("Nats-Trace-Dest: t\n{line}"));
+            request.expect("asked").is_only()
+        };
+        for line in [
+            "Nats-Trace-Only: 1",
+            "Nats-Trace-Only: True",
+            "Nats-Trace-Only: ON",
+        ] {
+            assert!(is_only(line), "{line}");
+        }
+        for line in [
+            "Nats-Trace-Only: 0",
+            "Nats-Trace-Only: yes",
+            "nats-trace-only: 1",
+        ] {
+            assert!(!is_only(line), "{line}");
+        }
+        let context = read("traceparent: 0-0-0-01\nNats-Trace-Only: 1").expect("asked");
+        assert!(!context.is_only());
+        let encoding = |value: &str| {
+            let request = read(&format!("Nats-Trace-Dest: t\nAccept-Encoding: {value}"));
+            request.expect("asked").encoding()
+        };
+        assert_eq!(encoding("GZIP, br"), Some(Encoding::Gzip));
+        assert_eq!(encoding("gzip, s2"), Some(Encoding::Snappy));
+        assert_eq!(encoding("br"), Some(Encoding::Identity));
+        assert_eq!(read("Nats-Trace-Dest: t").expect("asked").encoding(), None);
+    }
+}

@@ -1,0 +1,186 @@
+//! Clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 (RFC 8441).
+//!
+//! hyper runs on a thread of its own, which exists only if one of the two is configured. It reaches
+//! the shards through pairs of sockets. Behind each pair is an ordinary session, with the client's
+//! address and certificate (docs/decisions/0015).
+//!
+//! Invariants
+//! - This room decides nothing about users. Logins, permissions, limits and accounts are those of
+//!   the session, and each session counts in `max_connections`.
+//! - No shard knows HTTP, and no message of another client waits for this thread.
+//! - No text of a request reaches a protocol line unless it is a checked subject.
+//!
+//! | file | what |
+//! |---|---|
+//! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
+//! | `websocket` | a stream of HTTP/2 as a WebSocket |
+//! | `api` | the requests of the gateway, and CORS |
+//! | `events`, `buckets` | subscriptions as server-sent events; key-value buckets |
+//! | `logins`, `session` | from credentials to a session, and what a request does with it |
+//! | `message`, `response` | between HTTP and messages; bodies and errors |
+
+mod api;
+mod buckets;
+mod connection;
+mod events;
+mod logins;
+mod message;
+mod refusals;
+mod response;
+mod session;
+mod websocket;
+
+use crate::logger::Logger;
+use crate::runtime::clock::Clock;
+use crate::runtime::connection_permits::ConnectionPermits;
+use crate::runtime::directive::{Accepted, Directive};
+use crate::runtime::doorbell::Doorbells;
+use crate::runtime::tasks;
+use futures_lite::future::or;
+use logins::{Challenges, Pool};
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::spawn_local;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_protocols::wire::handshake::Relayed;
+use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
+use trunkline_protocols::wire::tls::Secured;
+
+/// Connections of one listener. Idle ones make room for new ones.
+const CONNECTIONS_MAX: usize = 8192;
+/// How long to wait before accepting again when the process is out of descriptors.
+const BACK_OFF: Duration = Duration::from_millis(250);
+
+/// The parts of the server that the thread uses.
+#[derive(Debug)]
+pub struct Dependencies {
+    pub bells: Doorbells,
+    pub clock: Clock,
+    pub logger: Logger,
+    /// For reply subjects.
+    pub secrets: RefCell<Secrets>,
+    /// A bearer shows the token of a user, and not the server's `token`.
+    pub has_operators: bool,
+}
+
+/// The supervisor's end. Dropping it closes the listeners. Connections go on until their sessions
+/// end.
+#[derive(Debug)]
+pub struct Gateway(watch::Sender<ListenerPolicies>);
+
+impl Gateway {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub fn start(
+        sockets: Vec<(ListenerId, OwnedFd)>,
+        policies: ListenerPolicies,
+        dependencies: Dependencies,
+    ) -> io::Result<Gateway> {
+        let (sender, mut policies) = watch::channel(policies);
+        tasks::spawn_thread("gateway", async move || {
+            let server = Rc::new(dependencies);
+            let listen = |(id, socket)| {
+                spawn_local(accept(id, socket, policies.clone(), Rc::clone(&server)))
+            };
+            let listeners: Vec<_> = sockets.into_iter().map(listen).collect();
+            while policies.changed().await.is_ok() {}
+            listeners.iter().for_each(|listener| listener.abort());
+            std::future::pending().await
+        })?;
+        Ok(Gateway(sender))
+    }
+
+    /// New connections get these policies.
+    pub fn reload(&self, policies: ListenerPolicies) {
+        self.0.send_replace(policies);
+    }
+}
+
+async fn accept(
+    id: ListenerId,
+    socket: OwnedFd,
+    policies: watch::Receiver<ListenerPolicies>,
+    server: Rc<Dependencies>,
+) {
+    let failed = |error| {
+        server.logger.log(Record::new(
+            Level::Error,
+            format!("HTTP Accept Error ({error})"),
+        ))
+    };
+    let listener = match TcpListener::from_std(socket.into()) {
+        Ok(listener) => listener,
+        Err(error) => return failed(error),
+    };
+    let permits = ConnectionPermits::new(CONNECTIONS_MAX);
+    let challenges = Rc::default();
+    loop {
+        let Ok((stream, address)) = listener.accept().await.map_err(failed) else {
+            tokio::time::sleep(BACK_OFF).await;
+            continue;
+        };
+        let permit = permits.take().await;
+        let client = HttpClient {
+            server: Rc::clone(&server),
+            listener: id,
+            policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
+            address,
+            secured: None,
+            pool: Pool::default(),
+            challenges: Rc::clone(&challenges),
+        };
+        spawn_local(async move {
+            or(
+                connection::serve(stream, client, &permit),
+                permit.dismissed(),
+            )
+            .await;
+        });
+    }
+}
+
+/// The client of one HTTP connection.
+struct HttpClient {
+    server: Rc<Dependencies>,
+    listener: ListenerId,
+    policy: Arc<ListenerPolicy>,
+    address: SocketAddr,
+    secured: Option<Box<Secured>>,
+    pool: Pool,
+    /// Those of all clients of the listener.
+    challenges: Rc<Challenges>,
+}
+
+impl HttpClient {
+    /// Gives a socket to the shards, as a connection of this client.
+    async fn hand_over(&self, socket: OwnedFd, relayed: Option<Relayed>) {
+        let accepted = Accepted {
+            socket,
+            listener: self.listener,
+            origin: self.address.into(),
+            relayed: relayed.map(Box::new),
+        };
+        self.server
+            .bells
+            .tell_when_ready(ShardId(0), Directive::Place(accepted))
+            .await;
+    }
+
+    fn log_error(&self, text: &str) {
+        self.server.logger.log(Record::new(
+            Level::Error,
+            format!("{} - {text}", self.address),
+        ));
+    }
+}

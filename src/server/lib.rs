@@ -1,0 +1,35 @@
+//! Trunkline: a message broker that speaks the NATS protocol. This crate is the server: threads,
+//! sockets and files around the other crates of `src`, which do no I/O. `docs/architecture.md` says
+//! how they work together.
+//!
+//! The Rust items are the broker's inside, not an interface: any release may change them. The
+//! modules of the other crates are re-exported for the tests.
+//!
+//! | module | what is in it |
+//! |---|---|
+//! | [`logger`] | the log: a thread that writes lines to a file, a terminal or syslog |
+//! | [`runtime`] | the world outside: threads, io_uring, sockets, clocks, files |
+//! | [`monitor`] | HTTP monitoring: pages and metrics from what the shards answer |
+//! | [`system`] | the services of the system account, from what the monitor knows |
+//! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
+//! | [`gateway`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
+//! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
+//! | [`supervisor`] | start, signals, lame duck, stop |
+//! | [`top`] | the view of `trunkline top`: it uses no other room |
+#![deny(unsafe_code)]
+
+pub mod gateway;
+pub mod logger;
+pub mod lookup;
+pub mod monitor;
+pub mod peering;
+pub mod runtime;
+pub mod supervisor;
+pub mod system;
+pub mod top;
+
+pub use trunkline_configuration::{base, claims, config, model, subject};
+pub use trunkline_jetstream as jetstream;
+pub use trunkline_protocols::{events, protocol, wire};
+pub use trunkline_routing::{account, auth, cluster, interest, mesh, router, services, tracing};
+pub use trunkline_shards::{registry, session, shard};

@@ -1,0 +1,38 @@
+//! Why the log could not be started, with the texts of nats-server.
+
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use trunkline_configuration::base::go_text::{go_error, go_quote};
+
+/// Why the log could not be started.
+#[derive(Debug)]
+pub enum LogStartError {
+    Open(PathBuf, io::Error),
+    Thread(io::Error),
+    /// There is no syslog at the given place. The text is that of Go.
+    Syslog(String),
+}
+
+impl fmt::Display for LogStartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            LogStartError::Open(path, error) => {
+                write!(
+                    f,
+                    "error opening file: open {}: {}",
+                    path.display(),
+                    go_error(error)
+                )
+            }
+            LogStartError::Thread(error) => {
+                write!(f, "error starting the log thread: {}", go_error(error))
+            }
+            LogStartError::Syslog(why) => {
+                write!(f, "error connecting to syslog: {}", go_quote(why))
+            }
+        }
+    }
+}
+
+impl std::error::Error for LogStartError {}

@@ -1,0 +1,227 @@
+//! The log's thread: it takes lines from the queue and writes them.
+//!
+//! *Control path.* It may wait for the disk, a pipe or a syslog server. No other thread waits for
+//! it.
+//!
+//! - Lines that cannot be written are counted as dropped. The next line that can be written tells
+//!   how many.
+//! - Lines for a file or a pipe are gathered into blocks. Syslog gets one line at a time.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "clocks are what stamps lines"
+)]
+
+use super::entry::Entry;
+use super::line::Form;
+use super::log_file::Rotation;
+use super::output::{BLOCK_BYTES_MAX, Output};
+use super::{Order, Shared};
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::SystemTime;
+use trunkline_configuration::base::go_text::go_error;
+use trunkline_configuration::base::log::{Level, Record};
+
+/// The state of the thread.
+pub(super) struct Writer {
+    orders: Receiver<Order>,
+    shared: Arc<Shared>,
+    output: Output,
+    form: Form,
+    /// The lines of the next write.
+    block: String,
+    /// Why lines were lost since the last report, if the reason was not a full queue.
+    failure: Option<String>,
+    /// Whether standard error has been told that the log cannot be written.
+    is_told: bool,
+}
+
+impl Writer {
+    pub(super) fn new(
+        orders: Receiver<Order>,
+        shared: Arc<Shared>,
+        output: Output,
+        form: Form,
+    ) -> Writer {
+        Writer {
+            orders,
+            shared,
+            output,
+            form,
+            block: String::new(),
+            failure: None,
+            is_told: false,
+        }
+    }
+
+    pub(super) fn run(mut self) {
+        self.greet_file();
+        while let Ok(order) = self.orders.recv() {
+            let mut next = Ok(order);
+            let stop = loop {
+                match next {
+                    Ok(Order::Line(entry)) => {
+                        self.shared
+                            .queued_bytes
+                            .fetch_sub(entry.record.text.len(), Ordering::Relaxed);
+                        self.take(&entry);
+                    }
+                    Ok(Order::Wake) => {}
+                    Ok(Order::Change(to)) => {
+                        self.write_block();
+                        (self.output, self.form) = *to;
+                        self.greet_file();
+                    }
+                    Ok(Order::Stop(written)) => break Some(written),
+                    Err(TryRecvError::Empty | TryRecvError::Disconnected) => break None,
+                }
+                let reopen = self.shared.reopen.swap(false, Ordering::Acquire);
+                if reopen || self.block.len() >= self.output.block_bytes_max() {
+                    self.write_block();
+                }
+                if reopen {
+                    self.reopen();
+                }
+                next = self.orders.try_recv();
+            };
+            self.write_block();
+            self.report_dropped();
+            if let Some(written) = stop {
+                let _ = written.try_send(());
+                return;
+            }
+        }
+    }
+
+    /// Adds a line to the block, or sends it to syslog.
+    fn take(&mut self, entry: &Entry) {
+        let Output::Syslog(syslog) = &mut self.output else {
+            self.form.push_line(&mut self.block, entry);
+            return;
+        };
+        if syslog.send(entry, &self.form.message(entry)).is_err() {
+            self.shared.drop_lines(1);
+        }
+    }
+
+    /// Writes the block. Counts lines that cannot be written as dropped.
+    fn write_block(&mut self) {
+        if self.block.is_empty() {
+            return;
+        }
+        let written = self.output.write(self.block.as_bytes());
+        let lost = &self.block.as_bytes()[written..];
+        if lost.is_empty() {
+            self.report_dropped();
+            self.is_told = false;
+        } else {
+            let lines = memchr::memchr_iter(b'\n', lost).count() as u64;
+            self.shared.drop_lines(lines);
+            self.note_failure();
+        }
+        self.block.clear();
+        if self.block.capacity() > 4 * BLOCK_BYTES_MAX {
+            self.block = String::new();
+        }
+        let Output::File(file) = &mut self.output else {
+            return;
+        };
+        match file.rotate_if_due() {
+            Rotation::NotDue => {}
+            Rotation::Done(aside) => {
+                let outcome = file.purge();
+                let text = format!("Rotated log, backup saved as {aside}");
+                self.say(Level::Info, text);
+                for (level, text) in outcome {
+                    self.say(level, text);
+                }
+            }
+            Rotation::Failed(error) => {
+                let why = go_error(&error);
+                let text =
+                    format!("Unable to rotate logfile ({why}), will attempt at twice the size");
+                self.say(Level::Error, text);
+            }
+        }
+    }
+
+    /// Notes why the file took no line. Tells it on standard error, once until the file takes lines
+    /// again.
+    fn note_failure(&mut self) {
+        let Output::File(file) = &self.output else {
+            return;
+        };
+        let Some(failure) = file.failure() else {
+            return;
+        };
+        let why = go_error(failure);
+        if !std::mem::replace(&mut self.is_told, true) {
+            let path = file.path().display();
+            // Standard error may have no reader.
+            let _ = writeln!(
+                io::stderr(),
+                "the log {path} cannot be written, its lines are dropped: {why}"
+            );
+        }
+        self.failure = Some(why);
+    }
+
+    fn report_dropped(&mut self) {
+        let dropped = self.shared.dropped_lines.load(Ordering::Relaxed);
+        if dropped == 0 {
+            return;
+        }
+        let text = match &self.failure {
+            None => format!("Log could not keep up: {dropped} lines dropped"),
+            Some(why) => format!("Log could not be written: {dropped} lines dropped ({why})"),
+        };
+        if self.say(Level::Warn, text) {
+            self.failure = None;
+            self.shared
+                .dropped_lines
+                .fetch_sub(dropped, Ordering::Relaxed);
+        }
+    }
+
+    fn reopen(&mut self) {
+        let Output::File(file) = &mut self.output else {
+            self.say(Level::Info, "File log re-open ignored, not a file logger");
+            return;
+        };
+        match file.opened_anew() {
+            Ok(opened) => {
+                *file = opened;
+                self.greet_file();
+                self.say(Level::Info, "File log re-opened");
+            }
+            Err(error) => {
+                self.say(Level::Error, format!("File log not re-opened: {error}"));
+            }
+        }
+    }
+
+    /// Logs that the next line will move the file aside, if the file is over its limit already.
+    fn greet_file(&mut self) {
+        if matches!(&self.output, Output::File(file) if file.is_due()) {
+            self.say(Level::Info, "Rotating logfile...");
+        }
+    }
+
+    /// Writes a line of the thread itself. Returns whether it could be written.
+    fn say(&mut self, level: Level, text: impl Into<String>) -> bool {
+        let entry = Entry {
+            when: SystemTime::now(),
+            shard: None,
+            record: Record::new(level, text.into()),
+        };
+        if let Output::Syslog(syslog) = &mut self.output {
+            return syslog.send(&entry, &self.form.message(&entry)).is_ok();
+        }
+        let mut line = String::new();
+        self.form.push_line(&mut line, &entry);
+        self.output.write(line.as_bytes()) == line.len()
+    }
+}

@@ -1,0 +1,212 @@
+//! What logins need from elsewhere: the tokens of accounts, and the answers of auth callouts.
+//!
+//! *Control path*, on a thread of its own, which exists only in operator mode or with a callout.
+//! Signatures and encryption happen here, so they cost the shards nothing.
+//!
+//! Invariants
+//! - Each job ends with a result, within a time limit.
+//! - A resolver or service that is slow or wrong delays only the logins that need it.
+//!
+//! | file | what |
+//! |---|---|
+//! | `resolver` | tokens from memory, a directory or a URL |
+//! | `requests` | the server's requests to services of its clients |
+
+mod https;
+mod requests;
+mod resolver;
+
+use crate::runtime::clock::unix_seconds;
+use crate::runtime::directive::{CalloutJob, Directive};
+use crate::runtime::doorbell::Doorbells;
+use crate::runtime::tasks;
+use nkeys::{KeyPair, XKey};
+use requests::Requesters;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::mpsc::{Receiver, UnboundedSender, unbounded_channel};
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::timeout;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::claims::authorization::{
+    Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
+};
+use trunkline_configuration::model::{Resolver, TrustedAccount};
+use trunkline_protocols::protocol::headers;
+use trunkline_routing::auth::{CalloutRequest, CheckResult};
+use trunkline_shards::registry::Fetch;
+
+pub use resolver::TokenSource;
+
+/// Callouts that the thread has not looked at yet.
+pub const CALLOUTS_QUEUED_MAX: usize = 16_384;
+
+/// The parts of the server that the thread uses.
+#[derive(Debug)]
+pub struct Dependencies {
+    pub bells: Doorbells,
+    pub keys: ServerKeys,
+    pub secrets: Secrets,
+    pub callouts: Receiver<CalloutJob>,
+    pub system_account: AccountId,
+}
+
+/// The supervisor's end. The thread ends when this is dropped.
+#[derive(Debug)]
+pub struct Lookups(UnboundedSender<(Arc<TokenSource>, Fetch)>);
+
+/// The result of a fetch.
+#[derive(Debug)]
+pub struct Fetched {
+    pub fetch: Fetch,
+    pub result: Result<Arc<TrustedAccount>, String>,
+    /// A service has sent the token, and the cache does not have it yet.
+    pub is_new: bool,
+}
+
+impl Lookups {
+    /// Starts the thread. It calls `done` at the end of each fetch.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub fn start(
+        dependencies: Dependencies,
+        done: impl Fn(Fetched) + Clone + Send + 'static,
+    ) -> io::Result<Lookups> {
+        let (sender, mut fetches) = unbounded_channel();
+        let Dependencies {
+            bells,
+            keys,
+            secrets,
+            callouts,
+            system_account,
+        } = dependencies;
+        tasks::spawn_thread("lookup", async move || {
+            let requesters = Requesters::new(bells.clone(), secrets);
+            let lookup = Rc::new(Lookup {
+                bells,
+                keys,
+                requesters,
+                system_account,
+            });
+            spawn_local(Rc::clone(&lookup).serve_callouts(callouts));
+            while let Some((source, fetch)) = fetches.recv().await {
+                let (lookup, done) = (Rc::clone(&lookup), done.clone());
+                spawn_local(async move { done(lookup.fetch(source, fetch).await) });
+            }
+        })?;
+        Ok(Lookups(sender))
+    }
+
+    /// Begins a fetch. The registry limits their number.
+    pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
+        // The thread lives as long as `self`.
+        let _ = self.0.send((Arc::clone(source), fetch));
+    }
+}
+
+/// What the tasks of the thread share.
+struct Lookup {
+    bells: Doorbells,
+    keys: ServerKeys,
+    requesters: Requesters,
+    system_account: AccountId,
+}
+
+impl Lookup {
+    async fn serve_callouts(self: Rc<Self>, mut jobs: Receiver<CalloutJob>) {
+        while let Some((login, request)) = jobs.recv().await {
+            let lookup = Rc::clone(&self);
+            spawn_local(async move {
+                let late =
+                    |_| Err("Authorization callout response not received in time".to_owned());
+                let result = timeout(request.timeout, lookup.call_out(request))
+                    .await
+                    .unwrap_or_else(late);
+                let directive = Directive::Checked(login.connection, CheckResult::Callout(result));
+                lookup.bells.tell_when_ready(login.shard, directive).await;
+            });
+        }
+    }
+
+    async fn call_out(&self, request: Box<CalloutRequest>) -> Result<Box<Grant>, String> {
+        let CalloutRequest {
+            delegation,
+            about,
+            timeout,
+            claimant,
+        } = *request;
+        let mut request = self.requesters.begin(delegation.account)?;
+        request.take_turn().await;
+        if claimant.strong_count() == 0 {
+            return Err("The client has gone".to_owned());
+        }
+        let service = delegation
+            .xkey
+            .as_deref()
+            .map(XKey::from_public_key)
+            .transpose();
+        let exchange = Exchange {
+            server: &self.keys,
+            service: service.map_err(|error| format!("Invalid xkey of the callout: {error}"))?,
+            user: KeyPair::new_user().public_key(),
+        };
+        let now = unix_seconds();
+        let valid = (now, now.saturating_add_unsigned(timeout.as_secs() + 1));
+        let body = exchange.request(&delegation.issuer, about, valid)?;
+        let headers = match exchange.service {
+            Some(_) => headers::with(
+                b"",
+                XKEY_HEADER,
+                self.keys.encryption.public_key().as_bytes(),
+            ),
+            None => Vec::new(),
+        };
+        request.send(SUBJECT, headers, body).await?;
+        let response = request.response().await?;
+        exchange.grant(&response, unix_seconds()).map(Box::new)
+    }
+
+    async fn fetch(&self, source: Arc<TokenSource>, fetch: Fetch) -> Fetched {
+        let (reader, key) = (Arc::clone(&source), fetch.key.clone());
+        let result = spawn_blocking(move || reader.read(&key)).await;
+        let result = result.unwrap_or_else(|error| Err(error.to_string()));
+        let holds = result
+            .as_ref()
+            .is_ok_and(|token| !token.claims.base.has_expired(unix_seconds()));
+        match source.trust.resolver {
+            Resolver::Cache {
+                timeout: within, ..
+            } if !holds => {
+                let asked = timeout(within, self.ask_for_token(&fetch.key)).await;
+                let text = asked.unwrap_or_else(|_| Err("fetching jwt timed out".to_owned()));
+                let result = text.and_then(|text| source.trust.verify(&fetch.key, &text));
+                Fetched {
+                    fetch,
+                    result,
+                    is_new: true,
+                }
+            }
+            _ => Fetched {
+                fetch,
+                result,
+                is_new: false,
+            },
+        }
+    }
+
+    /// Asks the services of the system account. One that does not have the token sends no text.
+    async fn ask_for_token(&self, key: &str) -> Result<String, String> {
+        let mut request = self.requesters.begin(self.system_account)?;
+        let subject = format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP");
+        request.send(&subject, Vec::new(), Vec::new()).await?;
+        loop {
+            let response = request.response().await?;
+            if !response.is_empty() {
+                return Ok(String::from_utf8_lossy(&response).into_owned());
+            }
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Requests of the server to services of its clients.
+//!
+//! The server has one internal connection in each account where it asks, and closes it when it is
+//! idle. So imports, mappings and queue groups work as for any request.
+//!
+//! Invariants
+//! - Accounts have their limits apart, and take turns on the thread.
+//! - Only a client that has received a request knows its reply subject.
+
+use crate::runtime::conversation::{Conversation, Heard};
+use crate::runtime::doorbell::Doorbells;
+use futures_lite::future::or;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{spawn_local, yield_now};
+use tokio::time::timeout;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::secrets::Secrets;
+
+/// Requests of one account that wait. Each holds little more than one `CONNECT`.
+const WAITING_MAX: usize = 4096;
+/// Requests of one account that are ready to be written.
+const UNWRITTEN_MAX: usize = 16;
+const IDLE_MAX: Duration = Duration::from_secs(2);
+const LOST: &str = "The server has no connection for its request";
+
+/// The connections of all accounts.
+pub(super) struct Requesters {
+    bells: Doorbells,
+    secrets: RefCell<Secrets>,
+    by_account: RefCell<BTreeMap<AccountId, Rc<Requester>>>,
+}
+
+/// The connection of one account.
+struct Requester {
+    /// The beginning of its reply subjects.
+    inbox: String,
+    outgoing: mpsc::Sender<Outgoing>,
+    /// By reply subject.
+    waiting: RefCell<BTreeMap<String, mpsc::Sender<Vec<u8>>>>,
+    turn: Semaphore,
+}
+
+struct Outgoing {
+    subject: String,
+    reply: String,
+    headers: Vec<u8>,
+    body: Vec<u8>,
+}
+
+/// A request that waits, until it is dropped.
+pub(super) struct Request {
+    requester: Rc<Requester>,
+    reply: String,
+    responses: mpsc::Receiver<Vec<u8>>,
+}
+
+impl Requesters {
+    pub(super) fn new(bells: Doorbells, secrets: Secrets) -> Requesters {
+        Requesters {
+            bells,
+            secrets: RefCell::new(secrets),
+            by_account: RefCell::default(),
+        }
+    }
+
+    /// # Errors
+    /// If too many requests of the account wait.
+    pub(super) fn begin(&self, account: AccountId) -> Result<Request, String> {
+        let known = self.by_account.borrow().get(&account).cloned();
+        let known = known.filter(|known| !known.outgoing.is_closed());
+        let requester = known.unwrap_or_else(|| self.connect(account));
+        if requester.waiting.borrow().len() >= WAITING_MAX {
+            return Err(format!(
+                "{WAITING_MAX} requests of the server wait for this service"
+            ));
+        }
+        let reply = format!("{}.{}", requester.inbox, self.secrets.borrow_mut().name());
+        let (sender, responses) = mpsc::channel(1);
+        requester.waiting.borrow_mut().insert(reply.clone(), sender);
+        Ok(Request {
+            requester,
+            reply,
+            responses,
+        })
+    }
+
+    fn connect(&self, account: AccountId) -> Rc<Requester> {
+        let (outgoing, to_write) = mpsc::channel(UNWRITTEN_MAX);
+        let requester = Rc::new(Requester {
+            inbox: format!("$SYS._INBOX.{}", self.secrets.borrow_mut().name()),
+            outgoing,
+            waiting: RefCell::default(),
+            turn: Semaphore::new(1),
+        });
+        self.by_account
+            .borrow_mut()
+            .insert(account, Rc::clone(&requester));
+        let (served, bells) = (Rc::clone(&requester), self.bells.clone());
+        spawn_local(async move {
+            // The requests that wait report the loss, and the next one connects again.
+            let _ = served.serve(&bells, account, to_write).await;
+            served.waiting.borrow_mut().clear();
+        });
+        requester
+    }
+}
+
+impl Requester {
+    async fn serve(
+        &self,
+        bells: &Doorbells,
+        account: AccountId,
+        mut to_write: mpsc::Receiver<Outgoing>,
+    ) -> io::Result<()> {
+        enum Event {
+            Write(Option<Outgoing>),
+            Heard(io::Result<Heard>),
+        }
+        let mut conversation = Conversation::internal(bells, account).await?;
+        conversation
+            .subscribe(&[format!("{}.*", self.inbox)])
+            .await?;
+        loop {
+            let write = async { Event::Write(to_write.recv().await) };
+            let heard = async { Event::Heard(conversation.hear().await) };
+            match timeout(IDLE_MAX, or(write, heard)).await {
+                Ok(Event::Write(Some(one))) => {
+                    conversation.request_later(&one.subject, &one.reply, &one.headers, &one.body);
+                    conversation.flush().await?;
+                }
+                Ok(Event::Heard(heard)) => {
+                    if let Heard::Message(message) = heard?
+                        && let Some(request) = self.waiting.borrow().get(&message.subject)
+                    {
+                        // A request takes one response at a time.
+                        let _ = request.try_send(message.body);
+                    }
+                    yield_now().await;
+                }
+                Err(_) if !self.waiting.borrow().is_empty() => {}
+                Ok(Event::Write(None)) | Err(_) => return Ok(()),
+            }
+        }
+    }
+}
+
+impl Request {
+    /// Waits for the earlier requests of the account, and lets each other account do one piece of
+    /// work. Call it before work that keeps the thread busy.
+    pub(super) async fn take_turn(&self) {
+        let _turn = self.requester.turn.acquire().await;
+        yield_now().await;
+    }
+
+    pub(super) async fn send(
+        &self,
+        subject: &str,
+        headers: Vec<u8>,
+        body: Vec<u8>,
+    ) -> Result<(), &'static str> {
+        let (subject, reply) = (subject.to_owned(), self.reply.clone());
+        let outgoing = Outgoing {
+            subject,
+            reply,
+            headers,
+            body,
+        };
+        self.requester
+            .outgoing
+            .send(outgoing)
+            .await
+            .map_err(|_| LOST)
+    }
+
+    /// The body of the next response.
+    pub(super) async fn response(&mut self) -> Result<Vec<u8>, &'static str> {
+        self.responses.recv().await.ok_or(LOST)
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.requester.waiting.borrow_mut().remove(&self.reply);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_account_has_a_limit_of_its_own() {
+        let tasks = tokio::task::LocalSet::new();
+        let _entered = tasks.enter();
+        let (bells, _mailboxes) = Doorbells::new(1).expect("descriptors");
+        let requesters = Requesters::new(bells, Secrets::from_seed(1));
+        let begin = |account| requesters.begin(AccountId(account));
+        let mut waiting: Vec<Request> = (0..WAITING_MAX).map(|_| begin(2).expect("room")).collect();
+        assert!(begin(2).is_err() && begin(3).is_ok());
+        waiting.pop();
+        assert!(begin(2).is_ok());
+    }
+}

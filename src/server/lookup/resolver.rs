@@ -1,0 +1,171 @@
+//! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
+
+use super::https;
+use crate::runtime::files::token_files;
+use std::sync::Arc;
+use trunkline_configuration::claims::{TOKEN_BYTES_MAX, token_in};
+use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};
+use ureq::Agent;
+
+/// A URL without its user and password, and these as the value of the header `Authorization`.
+fn split_login(url: &str) -> (String, Option<String>) {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let Some((login, _)) = authority.rsplit_once('@') else {
+        return (url.to_owned(), None);
+    };
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let pair: Vec<u8> =
+        percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect();
+    let header = format!("Basic {}", data_encoding::BASE64.encode(&pair));
+    (
+        format!("{scheme}://{}", &rest[login.len() + 1..]),
+        Some(header),
+    )
+}
+
+/// A resolver, ready for use.
+#[derive(Debug)]
+pub struct TokenSource {
+    pub trust: Arc<Trust>,
+    agent: Agent,
+}
+
+impl TokenSource {
+    /// # Errors
+    /// If a file of `resolver_tls` cannot be used.
+    pub fn new(trust: &Arc<Trust>) -> Result<TokenSource, String> {
+        let config = Agent::config_builder()
+            .timeout_global(Some(Resolver::TIMEOUT))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None)
+            .build();
+        let agent = match &trust.resolver {
+            Resolver::Url { base, tls } if base.to_ascii_lowercase().starts_with("https:") => {
+                https::agent(config, tls).map_err(|why| format!("resolver_tls: {why}"))?
+            }
+            _ => config.new_agent(),
+        };
+        Ok(TokenSource {
+            trust: Arc::clone(trust),
+            agent,
+        })
+    }
+
+    /// Checks at the start that a URL answers, as nats-server does.
+    ///
+    /// # Errors
+    /// Why it does not.
+    pub fn probe(&self) -> Result<(), String> {
+        match &self.trust.resolver {
+            Resolver::Url { base, .. } => self.get(base).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// The verified token of an account. A cache looks only at its files.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn read(&self, key: &str) -> Result<Arc<TrustedAccount>, String> {
+        let text = match &self.trust.resolver {
+            Resolver::Memory => self
+                .trust
+                .preloads
+                .get(key)
+                .ok_or("account missing")?
+                .clone(),
+            Resolver::Url { base, .. } => self.get(&format!("{base}{key}"))?,
+            Resolver::Full { directory, .. } => token_files::read(directory, key)?,
+            Resolver::Cache { directory, ttl, .. } => {
+                token_files::read_cached(directory, key, *ttl)?
+            }
+        };
+        self.trust.verify(key, token_in(&text))
+    }
+
+    /// Whether the resolver says that it has no token of an account. One that cannot be read, or is
+    /// not valid, is not known to be absent.
+    pub fn lacks(&self, key: &str) -> bool {
+        let is_absent = match &self.trust.resolver {
+            Resolver::Memory => true,
+            Resolver::Url { base, .. } => self
+                .call(&format!("{base}{key}"))
+                .is_ok_and(|response| response.status() == 404),
+            Resolver::Full { directory, .. } | Resolver::Cache { directory, .. } => {
+                token_files::read(directory, key).is_err_and(|why| why == token_files::NOT_FOUND)
+            }
+        };
+        is_absent && !self.trust.preloads.contains_key(key)
+    }
+
+    /// The token of an account in the configuration, unless the directory has a newer one.
+    ///
+    /// # Errors
+    /// If that token is invalid.
+    pub fn preload(&self, key: &str) -> Result<Option<Arc<TrustedAccount>>, String> {
+        let Some(text) = self.trust.preloads.get(key) else {
+            return Ok(None);
+        };
+        let token = self.trust.verify(key, text)?;
+        Ok(self.is_newer(&token).then_some(token))
+    }
+
+    /// Whether a token should replace the one in the directory (nats-server `saveIfNewer`).
+    pub fn is_newer(&self, token: &TrustedAccount) -> bool {
+        let directory = self.trust.resolver.directory();
+        let stored = directory.and_then(|_| self.read(token.key()).ok());
+        stored.is_none_or(|stored| {
+            let (new, old) = (&token.claims.base, &stored.claims.base);
+            new.id != old.id && new.issued_at >= old.issued_at
+        })
+    }
+
+    /// Whether the resolver stores a new token of an account that is not loaded. A cache replaces
+    /// the file that it has: the old token would hold at the next login.
+    pub fn keeps(&self, key: &str) -> bool {
+        match &self.trust.resolver {
+            Resolver::Memory | Resolver::Url { .. } => false,
+            Resolver::Full { .. } => true,
+            Resolver::Cache { directory, .. } => token_files::read(directory, key).is_ok(),
+        }
+    }
+
+    /// Writes a token to the directory, if there is one.
+    ///
+    /// # Errors
+    /// If the directory is full, or cannot be written.
+    pub fn store(&self, account: &TrustedAccount) -> Result<(), String> {
+        if let Resolver::Cache { directory, .. } = &self.trust.resolver {
+            token_files::make_room(directory, account.key())?;
+        }
+        let directory = self.trust.resolver.directory();
+        directory.map_or(Ok(()), |directory| {
+            token_files::save(directory, account.key(), &account.token)
+        })
+    }
+
+    fn call(&self, url: &str) -> Result<ureq::http::Response<ureq::Body>, ureq::Error> {
+        let (url, login) = split_login(url);
+        let request = self.agent.get(url);
+        match login {
+            Some(login) => request.header("Authorization", login).call(),
+            None => request.call(),
+        }
+    }
+
+    fn get(&self, url: &str) -> Result<String, String> {
+        let (shown, _) = split_login(url);
+        let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{shown:?}>: {why}");
+        let mut response = self.call(url).map_err(|error| failed(&error))?;
+        if response.status() != 200 {
+            return Err(failed(&response.status()));
+        }
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(TOKEN_BYTES_MAX as u64 + 1);
+        body.read_to_string().map_err(|error| failed(&error))
+    }
+}

@@ -1,0 +1,270 @@
+//! The content of the pages, for the services of the system account.
+//!
+//! Invariant: the same code makes the pages and these answers. The answers are JSON without white
+//! space.
+
+use super::context::MonitorContext;
+use super::go_json::compact;
+use super::pages;
+use super::pages::accounts::{self, AccountStat};
+use super::query::Query;
+use super::reply::{Refusal, Reply};
+use super::server_state::ServerState;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ShardId};
+use trunkline_jetstream::home::Purging;
+use trunkline_shards::session::moving::Immovable;
+use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::survey::WantedSubscriptions;
+
+/// A page that has an answer in the system account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Page {
+    Accountz,
+    Connz,
+    Expvarz,
+    Gatewayz,
+    Healthz,
+    Ipqueuesz,
+    Jsz,
+    Leafz,
+    Raftz,
+    Routez,
+    Subsz,
+    Varz,
+}
+
+impl Page {
+    fn path(self) -> &'static str {
+        match self {
+            Page::Accountz => "/accountz",
+            Page::Connz => "/connz",
+            Page::Expvarz => "/debug/vars",
+            Page::Gatewayz => "/gatewayz",
+            Page::Healthz => "/healthz",
+            Page::Ipqueuesz => "/ipqueuesz",
+            Page::Jsz => "/jsz",
+            Page::Leafz => "/leafz",
+            Page::Raftz => "/raftz",
+            Page::Routez => "/routez",
+            Page::Subsz => "/subsz",
+            Page::Varz => "/varz",
+        }
+    }
+}
+
+impl MonitorContext {
+    /// The state of the server when this context was made.
+    pub fn server_state(&self) -> &ServerState {
+        &self.server_state
+    }
+
+    /// The time since the start, on the shards' clock.
+    pub fn clock(&self) -> Now {
+        self.server_state.clock.now()
+    }
+
+    /// The content of a page for these arguments.
+    ///
+    /// # Errors
+    /// Why there is no page. The text is nats-server's.
+    pub async fn answer_for(
+        self: &Rc<MonitorContext>,
+        page: Page,
+        arguments: &BTreeMap<&'static str, Vec<String>>,
+    ) -> Result<Vec<u8>, String> {
+        let query = Query::of(arguments);
+        match page {
+            // Here nats-server answers with an empty list. Its page answers with an error.
+            Page::Raftz => Ok(b"{}".to_vec()),
+            Page::Connz
+                if query.text("acc").is_empty() && pages::subject_filter(&query).is_some() =>
+            {
+                Err("filter by subject only valid with account filtering".to_owned())
+            }
+            Page::Healthz => Ok(pages::health(self, &query).await.map_err(text_of)?),
+            _ => {
+                let reply = pages::page(page.path(), self, &query).await;
+                reply
+                    .map(|reply: Reply| compact(&reply.body))
+                    .map_err(text_of)
+            }
+        }
+    }
+
+    /// All details of an account.
+    ///
+    /// # Errors
+    /// When there is no account of that name. The text is nats-server's.
+    pub async fn account_in_full(&self, name: &str) -> Result<Vec<u8>, String> {
+        let detail = accounts::detail(self, name).await.map_err(text_of)?;
+        Ok(serde_json::to_vec(&detail).unwrap_or_default())
+    }
+
+    /// The streams of an account.
+    ///
+    /// # Errors
+    /// When there is no account of that name, or it has no JetStream. The text is nats-server's.
+    pub async fn streams_of(
+        &self,
+        account: &str,
+        arguments: &BTreeMap<&'static str, Vec<String>>,
+    ) -> Result<Vec<u8>, String> {
+        let query = Query::of(arguments);
+        let detail = pages::jsz::of_account(self, account, &query).await;
+        let detail = detail.map_err(text_of)?;
+        Ok(serde_json::to_vec(&detail).unwrap_or_default())
+    }
+
+    /// The statistics of all accounts, or of those with these names.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn account_statistics(
+        &self,
+        names: &[String],
+        with_unused: bool,
+    ) -> Result<Option<Vec<u8>>, String> {
+        let page = accounts::statistics(self, names, with_unused).await;
+        let page = page.map_err(text_of)?;
+        let is_worth_it = with_unused || !page.is_empty();
+        Ok(is_worth_it.then(|| serde_json::to_vec(&page).unwrap_or_default()))
+    }
+
+    /// The statistics of those of these accounts that exist.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn figures_of(
+        &self,
+        wanted: &[AccountId],
+    ) -> Result<Vec<(AccountId, AccountStat<'_>)>, String> {
+        accounts::figures(self, wanted).await.map_err(text_of)
+    }
+
+    /// The statistics that the server publishes at intervals.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn statistics(&self) -> Result<Vec<u8>, String> {
+        let page = pages::statistics(self).await.map_err(text_of)?;
+        Ok(serde_json::to_vec(&page).unwrap_or_default())
+    }
+
+    /// The number of matching subscriptions.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn subscribers(&self, wanted: WantedSubscriptions) -> Result<usize, String> {
+        let wanted = Arc::new(wanted);
+        let scan = self.surveyor.scan().await.map_err(text_of)?;
+        let mut count = 0;
+        for shard in self.surveyor.shards() {
+            let found = scan.subscriptions(shard, &wanted, 0, 0).await;
+            count += found.map_err(text_of)?.1;
+        }
+        Ok(count)
+    }
+
+    /// Runs a command on the shard that has the client.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn run_for(
+        &self,
+        client: ClientNumber,
+        command: impl Fn(ClientNumber) -> Command,
+    ) -> Result<Outcome, String> {
+        for shard in self.shards_twice() {
+            match self.surveyor.run(shard, command(client)).await {
+                Ok(Outcome::NoSuchClient) => {}
+                Ok(outcome) => return Ok(outcome),
+                Err(refusal) => return Err(text_of(refusal)),
+            }
+        }
+        Ok(Outcome::NoSuchClient)
+    }
+
+    /// Does the next step of deleting all streams of an account.
+    ///
+    /// # Errors
+    /// When its shard does not answer.
+    pub async fn purge_some(&self, account: Arc<str>) -> Result<Purging, String> {
+        self.surveyor.purge_some(account).await.map_err(text_of)
+    }
+
+    /// Closes the newest clients of an account that is above its limit, `max` at most. Returns how
+    /// many were chosen.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn close_surplus(&self, account: AccountId, max: u32) -> Result<usize, String> {
+        let of = self.server_state.accounts.get(account);
+        let count = of.map_or(0, |account| account.surplus().min(max)) as usize;
+        let mut newest = Vec::new();
+        for shard in self.surveyor.shards().filter(|_| count > 0) {
+            let outcome = self.surveyor.run(shard, Command::Newest(account, count));
+            if let Outcome::Clients(clients) = outcome.await.map_err(text_of)? {
+                newest.extend(clients.into_iter().map(|(number, id)| (number, id, shard)));
+            }
+        }
+        newest.sort_unstable_by_key(|(number, ..)| std::cmp::Reverse(*number));
+        newest.truncate(count);
+        for (_, id, shard) in &newest {
+            let outcome = self.surveyor.run(*shard, Command::KeepToLimits(*id));
+            outcome.await.map_err(text_of)?;
+        }
+        Ok(newest.len())
+    }
+
+    /// Waits until the other servers have all subscriptions that this one has now.
+    ///
+    /// # Errors
+    /// When a shard does not answer.
+    pub async fn flush_links(&self) -> Result<(), String> {
+        self.surveyor.flush_links().await.map_err(text_of)
+    }
+
+    /// For a search for a client, which may move to a shard that has answered already.
+    fn shards_twice(&self) -> impl Iterator<Item = ShardId> + use<> {
+        self.surveyor.shards().chain(self.surveyor.shards())
+    }
+
+    /// Moves a client to another shard.
+    ///
+    /// # Errors
+    /// When the client does not move, or a shard does not answer.
+    pub async fn move_client(&self, client: ClientNumber, to: ShardId) -> Result<(), String> {
+        for shard in self.shards_twice() {
+            match self.surveyor.relocate(shard, client, to).await {
+                Ok(Err(Immovable::NoSuchClient)) => {}
+                Ok(outcome) => return outcome.map_err(|why| why.to_string()),
+                Err(refusal) => return Err(text_of(refusal)),
+            }
+        }
+        Err(Immovable::NoSuchClient.to_string())
+    }
+
+    /// Which of these subjects have subscribers in the system account.
+    ///
+    /// # Errors
+    /// When the shard does not answer.
+    pub async fn wanted(&self, subjects: Vec<Box<[u8]>>) -> Result<Vec<bool>, String> {
+        // Every shard knows all subscriptions.
+        let outcome = self.surveyor.run(ShardId(0), Command::Wanted(subjects));
+        match outcome.await.map_err(text_of)? {
+            Outcome::Wanted(wanted) => Ok(wanted),
+            _ => Ok(Vec::new()),
+        }
+    }
+}
+
+fn text_of(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::Bad(text) | Refusal::Unavailable(text) => text,
+        Refusal::NotFound(text) => text.to_owned(),
+    }
+}

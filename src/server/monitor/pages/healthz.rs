@@ -1,0 +1,293 @@
+//! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
+//! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
+//! are online and can write.
+
+use crate::monitor::context::MonitorContext;
+use crate::monitor::query::Query;
+use crate::monitor::reply::{JSON, Refusal, Reply};
+use hyper::StatusCode;
+use serde::Serialize;
+use trunkline_configuration::base::go_text::go_quote;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_jetstream::store::FileError;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let (status, health) = examine(context, query).await?;
+    Ok(Reply {
+        status,
+        // Plain data can always be serialized.
+        ..Reply::page(JSON, serde_json::to_vec(&health).unwrap_or_default())
+    })
+}
+
+/// The same with the HTTP status inside, for services, whose answers have none.
+pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
+    let (status, mut health) = examine(context, query).await?;
+    health.status_code = Some(status.as_u16());
+    Ok(serde_json::to_vec(&health).unwrap_or_default())
+}
+
+async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode, Health), Refusal> {
+    let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
+    let server_only = query.boolean("js-server-only")?;
+    query.boolean("js-meta-only")?;
+    let with_details = query.boolean("details")?;
+    let with_mesh = query.boolean("mesh")?;
+    let missing = |what: &str, of: &str| {
+        let text = format!("\"{what}\" must not be empty when checking {of} health");
+        Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
+    };
+    let is_set = |name: &str| !query.text(name).is_empty();
+    let failure = if is_set("stream") && !is_set("account") {
+        missing("account", "stream")
+    } else if is_set("consumer") && !is_set("stream") {
+        missing("stream", "consumer")
+    } else {
+        let failure = readiness(context).await;
+        match failure.or_else(|| mesh(context).filter(|_| with_mesh)) {
+            None if !enabled_only && !server_only => {
+                let names = ["account", "stream", "consumer"].map(|name| query.text(name));
+                streams(context, names).await?
+            }
+            failure => failure,
+        }
+    };
+    Ok(verdict(context, failure, with_details))
+}
+
+/// Whether the page finds no fault with the streams. This logs nothing.
+pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
+    Ok(streams(context, [""; 3]).await?.is_none())
+}
+
+/// Why a check has failed.
+struct Failure {
+    code: StatusCode,
+    /// The status of the answer, unless it has details.
+    status: &'static str,
+    fault: Fault,
+}
+
+impl Failure {
+    fn new(code: StatusCode, kind: &'static str, error: String) -> Failure {
+        Failure {
+            code,
+            status: "error",
+            fault: Fault {
+                kind,
+                error,
+                ..Fault::default()
+            },
+        }
+    }
+
+    /// `names` are those of an account, a stream and a consumer, as far as it concerns them.
+    fn of_jetstream(
+        code: StatusCode,
+        kind: &'static str,
+        error: String,
+        names: &[&str],
+    ) -> Failure {
+        let name = |place: usize| names.get(place).copied().unwrap_or_default().to_owned();
+        let fault = Fault {
+            kind,
+            account: name(0),
+            stream: name(1),
+            consumer: name(2),
+            error,
+        };
+        let status = "unavailable";
+        Failure {
+            code,
+            status,
+            fault,
+        }
+    }
+}
+
+/// Why clients cannot connect, if so: the server is about to stop, or a shard does not answer.
+async fn readiness(context: &MonitorContext) -> Option<Failure> {
+    let failed = |what: &str| {
+        let text = format!("failed to be ready for connections after 1ms: {what}");
+        let code = StatusCode::INTERNAL_SERVER_ERROR;
+        Some(Failure::new(code, "CONNECTION", text))
+    };
+    match context.surveyor.counts().await {
+        Ok(shards) if shards.iter().any(|shard| shard.counts.in_lame_duck) => failed("server"),
+        Ok(_) => None,
+        Err(Refusal::Unavailable(text)) => failed(&text),
+        Err(_) => failed("server"),
+    }
+}
+
+/// What the mesh of the cluster lacks, if anything. It is checked only on request: a server that
+/// has lost another one still serves its clients, and must not be restarted for it.
+fn mesh(context: &MonitorContext) -> Option<Failure> {
+    let status = &context.server_state.mesh;
+    let text = match (status.unreachable.as_slice(), status.links_missing) {
+        ([], 0) => return None,
+        ([], links) => format!("links to other servers are missing: {links}"),
+        (routes, _) => format!("no server answers at {}", routes.join(", ")),
+    };
+    Some(Failure::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "CONNECTION",
+        text,
+    ))
+}
+
+/// Why a stream cannot write or read its files, if there is such a stream.
+fn disk(context: &MonitorContext) -> Option<Failure> {
+    let store = context.server_state.store.as_ref()?;
+    let (directory, why) = match store.faults.any() {
+        Some(fault) if fault.error == FileError::Full => {
+            (fault.directory, "cannot write: the disk is full")
+        }
+        Some(fault) => (fault.directory, "cannot write: the disk has an error"),
+        None => (store.unreadable_stream()?, "cannot read its files"),
+    };
+    let names = [&*directory.account, &*directory.stream];
+    let [account, stream] = names.map(go_quote);
+    let text = format!("JetStream stream {stream} on account {account} {why}");
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Some(Failure::of_jetstream(code, "STREAM", text, &names))
+}
+
+/// A stream is offline. Without a name, all streams of the account are.
+fn offline(account: &str, stream: &str, why: &str) -> Failure {
+    let [of_account, of_stream] = [account, stream].map(go_quote);
+    let (kind, subject) = match stream {
+        "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
+        _ => ("STREAM", format!("JetStream stream {of_stream}")),
+    };
+    let text = format!("{subject} on account {of_account} is offline: {why}");
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Failure::of_jetstream(code, kind, text, &[account, stream])
+}
+
+/// Whether there are all streams, or the account, stream or consumer that the client names. Without
+/// JetStream there is nothing to check.
+async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Failure>, Refusal> {
+    if context.server_state.options.jetstream.is_none() {
+        return Ok(None);
+    }
+    if let Some(failure) = disk(context) {
+        return Ok(Some(failure));
+    }
+    let [account, stream, consumer] = names;
+    let scan = context.surveyor.scan().await?;
+    let mut accounts = scan.streams().await?;
+    let restoring = accounts.iter().find(|(_, found)| found.is_restoring);
+    if let Some((id, _)) = restoring {
+        let name = context.account_name(*id);
+        let text = format!(
+            "JetStream still reads the streams of account {}",
+            go_quote(name)
+        );
+        let code = StatusCode::SERVICE_UNAVAILABLE;
+        return Ok(Some(Failure::of_jetstream(code, "ACCOUNT", text, &[name])));
+    }
+    for (id, found) in accounts
+        .iter()
+        .filter(|(_, found)| !found.offline.is_empty())
+    {
+        let name = context.account_name(*id);
+        let is_asked_for = |own: &str| stream.is_empty() || own.is_empty() || own == stream;
+        if (account.is_empty() || account == name)
+            && let Some((own, why)) = found.offline.iter().find(|(own, _)| is_asked_for(own))
+        {
+            return Ok(Some(offline(name, own, why)));
+        }
+    }
+    if account.is_empty() {
+        return Ok(None);
+    }
+    let not_found = |kind, text, names| {
+        let code = StatusCode::NOT_FOUND;
+        Ok(Some(Failure::of_jetstream(code, kind, text, names)))
+    };
+    let [of_account, of_stream, of_consumer] = names.map(go_quote);
+    let id = context.account_named(account).map(|(id, _)| id);
+    let Some((id, found)) = id.and_then(|id| Some((id, accounts.remove(&id)?))) else {
+        let text = format!("JetStream account {of_account} not found");
+        return not_found("ACCOUNT", text, &names[..1]);
+    };
+    let mut known = found.streams.iter();
+    if !stream.is_empty() && !known.any(|info| info.config.name == stream) {
+        let text = format!("JetStream stream {of_stream} not found on account {of_account}");
+        return not_found("STREAM", text, &names[..2]);
+    }
+    if consumer.is_empty() {
+        return Ok(None);
+    }
+    let consumers = scan.consumers(found.shard, id, stream).await?;
+    if consumers.iter().any(|info| info.name == consumer) {
+        return Ok(None);
+    }
+    let text = format!(
+        "JetStream consumer {of_consumer} not found for stream {of_stream} on account {of_account}"
+    );
+    not_found("CONSUMER", text, &names)
+}
+
+fn verdict(
+    context: &MonitorContext,
+    failure: Option<Failure>,
+    with_details: bool,
+) -> (StatusCode, Health) {
+    let mut health = Health {
+        status: "ok",
+        status_code: None,
+        error: String::new(),
+        errors: Vec::new(),
+    };
+    let Some(failure) = failure else {
+        return (StatusCode::OK, health);
+    };
+    let Failure {
+        code,
+        status,
+        fault,
+    } = failure;
+    let text = if with_details {
+        "Healthcheck failed: 1 errors".to_owned()
+    } else {
+        format!("Healthcheck failed: {}", go_quote(&fault.error))
+    };
+    context
+        .server_state
+        .logger
+        .log(Record::new(Level::Warn, text));
+    if with_details {
+        health.status = "error";
+        health.errors.push(fault);
+    } else {
+        health.status = status;
+        health.error = fault.error;
+    }
+    (code, health)
+}
+
+#[derive(Debug, Serialize)]
+struct Health {
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_code: Option<u16>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    errors: Vec<Fault>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Fault {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stream: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    consumer: String,
+    error: String,
+}

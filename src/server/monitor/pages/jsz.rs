@@ -1,0 +1,436 @@
+//! `/jsz`: the streams and consumers of all accounts. Names, order and omissions are nats-server's
+//! (`monitor.go`).
+
+use crate::monitor::context::MonitorContext;
+use crate::monitor::go_json::{Time, nanos, pretty};
+use crate::monitor::query::{Page, Query};
+use crate::monitor::reply::{JSON, Refusal, Reply};
+use crate::monitor::surveyor::{Scan, StreamsOfAccount};
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_configuration::config::Options;
+use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_jetstream::api::{ApiCounts, Cluster, ConsumerInfo, StreamInfo, StreamState};
+use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
+use trunkline_jetstream::home::StreamTotals;
+use trunkline_jetstream::json;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let page = Jsz::new(context, &Wanted::read(query)?).await?;
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+/// What `$SYS.REQ.ACCOUNT.*.JSZ` shows of an account.
+pub(in crate::monitor) async fn of_account<'a>(
+    context: &'a MonitorContext,
+    name: &str,
+    query: &Query,
+) -> Result<AccountDetail<'a>, Refusal> {
+    let wanted = Wanted::read(query)?;
+    let refuse = |text: String| Err(Refusal::Bad(text));
+    if context.server_state.options.jetstream.is_none() {
+        return refuse("jetstream not enabled".to_owned());
+    }
+    let Some((id, _)) = context.account_named(name) else {
+        return refuse(format!("account {name:?} not found"));
+    };
+    let scan = context.surveyor.scan().await?;
+    let Some(streams) = scan.streams().await?.remove(&id) else {
+        return refuse(format!("account {name:?} not jetstream enabled"));
+    };
+    AccountDetail::new(context, &scan, id, streams, &wanted).await
+}
+
+/// The arguments of a request.
+#[derive(Debug, Default)]
+pub(super) struct Wanted {
+    account: String,
+    accounts: bool,
+    streams: bool,
+    consumers: bool,
+    config: bool,
+    page: Option<Page>,
+}
+
+impl Wanted {
+    fn read(query: &Query) -> Result<Wanted, Refusal> {
+        let account = query.text("acc").to_owned();
+        let accounts = query.boolean("accounts")?;
+        let streams = query.boolean("streams")?;
+        let consumers = query.boolean("consumers")?;
+        // Only mirrors and sources have direct consumers.
+        query.boolean("direct-consumers")?;
+        let config = query.boolean("config")?;
+        let page = Some(query.page()?);
+        for switch in ["leader-only", "raft", "stream-leader-only"] {
+            query.boolean(switch)?;
+        }
+        let streams = streams || consumers;
+        Ok(Wanted {
+            accounts: accounts || (streams && account.is_empty()),
+            account,
+            streams,
+            consumers,
+            config,
+            page,
+        })
+    }
+
+    /// All there is.
+    pub(super) fn everything() -> Wanted {
+        Wanted {
+            accounts: true,
+            streams: true,
+            consumers: true,
+            config: true,
+            ..Wanted::default()
+        }
+    }
+}
+
+/// What all streams together hold.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Stats {
+    memory: u64,
+    storage: u64,
+    reserved_memory: u64,
+    reserved_storage: u64,
+    accounts: usize,
+    ha_assets: u64,
+    api: ApiCounts,
+}
+
+impl Stats {
+    fn add(&mut self, stream: &StreamInfo) {
+        let reserved = u64::try_from(stream.config.max_bytes).unwrap_or(0);
+        let (used, all_reserved) = match stream.config.storage {
+            Storage::Memory => (&mut self.memory, &mut self.reserved_memory),
+            Storage::File => (&mut self.storage, &mut self.reserved_storage),
+        };
+        *used += stream.state.bytes;
+        *all_reserved = all_reserved.saturating_add(reserved);
+    }
+
+    fn of<'a>(accounts: impl Iterator<Item = &'a StreamsOfAccount>) -> Stats {
+        let mut stats = Stats::default();
+        stats.api.level = API_LEVEL;
+        for account in accounts {
+            stats.accounts += 1;
+            stats.api.total += account.requests.total;
+            stats.api.errors += account.requests.errors;
+            account.streams.iter().for_each(|stream| stats.add(stream));
+        }
+        stats
+    }
+}
+
+impl From<StreamTotals> for Stats {
+    fn from(totals: StreamTotals) -> Stats {
+        Stats {
+            memory: totals.memory,
+            storage: totals.storage,
+            reserved_memory: totals.reserved_memory,
+            reserved_storage: totals.reserved_storage,
+            accounts: totals.accounts,
+            ha_assets: 0,
+            api: ApiCounts {
+                level: API_LEVEL,
+                total: totals.requests,
+                errors: totals.refused_requests,
+            },
+        }
+    }
+}
+
+/// The settings of the server.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Config {
+    max_memory: u64,
+    max_storage: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    store_dir: String,
+    #[serde(skip_serializing_if = "json::is_default")]
+    sync_interval: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    sync_always: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    domain: String,
+    #[serde(skip_serializing_if = "json::is_default")]
+    strict: bool,
+}
+
+/// Limits of each stream and consumer.
+#[derive(Debug, Serialize)]
+struct Limits {
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_request_batch: i64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_ack_pending: i64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_duplicate_window: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_per_stream: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_total: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_size: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_timeout: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    default_max_consumers: i64,
+}
+
+/// The part of `/varz` and of the statistics. Empty without JetStream.
+#[derive(Debug, Default, Serialize)]
+pub(in crate::monitor) struct InVarz {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<Config>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stats: Option<Stats>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Limits>,
+}
+
+impl InVarz {
+    pub(in crate::monitor) async fn new(context: &MonitorContext) -> Result<InVarz, Refusal> {
+        let options = &context.server_state.options;
+        if options.jetstream.is_none() {
+            return Ok(InVarz::default());
+        }
+        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        Ok(InVarz {
+            config: config(options),
+            stats: Some(Stats::from(totals)),
+            limits: limits(options),
+        })
+    }
+
+    /// As other servers see it: the directory concerns only this one.
+    pub(super) fn without_directory(mut self) -> Option<InVarz> {
+        self.config.as_mut()?.store_dir.clear();
+        Some(self)
+    }
+}
+
+fn config(options: &Options) -> Option<Config> {
+    let jetstream = options.jetstream.as_ref()?;
+    let (sync_interval, sync_always) = match jetstream.sync_interval {
+        // nats-server shows its default beside it.
+        SyncInterval::Always => (SYNC_INTERVAL, true),
+        SyncInterval::Every(interval) => (interval, false),
+    };
+    Some(Config {
+        max_memory: jetstream.memory_store(),
+        max_storage: jetstream.file_store(),
+        store_dir: jetstream.shown_directory(),
+        sync_interval: nanos(sync_interval),
+        sync_always,
+        domain: jetstream.domain.clone(),
+        strict: jetstream.strict,
+    })
+}
+
+fn limits(options: &Options) -> Option<Limits> {
+    let jetstream = options.jetstream.as_ref()?;
+    Some(Limits {
+        max_request_batch: jetstream.max_request_batch,
+        max_ack_pending: jetstream.max_ack_pending,
+        max_duplicate_window: nanos(jetstream.duplicate_window),
+        max_batch_inflight_per_stream: jetstream.batch.max_inflight_per_stream,
+        max_batch_inflight_total: jetstream.batch.max_inflight_total,
+        max_batch_size: jetstream.batch.max_msgs,
+        max_batch_timeout: nanos(jetstream.batch.timeout),
+        default_max_consumers: jetstream.default_max_consumers,
+    })
+}
+
+const SYNC_INTERVAL: Duration = Duration::from_secs(120);
+
+/// The whole page.
+#[derive(Debug, Serialize)]
+pub(super) struct Jsz<'a> {
+    #[serde(flatten)]
+    stats: Stats,
+    server_id: &'a str,
+    now: Time,
+    #[serde(skip_serializing_if = "json::is_default")]
+    disabled: bool,
+    config: Config,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Limits>,
+    streams: usize,
+    consumers: usize,
+    messages: u64,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    account_details: Vec<AccountDetail<'a>>,
+    total: usize,
+}
+
+impl<'a> Jsz<'a> {
+    pub(super) async fn new(
+        context: &'a MonitorContext,
+        wanted: &Wanted,
+    ) -> Result<Jsz<'a>, Refusal> {
+        let options = &context.server_state.options;
+        let mut page = Jsz {
+            stats: Stats::default(),
+            server_id: &context.server_state.info.server_id,
+            now: Time(context.now()),
+            disabled: options.jetstream.is_none(),
+            config: config(options).unwrap_or_default(),
+            limits: limits(options),
+            streams: 0,
+            consumers: 0,
+            messages: 0,
+            bytes: 0,
+            account_details: Vec::new(),
+            total: 0,
+        };
+        if page.disabled {
+            return Ok(page);
+        }
+        let scan = context.surveyor.scan().await?;
+        let mut accounts = scan.streams().await?;
+        page.stats = Stats::of(accounts.values());
+        page.total = accounts.len();
+        for stream in accounts.values().flat_map(|account| &account.streams) {
+            page.streams += 1;
+            page.consumers += stream.state.consumer_count;
+            page.messages += stream.state.messages;
+            page.bytes += stream.state.bytes;
+        }
+        for id in selected(context, &accounts, wanted) {
+            if let Some(streams) = accounts.remove(&id) {
+                let detail = AccountDetail::new(context, &scan, id, streams, wanted).await?;
+                page.account_details.push(detail);
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// The accounts whose details are wanted, by name.
+fn selected(
+    context: &MonitorContext,
+    accounts: &BTreeMap<AccountId, StreamsOfAccount>,
+    wanted: &Wanted,
+) -> Vec<AccountId> {
+    let asked_for = context.account_named(&wanted.account).map(|(id, _)| id);
+    if let Some(id) = asked_for.filter(|id| accounts.contains_key(id)) {
+        return vec![id];
+    }
+    if !wanted.accounts {
+        return Vec::new();
+    }
+    let mut ids: Vec<AccountId> = accounts.keys().copied().collect();
+    ids.sort_by_key(|id| context.account_name(*id));
+    match wanted.page {
+        Some(page) => page.cut(ids),
+        None => ids,
+    }
+}
+
+/// One account.
+#[derive(Debug, Serialize)]
+pub(in crate::monitor) struct AccountDetail<'a> {
+    name: &'a str,
+    id: &'a str,
+    #[serde(flatten)]
+    stats: Stats,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stream_detail: Vec<StreamDetail>,
+}
+
+impl<'a> AccountDetail<'a> {
+    async fn new(
+        context: &'a MonitorContext,
+        scan: &Scan<'_>,
+        id: AccountId,
+        of_account: StreamsOfAccount,
+        wanted: &Wanted,
+    ) -> Result<AccountDetail<'a>, Refusal> {
+        let limits = context.server_state.accounts.get(id);
+        let limits = limits.and_then(|account| account.jetstream);
+        // nats-server shows limits in these places. Without a limit it shows the largest number.
+        let shown = |limit: Option<i64>| limit.unwrap_or(-1).cast_unsigned();
+        let mut stats = Stats::of(std::iter::once(&of_account));
+        (stats.accounts, stats.api.level) = (0, 0);
+        stats.reserved_memory = shown(limits.map(|limits| limits.max_memory));
+        stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
+        let mut stream_detail = Vec::new();
+        if wanted.streams {
+            for stream in of_account.streams {
+                let shard = of_account.shard;
+                let consumer_detail = match wanted.consumers && stream.state.consumer_count > 0 {
+                    true => consumers(scan, shard, id, &stream.config.name, wanted).await?,
+                    false => Vec::new(),
+                };
+                stream_detail.push(StreamDetail {
+                    name: stream.config.name.clone(),
+                    created: stream.created,
+                    cluster: Cluster {
+                        leader: context.server_state.info.server_name.clone(),
+                    },
+                    config: wanted.config.then_some(stream.config),
+                    state: stream.state,
+                    consumer_detail,
+                });
+            }
+        }
+        let name = context.account_name(id);
+        Ok(AccountDetail {
+            name,
+            id: name,
+            stats,
+            stream_detail,
+        })
+    }
+}
+
+async fn consumers(
+    scan: &Scan<'_>,
+    shard: ShardId,
+    account: AccountId,
+    stream: &str,
+    wanted: &Wanted,
+) -> Result<Vec<ConsumerDetail>, Refusal> {
+    let found = scan.consumers(shard, account, stream).await?;
+    let details = found.into_iter().map(|consumer| match wanted.config {
+        true => ConsumerDetail::Full(Box::new(consumer)),
+        false => ConsumerDetail::without_config(&consumer),
+    });
+    Ok(details.collect())
+}
+
+#[derive(Debug, Serialize)]
+struct StreamDetail {
+    name: String,
+    created: json::Time,
+    cluster: Cluster,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<StreamConfig>,
+    state: StreamState,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumer_detail: Vec<ConsumerDetail>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum ConsumerDetail {
+    Full(Box<ConsumerInfo>),
+    Bare(Value),
+}
+
+impl ConsumerDetail {
+    fn without_config(consumer: &ConsumerInfo) -> ConsumerDetail {
+        let mut json = serde_json::to_value(consumer).unwrap_or_default();
+        if let Some(fields) = json.as_object_mut() {
+            fields.remove("config");
+        }
+        ConsumerDetail::Bare(json)
+    }
+}

@@ -1,0 +1,41 @@
+//! What the monitor knows of the server without asking the shards. *Control path.*
+
+use crate::logger::Logger;
+use crate::runtime::clock::Clock;
+use crate::runtime::doorbell::Doorbells;
+use crate::runtime::machine::cores::ThreadId;
+use crate::runtime::store::figures::StoreFigures;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::Options;
+use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_protocols::wire::tls::Acceptor;
+use trunkline_routing::account::Accounts;
+use trunkline_routing::cluster::MeshStatus;
+
+/// The state of the server that the shards do not know.
+#[derive(Clone, Debug)]
+pub struct ServerState {
+    pub options: Arc<Options>,
+    pub info: ServerInfo,
+    pub accounts: Arc<Accounts>,
+    /// The threads of the shards, in their order.
+    pub threads: Vec<ThreadId>,
+    /// Why no shard is pinned to a core; `None` if they are.
+    pub unpinned: Option<String>,
+    /// When the current options were read.
+    pub configured_at: Now,
+    /// When the configured accounts last changed.
+    pub accounts_at: Now,
+    pub bells: Doorbells,
+    pub clock: Clock,
+    pub logger: Logger,
+    /// With JetStream.
+    pub store: Option<Arc<StoreFigures>>,
+    /// TLS for clients' connections.
+    pub tls: Option<Arc<Acceptor>>,
+    /// In a cluster.
+    pub route_address: Option<SocketAddr>,
+    pub mesh: MeshStatus,
+}

@@ -1,0 +1,250 @@
+//! A connection to another server during its handshake: lines over a socket, through the stages
+//! that it will have on its shard. *Control path.*
+
+use crate::runtime::directive::NewLink;
+use std::io;
+use std::net::SocketAddr;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use trunkline_configuration::base::go_text::go_error;
+use trunkline_protocols::protocol::reply;
+use trunkline_protocols::protocol::route::RouteOp;
+use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
+use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
+use trunkline_protocols::wire::s2::S2;
+use trunkline_protocols::wire::stages::{Intake, Reader, Stages, StreamEnd};
+use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::tls::handshake::{Progress, TlsHandshake};
+use trunkline_protocols::wire::websocket::codec::Codec;
+use trunkline_routing::cluster::LinkFacts;
+
+const READ_BYTES: usize = 4096;
+/// Opened bytes that may wait: the largest block of S2, and the lines before it.
+const OPENED_BYTES_MAX: usize = 5 << 20;
+/// No message may come before the handshake is over.
+const LIMITS: RouteLimits = RouteLimits {
+    names_accounts: true,
+    payload: 0,
+    takes_runs: false,
+};
+
+/// Why a handshake has ended without a link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Broken {
+    Closed,
+    /// The other server has sent `-ERR` with this text.
+    Refused(String),
+    /// It has sent something that has no place here.
+    Unexpected,
+    Failed(String),
+}
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    socket: TcpStream,
+    pub(super) address: SocketAddr,
+    stages: Stages,
+    codec: Codec,
+    opened: Opened,
+}
+
+/// Bytes that have passed the stages, and that no operation has used.
+#[derive(Debug, Default)]
+struct Opened(Vec<u8>);
+
+impl Reader for Opened {
+    fn read(&mut self, bytes: &mut [u8]) -> usize {
+        self.0.extend_from_slice(bytes);
+        bytes.len()
+    }
+
+    fn pay(&mut self, _steps: usize) -> bool {
+        self.0.len() <= OPENED_BYTES_MAX
+    }
+
+    fn is_known(&self) -> bool {
+        false
+    }
+}
+
+impl Connection {
+    pub(super) fn new(socket: TcpStream, address: SocketAddr) -> Connection {
+        // The broker batches by itself. Nagle's algorithm would only add delay.
+        let _ = socket.set_nodelay(true);
+        Connection {
+            socket,
+            address: SocketAddr::new(address.ip().to_canonical(), address.port()),
+            stages: Stages::default(),
+            codec: Codec::default(),
+            opened: Opened::default(),
+        }
+    }
+
+    /// Finishes a TLS handshake, whose first message may be in `outgoing`.
+    pub(super) async fn secure(
+        &mut self,
+        mut handshake: TlsHandshake,
+        mut outgoing: Vec<u8>,
+    ) -> Result<Secured, Broken> {
+        let mut incoming = Vec::new();
+        let finished = loop {
+            match handshake.advance(&mut incoming, &mut outgoing) {
+                Ok(Progress::Waiting) => {}
+                Ok(Progress::Finished) => break handshake.into_stream(&mut outgoing),
+                Err(failure) => break Err(failure),
+            }
+            self.socket
+                .write_all(&std::mem::take(&mut outgoing))
+                .await?;
+            incoming.extend(self.read().await?);
+        };
+        let sent = self.socket.write_all(&outgoing).await;
+        let failed = |text| Broken::Failed(format!("TLS route handshake error: {text}"));
+        let (stream, secured) = finished.map_err(|failure| failed(failure.text))?;
+        sent?;
+        self.stages = Stages::encrypted(stream);
+        self.open(&mut incoming, Stages::open)?;
+        Ok(secured)
+    }
+
+    /// From now on both directions are framed by S2. That includes what has come already.
+    pub(super) fn compress(&mut self, s2: S2) -> Result<(), Broken> {
+        self.stages.compress(s2);
+        let mut framed = std::mem::take(&mut self.opened.0);
+        self.open(&mut framed, Stages::open_decrypted)
+    }
+
+    pub(super) async fn send(&mut self, line: &[u8]) -> Result<(), Broken> {
+        let (slices, mut sealed) = (std::iter::once(line), Vec::new());
+        let done = self
+            .stages
+            .seal(slices, line.len(), &mut self.codec, &mut sealed);
+        done.map_err(|_| Broken::Closed)?;
+        Ok(self.socket.write_all(&sealed).await?)
+    }
+
+    /// Says why the connection is closed.
+    pub(super) async fn refuse(&mut self, why: &str) {
+        // The other end may have gone already.
+        let _ = self.send(format!("-ERR '{why}'\r\n").as_bytes()).await;
+        let _ = self.socket.shutdown().await;
+    }
+
+    /// Waits for `CONNECT`, which must be the first operation.
+    pub(super) async fn expect_connect(&mut self) -> Result<RouteConnect, Broken> {
+        let (connect, len) = self
+            .peek(|op| match op {
+                RouteOp::Connect(json) => serde_json::from_slice(json).ok(),
+                _ => None,
+            })
+            .await?;
+        self.opened.0.drain(..len);
+        connect.ok_or(Broken::Unexpected)
+    }
+
+    /// Waits for `INFO`, and answers pings meanwhile.
+    pub(super) async fn expect_info(&mut self) -> Result<RouteInfo, Broken> {
+        loop {
+            let read = |op: RouteOp<'_>| match op {
+                RouteOp::Info(json) => Err(serde_json::from_slice::<Box<_>>(json).ok()),
+                RouteOp::Ping => Ok(reply::PONG),
+                RouteOp::Pong | RouteOp::Ignored => Ok(&b""[..]),
+                _ => Err(None),
+            };
+            let (answer_or_info, len) = self.peek(read).await?;
+            self.opened.0.drain(..len);
+            match answer_or_info {
+                Ok(answer) => self.send(answer).await?,
+                Err(info) => return info.map(|info| *info).ok_or(Broken::Unexpected),
+            }
+        }
+    }
+
+    /// Waits until the other server begins with anything but an error. The bytes stay for the
+    /// shard.
+    pub(super) async fn expect_consent(&mut self) -> Result<(), Broken> {
+        while self.opened.0.is_empty() {
+            self.receive().await?;
+        }
+        if self.opened.0.starts_with(b"-") {
+            self.peek(|_| ()).await?;
+        }
+        Ok(())
+    }
+
+    /// The connection for its shard.
+    pub(super) fn into_link(self, facts: LinkFacts) -> io::Result<NewLink> {
+        let socket = self.socket.into_std()?;
+        // As the sockets that the ring accepts.
+        socket.set_nonblocking(false)?;
+        Ok(NewLink {
+            socket: socket.into(),
+            stages: (!self.stages.is_empty()).then(|| Box::new(self.stages)),
+            opened: self.opened.0,
+            facts,
+        })
+    }
+
+    /// Looks at the next operation. Also returns its length.
+    async fn peek<T>(&mut self, read: impl Fn(RouteOp<'_>) -> T) -> Result<(T, usize), Broken> {
+        loop {
+            match parser::parse(&self.opened.0, &LIMITS) {
+                Ok(RouteStep::Op(RouteOp::Err(text), _)) => {
+                    let text = String::from_utf8_lossy(text);
+                    return Err(Broken::Refused(text.trim_matches('\'').to_owned()));
+                }
+                Ok(RouteStep::Op(op, len)) => return Ok((read(op), len)),
+                Ok(RouteStep::More(_)) => self.receive().await?,
+                Err(_) => return Err(Broken::Unexpected),
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), Broken> {
+        let mut bytes = self.read().await?;
+        self.open(&mut bytes, Stages::open)
+    }
+
+    async fn read(&mut self) -> Result<Vec<u8>, Broken> {
+        let mut bytes = Vec::with_capacity(READ_BYTES);
+        match self.socket.read_buf(&mut bytes).await? {
+            0 => Err(Broken::Closed),
+            _ => Ok(bytes),
+        }
+    }
+
+    fn open(
+        &mut self,
+        bytes: &mut [u8],
+        through: fn(&mut Stages, &mut [u8], &mut Codec, &mut Opened) -> Intake,
+    ) -> Result<(), Broken> {
+        let intake = through(&mut self.stages, bytes, &mut self.codec, &mut self.opened);
+        match intake.end {
+            // An error before the end is still to be read.
+            Some(StreamEnd::Closed) if !self.opened.0.is_empty() => Ok(()),
+            Some(StreamEnd::Closed) => Err(Broken::Closed),
+            Some(StreamEnd::Tls(text) | StreamEnd::Malformed(text)) => Err(Broken::Failed(text)),
+            None if self.opened.0.len() > OPENED_BYTES_MAX => Err(Broken::Unexpected),
+            None => Ok(()),
+        }
+    }
+}
+
+impl From<io::Error> for Broken {
+    fn from(error: io::Error) -> Broken {
+        match error.kind() {
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Broken::Closed,
+            _ => Broken::Failed(go_error(&error)),
+        }
+    }
+}
+
+impl std::fmt::Display for Broken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Broken::Closed => "the other server has closed the connection",
+            Broken::Unexpected => "Unknown Protocol Operation",
+            Broken::Refused(text) | Broken::Failed(text) => text,
+        })
+    }
+}

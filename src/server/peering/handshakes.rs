@@ -1,0 +1,362 @@
+//! What is said on a new connection between servers, as nats-server says it. *Control path.*
+//!
+//! ```text
+//! dialled server                     server that dials
+//!   TLS, if both have it
+//!   INFO ────────────────────────►
+//!        ◄──────────────────────── CONNECT
+//!        ◄──────────────────────── INFO    } only if they agree on compression;
+//!   INFO ════════════════════════►         } from here on, S2
+//!        ◄════════════════════════ INFO with the slot, PING
+//!   RS+ …, PONG ═════════════════►
+//! ```
+
+use super::Shared;
+use super::connection::{Broken, Connection};
+use crate::runtime::directive::Directive;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::cluster::Compression;
+use trunkline_configuration::model::Secret;
+use trunkline_protocols::protocol::reply;
+use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL_MIN, RouteConnect, RouteInfo};
+use trunkline_protocols::wire::s2::S2;
+use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::tls::handshake::TlsHandshake;
+use trunkline_routing::auth::{CertificateFacts, admits_server};
+use trunkline_routing::cluster::{Dial, DialFailure, Introduction, LinkFacts, LinkNews, Refusal};
+
+/// For connecting to one address.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// For all that follows TLS on a dialled connection, and the login on an accepted one.
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+/// Addresses of one name that a dial tries.
+const ADDRESSES_MAX: usize = 8;
+const NOT_AUTHORIZED: &str = "Authorization Violation";
+
+/// Why an accepted connection becomes no link.
+enum Failure {
+    Broken(Broken),
+    /// The other server is told this.
+    Told(String),
+    Refused(Refusal),
+}
+
+/// Speaks with a server that has dialled this one.
+pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
+    let mut connection = Connection::new(socket, address);
+    let address = connection.address;
+    let (text, is_told) = match welcome(&shared, &mut connection).await {
+        Ok(facts) => return hand_over(&shared, connection, facts),
+        Err(Failure::Broken(Broken::Closed) | Failure::Refused(Refusal::Duplicate)) => {
+            let text = format!("{address} - Router connection closed before it was needed");
+            return shared.log(Level::Debug, text);
+        }
+        Err(Failure::Broken(broken)) => (broken.to_string(), broken == Broken::Unexpected),
+        Err(Failure::Refused(refusal)) => (refusal.to_string(), true),
+        Err(Failure::Told(text)) => (text, true),
+    };
+    shared.log_of_stranger(format!("{address} - Route refused: {text}"));
+    if is_told {
+        // A peer that reads nothing does not get the text.
+        let _ = timeout(CONNECT_WITHIN, connection.refuse(&text)).await;
+    }
+}
+
+async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Failure> {
+    let secured = secure(shared, connection, None).await?;
+    let within = shared.membership.borrow().setup().options.auth_timeout();
+    let late = |_| Failure::Told("Authentication Timeout".to_owned());
+    let login = timeout(within, read_login(shared, connection)).await;
+    let (connect, round_trip) = login.map_err(late)??;
+    let rest = async {
+        check_login(shared, &connect, secured).await?;
+        let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
+        shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
+        let mut info = connection.expect_info().await?;
+        shared.membership.borrow().check_name(&info)?;
+        let compression = agreed_compression(shared, &info, round_trip)?;
+        if let Some(s2) = stage_for(compression) {
+            connection.compress(s2)?;
+            connection
+                .send(&own_info(shared, compression).line())
+                .await?;
+            info = connection.expect_info().await?;
+        }
+        let met = Introduction {
+            info,
+            address: connection.address,
+            compression,
+            round_trip,
+        };
+        Ok(shared.change(|membership, now| membership.accepted(met, now))?)
+    };
+    timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
+}
+
+/// Greets, and waits for `CONNECT`. Also returns how long that took.
+async fn read_login(
+    shared: &Shared,
+    connection: &mut Connection,
+) -> Result<(RouteConnect, Duration), Failure> {
+    let (greeting, began) = (shared.membership.borrow().own_info(), shared.clock.now());
+    connection.send(&greeting.line()).await?;
+    let connect = match connection.expect_connect().await {
+        Err(Broken::Unexpected) if greeting.auth_required => {
+            return Err(Failure::Told(NOT_AUTHORIZED.to_owned()));
+        }
+        other => other?,
+    };
+    Ok((connect, shared.clock.now().since(began)))
+}
+
+async fn check_login(
+    shared: &Shared,
+    connect: &RouteConnect,
+    secured: Option<Secured>,
+) -> Result<(), Failure> {
+    let options = shared.membership.borrow().setup().options.clone();
+    let (user, password) = (connect.user.clone(), Secret::new(&connect.pass));
+    let certificate = secured.as_ref().and_then(|secured| secured.peer.first());
+    let certificate = certificate.map(CertificateFacts::from);
+    let turn = Arc::clone(&shared.passwords).acquire_owned().await;
+    let is_admitted = spawn_blocking(move || {
+        let _turn = turn;
+        admits_server(&options, &user, &password, certificate.as_ref())
+    });
+    let text = if !is_admitted.await.unwrap_or(false) {
+        NOT_AUTHORIZED
+    } else if !connect.lang.is_empty() {
+        "attempted to connect to route port"
+    } else if !connect.gateway.is_empty() {
+        "Rejecting connection from a gateway on the Route port"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::Told(text.to_owned()))
+}
+
+/// Makes one link to the server at an address.
+pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
+    shared.log(
+        Level::Debug,
+        format!("Trying to connect to route on {}", dial.url),
+    );
+    let mut failure = DialFailure::Broken(format!("lookup {}: no such host", dial.url.host));
+    let addresses = addresses(&shared, &dial).await.unwrap_or_else(|why| {
+        failure = DialFailure::Broken(why);
+        Vec::new()
+    });
+    for address in addresses {
+        failure = match dial_address(&shared, &dial, address).await {
+            Ok((connection, facts)) => return hand_over(&shared, connection, facts),
+            Err(failure) => failure,
+        };
+        // A name may stand for all servers of the cluster.
+        if matches!(failure, DialFailure::Refused(_)) {
+            break;
+        }
+    }
+    shared.change(|membership, now| membership.dial_failed(dial.id, &failure, now));
+}
+
+/// The addresses to try. A name is looked up anew each time, and the first of its addresses
+/// changes.
+async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, String> {
+    if let Some(address) = dial.address {
+        return Ok(vec![address]);
+    }
+    let (host, port) = (&dial.url.host, dial.url.port);
+    let mut found = shared.names.resolve(host, port, shared.clock).await?;
+    let first = shared.clock.now().nanos().checked_rem(found.len() as u64);
+    found.rotate_left(usize::try_from(first.unwrap_or(0)).unwrap_or(0));
+    found.truncate(ADDRESSES_MAX);
+    Ok(found)
+}
+
+async fn dial_address(
+    shared: &Shared,
+    dial: &Dial,
+    address: SocketAddr,
+) -> Result<(Connection, LinkFacts), DialFailure> {
+    let late = |_| Broken::Failed("i/o timeout".to_owned());
+    let began = shared.clock.now();
+    let socket = timeout(CONNECT_WITHIN, TcpStream::connect(address)).await;
+    let socket = socket.map_err(late)?.map_err(Broken::from)?;
+    let round_trip = shared.clock.now().since(began);
+    let mut connection = Connection::new(socket, address);
+    secure(shared, &mut connection, Some(&dial.url.host)).await?;
+    let joined = timeout(
+        HANDSHAKE_WITHIN,
+        join(shared, dial, &mut connection, round_trip),
+    )
+    .await;
+    let facts = joined.map_err(late)??;
+    Ok((connection, facts))
+}
+
+async fn join(
+    shared: &Shared,
+    dial: &Dial,
+    connection: &mut Connection,
+    round_trip: Duration,
+) -> Result<LinkFacts, DialFailure> {
+    let info = connection.expect_info().await?;
+    // The port for clients speaks a lower level, and would take the password of the route.
+    if info.proto < ROUTE_PROTOCOL_MIN {
+        return Err(DialFailure::Refused("this is no route port".to_owned()));
+    }
+    let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));
+    if matches!(greeted, Err(DialFailure::Refused(_))) {
+        // The dial has failed, whatever the other server does.
+        let _ = timeout(
+            CONNECT_WITHIN,
+            show_conflict(shared, dial, &info, connection),
+        )
+        .await;
+    }
+    greeted?;
+    let compression = agreed_compression(shared, &info, round_trip)?;
+    let own = own_info(shared, compression);
+    connection.send(&login(&own, dial).line()).await?;
+    if let Some(s2) = stage_for(compression) {
+        connection.send(&own.line()).await?;
+        // A server that refuses the login says so without S2.
+        connection.expect_consent().await?;
+        connection.compress(s2)?;
+        connection.expect_info().await?;
+    }
+    let mut request = shared.change(|membership, _| membership.ask_for_slot(dial.id, &info))?;
+    request.compression = own.compression;
+    connection
+        .send(&[&request.line(), reply::PING].concat())
+        .await?;
+    connection.expect_consent().await?;
+    let met = Introduction {
+        info,
+        address: connection.address,
+        compression,
+        round_trip,
+    };
+    shared.change(|membership, now| membership.dialled(dial.id, met, now))
+}
+
+/// Says as much as a dialled server needs to find a conflict of names itself, and to log it.
+async fn show_conflict(
+    shared: &Shared,
+    dial: &Dial,
+    theirs: &RouteInfo,
+    connection: &mut Connection,
+) -> Result<(), Broken> {
+    let own = shared.membership.borrow().own_info();
+    let mut lines = login(&own, dial).line();
+    if theirs.server_name == own.server_name {
+        lines.extend_from_slice(&own.line());
+    } else if theirs.cluster == own.cluster || theirs.cluster_dynamic {
+        return Ok(());
+    }
+    connection.send(&lines).await?;
+    connection.expect_consent().await
+}
+
+fn login(own: &RouteInfo, dial: &Dial) -> RouteConnect {
+    let login = dial.url.login.clone().unwrap_or_default();
+    RouteConnect {
+        echo: true,
+        user: login.user,
+        pass: login.password.expose().to_owned(),
+        tls_required: own.tls_required,
+        headers: own.headers,
+        name: own.server_id.clone(),
+        cluster: own.cluster.clone(),
+        cluster_dynamic: own.cluster_dynamic,
+        lnoc: true,
+        ..RouteConnect::default()
+    }
+}
+
+/// Speaks TLS if the cluster has it: as a client with the host that was dialled, or as a server.
+async fn secure(
+    shared: &Shared,
+    connection: &mut Connection,
+    dialled: Option<&str>,
+) -> Result<Option<Secured>, Broken> {
+    let Some(connector) = shared.tls.borrow().clone() else {
+        return Ok(None);
+    };
+    let mut outgoing = Vec::new();
+    let handshake = match dialled {
+        Some(host) => TlsHandshake::dial(&connector, host, &mut outgoing),
+        None => TlsHandshake::new(&connector.acceptor),
+    };
+    let handshake = handshake.map_err(|failure| Broken::Failed(failure.text))?;
+    let secured = timeout(
+        connector.acceptor.timeout(),
+        connection.secure(handshake, outgoing),
+    )
+    .await;
+    let late = |_| Broken::Failed("TLS route handshake timeout".to_owned());
+    secured.map_err(late)?.map(Some)
+}
+
+fn agreed_compression(
+    shared: &Shared,
+    info: &RouteInfo,
+    round_trip: Duration,
+) -> Result<Compression, Refusal> {
+    let unknown = || Refusal::Violation("unsupported route compression mode".to_owned());
+    let theirs = Compression::named(&info.compression).ok_or_else(unknown)?;
+    let own = shared.membership.borrow().setup().options.compression;
+    Ok(own.agreed(theirs, round_trip))
+}
+
+fn stage_for(compression: Compression) -> Option<S2> {
+    (compression != Compression::Off).then(|| S2::new(compression != Compression::Uncompressed))
+}
+
+/// This server's `INFO` once the compression is agreed. `s2_auto` is announced as such.
+fn own_info(shared: &Shared, agreed: Compression) -> RouteInfo {
+    let mut info = shared.membership.borrow().own_info();
+    if agreed == Compression::Off || info.compression != Compression::AUTO.name() {
+        agreed.name().clone_into(&mut info.compression);
+    }
+    info
+}
+
+fn hand_over(shared: &Shared, connection: Connection, facts: LinkFacts) {
+    let link = facts.link;
+    match connection.into_link(facts) {
+        Ok(new) => shared.post(link.home, Directive::Link(Box::new(new))),
+        Err(_) => {
+            let ended = LinkNews::Ended { was_silent: false };
+            shared.change(|membership, now| membership.hear(link.number, ended, now));
+        }
+    }
+}
+
+impl From<Broken> for Failure {
+    fn from(broken: Broken) -> Failure {
+        Failure::Broken(broken)
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Failure {
+        Failure::Refused(refusal)
+    }
+}
+
+impl From<Broken> for DialFailure {
+    fn from(broken: Broken) -> DialFailure {
+        match broken {
+            Broken::Refused(text) => DialFailure::Refused(text),
+            other => DialFailure::Broken(other.to_string()),
+        }
+    }
+}

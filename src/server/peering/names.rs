@@ -1,0 +1,101 @@
+//! Looks up the host names of routes. *Control path.*
+//!
+//! The system's resolver blocks, and cannot be interrupted. So each look-up has a thread of its
+//! own, and nothing else waits for these threads.
+//!
+//! Invariants
+//! - A name has one look-up at a time, however often it is dialled.
+//! - An answer that comes too late for one dial serves the next one. Any other dial looks the name
+//!   up anew.
+
+use crate::runtime::clock::Clock;
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use trunkline_configuration::base::clock::Now;
+
+/// How long a dial waits for an answer. Then it fails, and makes room for other dials.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long an answer waits for a dial. Longer than the longest pause between dials.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// Look-ups under way.
+const THREADS_MAX: usize = 128;
+
+/// The addresses of a name, or why there are none.
+type Found = Result<Vec<SocketAddr>, String>;
+/// Has the answer and its time, once the thread has ended.
+type LookUp = watch::Receiver<Option<(Found, Now)>>;
+
+/// The look-ups whose answers no dial has taken.
+#[derive(Debug, Default)]
+pub(super) struct Names(RefCell<BTreeMap<String, LookUp>>);
+
+impl Names {
+    /// The addresses of a host, which is a name or an address.
+    ///
+    /// # Errors
+    /// Why there is none, in Go's words.
+    pub(super) async fn resolve(&self, host: &str, port: u16, clock: Clock) -> Found {
+        if let Ok(address) = host.parse() {
+            return Ok(vec![SocketAddr::new(address, port)]);
+        }
+        let found = self.await_answer(host, clock).await;
+        let mut found = found.map_err(|why| format!("lookup {host}: {why}"))?;
+        found.iter_mut().for_each(|one| one.set_port(port));
+        Ok(found)
+    }
+
+    async fn await_answer(&self, host: &str, clock: Clock) -> Found {
+        let mut look_up = self.join_or_begin(host, clock)?;
+        let answered = timeout(ANSWER_WITHIN, look_up.wait_for(Option::is_some)).await;
+        let answer = answered.map_err(|_| "i/o timeout")?;
+        let answer = answer.ok().and_then(|answer| answer.clone());
+        let mut all = self.0.borrow_mut();
+        if all.get(host).is_some_and(|one| one.same_channel(&look_up)) {
+            all.remove(host);
+        }
+        answer.ok_or("the look-up has failed")?.0
+    }
+
+    fn join_or_begin(&self, host: &str, clock: Clock) -> Result<LookUp, String> {
+        let (mut all, now) = (self.0.borrow_mut(), clock.now());
+        all.retain(|_, look_up| {
+            let answer = look_up.borrow();
+            answer
+                .as_ref()
+                .is_none_or(|(_, at)| now.since(*at) < KEPT_FOR)
+        });
+        if let Some(look_up) = all.get(host) {
+            return Ok(look_up.clone());
+        }
+        if all.values().filter(|one| one.borrow().is_none()).count() >= THREADS_MAX {
+            return Err(format!("{THREADS_MAX} other names have no answer yet"));
+        }
+        let ((sender, look_up), name) = (watch::channel(None), host.to_owned());
+        let thread = std::thread::Builder::new().name("dns".to_owned());
+        let started = thread.spawn(move || {
+            let found = ask_system(&name);
+            sender.send_replace(Some((found, clock.now())));
+        });
+        started.map_err(|error| error.to_string())?;
+        all.insert(host.to_owned(), look_up.clone());
+        Ok(look_up)
+    }
+}
+
+fn ask_system(name: &str) -> Found {
+    let hints = AddrInfoHints {
+        socktype: SockType::Stream.into(),
+        ..AddrInfoHints::default()
+    };
+    let all = getaddrinfo(Some(name), None, Some(hints)).map_err(|error| match error.kind() {
+        LookupErrorKind::NoName | LookupErrorKind::NoData => "no such host".to_owned(),
+        LookupErrorKind::Again => "the name server has failed or has not answered".to_owned(),
+        _ => std::io::Error::from(error).to_string(),
+    })?;
+    Ok(all.flatten().map(|one| one.sockaddr).collect())
+}

@@ -1,0 +1,399 @@
+//! Accepts connections on all listeners and gives each to a shard. *Once per connection, on shard
+//! 0.*
+
+use super::balance::Loads;
+use super::directive::{Accepted, Arrival, Directive};
+use super::doorbell::Doorbells;
+use super::peer_credentials;
+use super::ring::Ring;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::net::{acceptfrom, getpeername, sockopt};
+use rustix::process::{Resource, getrlimit};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{ClientNumber, ShardId};
+use trunkline_configuration::base::limits::DESCRIPTORS_RESERVED;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::wire::listener::ListenerId;
+
+/// How long to stop accepting after an error. It doubles up to the maximum (nats-server: 10 ms to 1
+/// s).
+const BACK_OFF: Duration = Duration::from_millis(10);
+const BACK_OFF_MAX: Duration = Duration::from_secs(1);
+/// Connections closed at once before the next attempt: more than usually wait on a listening
+/// socket.
+const CLOSED_AT_ONCE: usize = 4096;
+
+/// The listeners of the server, for shard 0.
+#[derive(Debug)]
+pub struct ListeningSockets {
+    /// In the order of their [`ListenerId`].
+    pub sockets: Vec<ListeningSocket>,
+    pub connections_max: u32,
+}
+
+#[derive(Debug)]
+pub struct ListeningSocket {
+    /// `None` if the thread for HTTP has it.
+    pub socket: Option<OwnedFd>,
+    pub kind: ListenerKind,
+}
+
+/// What a listener's address is. It decides how the acceptor learns where a connection comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListenerKind {
+    Port,
+    UnixSocket,
+}
+
+/// Accepts on all listening sockets.
+#[derive(Debug)]
+pub(super) struct Acceptor {
+    listeners: Vec<Listener>,
+    bells: Doorbells,
+    /// With `placement: pack`.
+    loads: Option<Loads>,
+    connections_max: u64,
+    /// Connections handed to each shard so far.
+    handed: Vec<u64>,
+    next_number: u64,
+    /// Connections have descriptors below this one. The kernel gives the lowest free one, so a
+    /// higher one means that hardly any are left.
+    descriptors_max: u64,
+    /// When the log last said that there are too few.
+    told_at: Option<Now>,
+    back_off: Duration,
+    retry_at: Option<Now>,
+    /// A descriptor for when there is no other. The acceptor gives it up to accept a connection and
+    /// close it: the client learns more from that than from silence.
+    reserve: Option<OwnedFd>,
+}
+
+/// One of the listeners. Its position in the list is its [`ListenerId`].
+#[derive(Debug)]
+struct Listener {
+    /// `None` once it is closed.
+    socket: Option<OwnedFd>,
+    kind: ListenerKind,
+    /// A multishot accept is armed.
+    is_armed: bool,
+}
+
+impl Acceptor {
+    pub(super) fn new(
+        listening_sockets: ListeningSockets,
+        bells: Doorbells,
+        loads: Option<Loads>,
+    ) -> Acceptor {
+        let ListeningSockets {
+            sockets,
+            connections_max,
+        } = listening_sockets;
+        let listener = |ListeningSocket { socket, kind }| Listener {
+            socket,
+            kind,
+            is_armed: false,
+        };
+        Acceptor {
+            listeners: sockets.into_iter().map(listener).collect(),
+            handed: vec![0; bells.shards()],
+            bells,
+            loads,
+            connections_max: u64::from(connections_max),
+            next_number: 0,
+            descriptors_max: descriptors() - (descriptors() / 16).min(DESCRIPTORS_RESERVED),
+            told_at: None,
+            back_off: BACK_OFF,
+            retry_at: None,
+            reserve: open_reserve(),
+        }
+    }
+
+    /// Arms an accept on each listener that has none.
+    pub(super) fn arm(&mut self, ring: &mut Ring) {
+        self.retry_at = None;
+        for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
+            if let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_armed) {
+                ring.accept(socket.as_fd(), ListenerId(id));
+                listener.is_armed = true;
+            }
+        }
+    }
+
+    /// The accept of a listener has ended. It is armed again, a little later after an error.
+    pub(super) fn ended(&mut self, id: ListenerId, ring: &mut Ring) {
+        if let Some(listener) = self.listeners.get_mut(usize::from(id.0)) {
+            listener.is_armed = false;
+        }
+        if self.retry_at.is_none() {
+            self.arm(ring);
+        }
+    }
+
+    /// Closes all listeners: for lame duck mode, or because the server stops.
+    pub(super) fn stop(&mut self, ring: &mut Ring) {
+        for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
+            if let Some(socket) = listener.socket.take() {
+                // The armed accept holds the socket a while longer. It must not listen meanwhile.
+                let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Both);
+                ring.cancel_accept(ListenerId(id));
+                ring.close(socket);
+            }
+        }
+        self.retry_at = None;
+    }
+
+    /// Whether all listeners are closed, and the kernel has reported every connection that it has
+    /// accepted.
+    pub(super) fn has_stopped(&self) -> bool {
+        let is_closed = |listener: &Listener| listener.socket.is_none() && !listener.is_armed;
+        self.listeners.iter().all(is_closed)
+    }
+
+    /// Sets how many clients there may be. If there are more, each shard closes its newest ones.
+    /// Gives how many shard 0 may keep in that case.
+    ///
+    /// nats-server closes some at random. Here, the shards with the most connections close the
+    /// most.
+    pub(super) fn limit_connections(
+        &mut self,
+        connections_max: u32,
+        log: &mut Vec<Record>,
+    ) -> Option<usize> {
+        self.connections_max = u64::from(connections_max);
+        let actives: Vec<u64> = self.actives().map(|(active, _)| active).collect();
+        let total: u64 = actives.iter().sum();
+        let closed = total
+            .checked_sub(self.connections_max)
+            .filter(|closed| *closed > 0)?;
+        let text = format!("Closed {closed} connections to fall within max_connections");
+        log.push(Record::new(Level::Info, text));
+        let mut own = None;
+        for (most, shard) in even_shares(actives, closed).into_iter().zip(0u8..) {
+            let most = usize::try_from(most).unwrap_or(usize::MAX);
+            if shard == 0 {
+                own = Some(most);
+                continue;
+            }
+            let mut waiting = Some(Directive::KeepAtMost(most));
+            // A full mailbox is being emptied, as with the supervisor's directives.
+            while let Some(directive) = waiting.take() {
+                waiting = self.bells.tell(ShardId(shard), directive);
+                std::thread::yield_now();
+            }
+        }
+        own
+    }
+
+    /// How many connections each shard has.
+    fn actives(&self) -> impl Iterator<Item = (u64, ShardId)> + Clone {
+        self.handed.iter().zip(0u8..).map(|(handed, shard)| {
+            let shard = ShardId(shard);
+            let came = handed + self.bells.moved_here(shard);
+            (came.saturating_sub(self.bells.departed(shard)), shard)
+        })
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Now> {
+        self.retry_at
+    }
+
+    /// Handles an accept that has completed. Gives the connection if it is for shard 0 itself.
+    pub(super) fn accepted(
+        &mut self,
+        id: ListenerId,
+        result: Result<OwnedFd, Errno>,
+        now: Now,
+        log: &mut Vec<Record>,
+    ) -> Option<Arrival> {
+        let listener = self.listeners.get(usize::from(id.0))?;
+        match result {
+            Ok(socket) if self.is_reserved(&socket) => {
+                self.tell_of_reserve(now, log);
+                None
+            }
+            Ok(socket) => {
+                let origin = origin(&socket, listener.kind)?;
+                self.back_off = BACK_OFF;
+                self.place(
+                    Accepted {
+                        socket,
+                        listener: id,
+                        origin,
+                        relayed: None,
+                    },
+                    now,
+                    log,
+                )
+            }
+            Err(_) if listener.socket.is_none() => None,
+            // The client was gone before its connection was accepted.
+            Err(Errno::CONNABORTED | Errno::PROTO | Errno::AGAIN) => None,
+            Err(error) => {
+                self.turn_away_unseen(error, now, log);
+                None
+            }
+        }
+    }
+
+    /// The same for a connection of the thread for HTTP.
+    pub(super) fn take(
+        &mut self,
+        accepted: Accepted,
+        now: Now,
+        log: &mut Vec<Record>,
+    ) -> Option<Arrival> {
+        if self.is_reserved(&accepted.socket) {
+            self.tell_of_reserve(now, log);
+            return None;
+        }
+        let is_open = self
+            .listeners
+            .iter()
+            .any(|listener| listener.socket.is_some());
+        is_open.then(|| self.place(accepted, now, log)).flatten()
+    }
+
+    /// Gives a connection to the shard with the fewest, or to the first one that has room.
+    fn place(&mut self, accepted: Accepted, now: Now, log: &mut Vec<Record>) -> Option<Arrival> {
+        let total: u64 = self.actives().map(|(active, _)| active).sum();
+        let shard = match &self.loads {
+            Some(loads) => loads.home(now),
+            None => self.actives().min()?.1,
+        };
+        self.next_number += 1;
+        let number = ClientNumber(self.next_number);
+        let is_welcome = total < self.connections_max;
+        self.handed[shard.index()] += 1;
+        let origin = accepted.origin.clone();
+        let arrival = Arrival {
+            accepted,
+            number,
+            is_welcome,
+        };
+        if shard == ShardId(0) {
+            return Some(arrival);
+        }
+        if self.bells.tell(shard, Directive::Adopt(arrival)).is_some() {
+            self.handed[shard.index()] -= 1;
+            let text = format!("Shard {shard} takes no connections; {origin} was closed");
+            log.push(Record::new(Level::Error, text));
+        }
+        None
+    }
+
+    fn is_reserved(&self, socket: &OwnedFd) -> bool {
+        u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors_max)
+    }
+
+    /// Logs that a connection was closed for want of descriptors, once a second at most.
+    fn tell_of_reserve(&mut self, now: Now, log: &mut Vec<Record>) {
+        if self.told_at.is_none_or(|at| now.since(at) >= BACK_OFF_MAX) {
+            self.told_at = Some(now);
+            let text = format!(
+                "Temporary Client Accept Error ({}), closed at once; {}",
+                std::io::Error::from(Errno::MFILE),
+                descriptors_remedy()
+            );
+            log.push(Record::new(Level::Error, text));
+        }
+    }
+
+    /// Handles an error of accept. Most likely the process has no descriptors left: then it accepts
+    /// and closes the waiting connections, one after another, with the reserved descriptor.
+    fn turn_away_unseen(&mut self, error: Errno, now: Now, log: &mut Vec<Record>) {
+        let is_out_of_descriptors = matches!(error, Errno::MFILE | Errno::NFILE);
+        let mut text = format!(
+            "Temporary Client Accept Error ({}), sleeping {}ms",
+            std::io::Error::from(error),
+            self.back_off.as_millis()
+        );
+        if is_out_of_descriptors {
+            text = format!("{text}; {}", descriptors_remedy());
+        }
+        log.push(Record::new(Level::Error, text));
+        if is_out_of_descriptors && self.reserve.take().is_some() {
+            self.close_waiting();
+            self.reserve = open_reserve();
+        }
+        self.retry_at = Some(now.after(self.back_off));
+        self.back_off = (self.back_off * 2).min(BACK_OFF_MAX);
+    }
+
+    fn close_waiting(&self) {
+        for socket in self
+            .listeners
+            .iter()
+            .filter_map(|listener| listener.socket.as_ref())
+        {
+            for _ in 0..CLOSED_AT_ONCE {
+                if !has_waiting(socket) || acceptfrom(socket).is_err() {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// How many descriptors the process may have.
+fn descriptors() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+fn descriptors_remedy() -> String {
+    format!("raise `ulimit -n`, which is {}", descriptors())
+}
+
+/// Where a connection comes from. `None` if it is gone already.
+fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
+    match kind {
+        ListenerKind::UnixSocket => {
+            let peer = peer_credentials::of(socket.as_fd()).ok()?;
+            Some(PeerAddress::Local(Arc::new(peer)))
+        }
+        ListenerKind::Port => {
+            let address: SocketAddr = getpeername(socket).ok().flatten()?.try_into().ok()?;
+            // The broker batches by itself. Nagle's algorithm would only add delay.
+            let _ = sockopt::set_tcp_nodelay(socket, true);
+            Some(PeerAddress::Network(address))
+        }
+    }
+}
+
+/// How many connections each shard may keep if `closed` are closed, one after another, always on
+/// the shard with the most.
+fn even_shares(mut shares: Vec<u64>, closed: u64) -> Vec<u64> {
+    for _ in 0..closed {
+        if let Some(most) = shares.iter_mut().max() {
+            *most = most.saturating_sub(1);
+        }
+    }
+    shares
+}
+
+fn has_waiting(socket: &OwnedFd) -> bool {
+    let mut fds = [PollFd::new(socket, PollFlags::IN)];
+    poll(&mut fds, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+fn open_reserve() -> Option<OwnedFd> {
+    rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shards_with_the_most_connections_close_the_most() {
+        assert_eq!(even_shares(vec![3, 3, 2], 2), [2, 2, 2]);
+        assert_eq!(even_shares(vec![9, 1, 1], 4), [5, 1, 1]);
+        assert_eq!(even_shares(vec![2, 2], 4), [0, 0]);
+        assert_eq!(even_shares(vec![1], 0), [1]);
+    }
+}

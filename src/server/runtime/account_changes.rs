@@ -1,0 +1,180 @@
+//! How many clients each account has, change by change. *Control path*: shards note the changes,
+//! and the system services take them.
+//!
+//! Invariants
+//! - Changes are taken in the order in which they were noted. Each has the number of clients after
+//!   it.
+//! - The list is bounded. When it is full, only the last change of each account stays. So a storm
+//!   of connections becomes a few changes, and the last of them is true.
+#![allow(
+    clippy::disallowed_types,
+    reason = "a shard takes the lock once per login, and finds it free or held for some microseconds"
+)]
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_configuration::base::limits::ACCOUNT_CHANGES_MAX;
+use trunkline_routing::account::Change;
+
+/// The changes that the system services have not taken yet. Clones share them.
+#[derive(Clone, Default)]
+pub struct AccountChanges(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    noted: Mutex<Noted>,
+    added: Notify,
+}
+
+/// How many clients an account has after a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Counted {
+    pub account: AccountId,
+    pub clients: u32,
+}
+
+#[derive(Default)]
+struct Noted {
+    /// Accounts without clients are not here.
+    clients: KeyMap<AccountId, u32>,
+    changes: Vec<Counted>,
+    /// How many changes there were when they were last merged.
+    merged: usize,
+}
+
+impl AccountChanges {
+    /// Counts a client that has joined or left an account. Keeps the change if an operator has
+    /// subscribed to it.
+    pub fn note(&self, change: Change) {
+        self.lock().note(change);
+        if change.is_wanted {
+            self.0.added.notify_one();
+        }
+    }
+
+    /// Waits until there may be changes.
+    pub async fn wait(&self) {
+        self.0.added.notified().await;
+    }
+
+    /// Takes the changes, the oldest first.
+    pub fn take(&self) -> Vec<Counted> {
+        let mut noted = self.lock();
+        noted.merged = 0;
+        std::mem::take(&mut noted.changes)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Noted> {
+        // A shard that panics ends the process.
+        self.0.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Noted {
+    fn note(&mut self, change: Change) {
+        let before = self.clients.remove(change.account).unwrap_or_default();
+        debug_assert!(change.has_joined || before > 0, "only who came goes");
+        let clients = match change.has_joined {
+            true => before + 1,
+            false => before.saturating_sub(1),
+        };
+        if clients > 0 {
+            self.clients.insert(change.account, clients);
+        }
+        if !change.is_wanted {
+            return;
+        }
+        let counted = Counted {
+            account: change.account,
+            clients,
+        };
+        // There may be more accounts than room for changes. Then merging waits until it saves
+        // something.
+        if self.changes.len() >= ACCOUNT_CHANGES_MAX.max(2 * self.merged) {
+            self.merge();
+        }
+        self.changes.push(counted);
+    }
+
+    /// Keeps the last change of each account.
+    fn merge(&mut self) {
+        let mut seen = BTreeSet::new();
+        let last_first = self.changes.drain(..).rev();
+        let mut kept: Vec<Counted> = last_first.filter(|one| seen.insert(one.account)).collect();
+        kept.reverse();
+        self.merged = kept.len();
+        self.changes = kept;
+    }
+}
+
+impl fmt::Debug for AccountChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AccountChanges").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    fn change(account: u32, has_joined: bool) -> Change {
+        Change {
+            account: AccountId(account),
+            has_joined,
+            is_wanted: true,
+        }
+    }
+
+    fn taken(changes: &AccountChanges) -> Vec<(u32, u32)> {
+        let taken = changes.take().into_iter();
+        taken.map(|one| (one.account.0, one.clients)).collect()
+    }
+
+    #[test]
+    fn every_change_is_taken_once_with_its_count() {
+        let changes = AccountChanges::default();
+        for (account, has_joined) in [(2, true), (2, true), (AccountId::MAX.0, true), (2, false)] {
+            changes.note(change(account, has_joined));
+        }
+        assert_eq!(
+            taken(&changes),
+            [(2, 1), (2, 2), (AccountId::MAX.0, 1), (2, 1)]
+        );
+        assert_eq!(taken(&changes), []);
+        // A change without a subscriber counts all the same.
+        changes.note(Change {
+            is_wanted: false,
+            ..change(2, true)
+        });
+        assert_eq!(taken(&changes), []);
+        changes.note(change(2, true));
+        assert_eq!(taken(&changes), [(2, 3)]);
+    }
+
+    #[test]
+    fn a_full_list_keeps_the_last_change_of_each_account() {
+        let changes = AccountChanges::default();
+        changes.note(change(7, true));
+        let max = u32::try_from(ACCOUNT_CHANGES_MAX).expect("a small number");
+        for _ in 0..max {
+            changes.note(change(3, true));
+        }
+        assert_eq!(taken(&changes), [(7, 1), (3, max - 1), (3, max)]);
+    }
+
+    #[test]
+    fn there_is_room_for_every_account() {
+        let changes = AccountChanges::default();
+        let accounts = 0..u32::try_from(3 * ACCOUNT_CHANGES_MAX).expect("a small number");
+        for account in accounts.clone().chain(accounts.clone()) {
+            changes.note(change(account, true));
+        }
+        let last: BTreeMap<u32, u32> = taken(&changes).into_iter().collect();
+        assert!(last.into_iter().eq(accounts.map(|account| (account, 2))));
+    }
+}

@@ -1,0 +1,68 @@
+//! The clock of the shards.
+#![allow(clippy::disallowed_methods, reason = "this is where the clock is read")]
+
+use rustix::time::ClockId;
+use std::time::{Duration, Instant, SystemTime};
+use trunkline_configuration::base::clock::{Now, WallClock};
+
+/// If a spinning thread has not run for so long, another thread had its core.
+const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);
+
+/// How long this thread has run on a core.
+pub(super) fn processor_time() -> Duration {
+    let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
+    Duration::try_from(time).unwrap_or_default()
+}
+
+/// A monotonic clock. Copies have the same origin.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    origin: Instant,
+}
+
+/// The time of day, in seconds since the Unix epoch.
+pub fn unix_seconds() -> i64 {
+    let clock = Clock::start();
+    let now = clock.wall().at(clock.now());
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}
+
+impl Clock {
+    pub fn start() -> Clock {
+        Clock {
+            origin: Instant::now(),
+        }
+    }
+
+    /// The calendar time, which this clock continues.
+    pub fn wall(self) -> WallClock {
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        WallClock::showing(since_epoch.unwrap_or_default(), self.now())
+    }
+
+    pub fn now(self) -> Now {
+        Now::from_duration(self.origin.elapsed())
+    }
+
+    /// Spins until `is_done`, for `budget` at most. It offers the core to other threads again and
+    /// again, and ends when one has taken it. Gives whether `is_done` came in time.
+    #[inline]
+    pub(super) fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+        let start = Instant::now();
+        let mut looked_at = start;
+        loop {
+            for _ in 0..16 {
+                if is_done() {
+                    return true;
+                }
+                std::hint::spin_loop();
+            }
+            rustix::thread::sched_yield();
+            let now = Instant::now();
+            if now - start >= budget || now - looked_at >= TAKEN_BY_OTHERS {
+                return is_done();
+            }
+            looked_at = now;
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Wakes sleeping shards. Each has an eventfd that its ring watches. *Hot path, once per turn and
+//! peer.*
+//!
+//! Invariant: a sleeping shard wakes for everything that was put on its lanes or into its mailbox.
+//! A shard that wants to sleep first sets `is_asleep`, and then looks for work once more. A thread
+//! that brings work first puts it there, and then reads `is_asleep`. Both have a full fence in
+//! between, so at least one of the two notices the other.
+
+use super::directive::Directive;
+use rustix::event::{EventfdFlags, eventfd};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::thread;
+use std::time::Duration;
+use trunkline_configuration::base::ids::{ShardId, ShardSet};
+
+/// Directives that may wait for one shard. Only a burst of new connections comes close to it.
+const DIRECTIVES_MAX: usize = 4096;
+/// How long a worker waits for room in a shard's mailbox, and how often it looks. A shard that
+/// takes nothing for so long has stopped.
+const MAILBOX_WAIT: Duration = Duration::from_millis(1);
+const MAILBOX_TRIES: u32 = 5000;
+
+/// How other threads reach each shard.
+#[derive(Clone, Debug)]
+pub struct Doorbells {
+    shards: Arc<[Bell]>,
+}
+
+// Each has its own cache line: a shard that falls asleep must not disturb the others.
+#[derive(Debug)]
+#[repr(align(128))]
+struct Bell {
+    eventfd: OwnedFd,
+    is_asleep: AtomicBool,
+    has_mail: AtomicBool,
+    mailbox: SyncSender<Directive>,
+    /// Connections that have ended on the shard since its start.
+    departed: AtomicU64,
+    /// Connections that have come to the shard from others.
+    moved_here: AtomicU64,
+}
+
+impl Doorbells {
+    /// Bells and mailboxes for `count` shards.
+    ///
+    /// # Errors
+    /// When the process is out of file descriptors.
+    pub fn new(count: u8) -> io::Result<(Doorbells, Vec<Receiver<Directive>>)> {
+        let mut bells = Vec::new();
+        let mut mailboxes = Vec::new();
+        for _ in 0..count {
+            let (mailbox, directives) = sync_channel(DIRECTIVES_MAX);
+            mailboxes.push(directives);
+            bells.push(Bell {
+                eventfd: eventfd(0, EventfdFlags::CLOEXEC)?,
+                is_asleep: AtomicBool::new(false),
+                has_mail: AtomicBool::new(false),
+                mailbox,
+                departed: AtomicU64::new(0),
+                moved_here: AtomicU64::new(0),
+            });
+        }
+        Ok((
+            Doorbells {
+                shards: bells.into(),
+            },
+            mailboxes,
+        ))
+    }
+
+    pub fn shards(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Sends a directive to a shard. Returns it if the mailbox is full or the shard is gone.
+    pub fn tell(&self, shard: ShardId, directive: Directive) -> Option<Directive> {
+        let bell = &self.shards[shard.index()];
+        match bell.mailbox.try_send(directive) {
+            Ok(()) => {
+                bell.has_mail.store(true, Ordering::Release);
+                fence(Ordering::SeqCst);
+                bell.ring_if_asleep();
+                None
+            }
+            Err(TrySendError::Full(directive) | TrySendError::Disconnected(directive)) => {
+                Some(directive)
+            }
+        }
+    }
+
+    /// Sends a directive from a thread that may wait for room in the mailbox.
+    #[allow(clippy::disallowed_methods, reason = "no shard calls this")]
+    pub fn tell_patiently(&self, shard: ShardId, directive: Directive) {
+        let mut waiting = Some(directive);
+        for _ in 0..MAILBOX_TRIES {
+            let Some(directive) = waiting.take() else {
+                return;
+            };
+            waiting = self.tell(shard, directive);
+            if waiting.is_some() {
+                thread::sleep(MAILBOX_WAIT);
+            }
+        }
+    }
+
+    /// The same from a task of tokio.
+    pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
+        for _ in 0..MAILBOX_TRIES {
+            match self.tell(shard, directive) {
+                Some(returned) => directive = returned,
+                None => return,
+            }
+            tokio::time::sleep(MAILBOX_WAIT).await;
+        }
+    }
+
+    /// Wakes those of `shards` that sleep, after something was put on their lanes.
+    #[inline]
+    pub(super) fn wake(&self, shards: ShardSet) {
+        if shards.is_empty() {
+            return;
+        }
+        fence(Ordering::SeqCst);
+        for shard in shards.iter() {
+            self.shards[shard.index()].ring_if_asleep();
+        }
+    }
+
+    /// Connections that have ended on a shard so far.
+    pub(super) fn departed(&self, shard: ShardId) -> u64 {
+        self.shards[shard.index()].departed.load(Ordering::Relaxed)
+    }
+
+    /// Connections that have come to a shard from others so far.
+    pub(super) fn moved_here(&self, shard: ShardId) -> u64 {
+        self.shards[shard.index()]
+            .moved_here
+            .load(Ordering::Relaxed)
+    }
+
+    /// A connection leaves for another shard. There may be one too many for a moment, and never one
+    /// too few.
+    pub(super) fn count_move(&self, from: ShardId, to: ShardId) {
+        let counter = &self.shards[to.index()].moved_here;
+        counter.fetch_add(1, Ordering::AcqRel);
+        self.count_departure(from);
+    }
+
+    pub(super) fn count_departure(&self, shard: ShardId) {
+        // Only the shard itself writes it, so an atomic addition is not needed.
+        let counter = &self.shards[shard.index()].departed;
+        counter.store(counter.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    }
+
+    pub(super) fn eventfd(&self, shard: ShardId) -> BorrowedFd<'_> {
+        self.shards[shard.index()].eventfd.as_fd()
+    }
+
+    /// Whether a directive may have come since [`Doorbells::clear_mail`].
+    #[inline]
+    pub(super) fn has_mail(&self, shard: ShardId) -> bool {
+        self.shards[shard.index()].has_mail.load(Ordering::Acquire)
+    }
+
+    pub(super) fn clear_mail(&self, shard: ShardId) {
+        self.shards[shard.index()]
+            .has_mail
+            .store(false, Ordering::Release);
+        fence(Ordering::SeqCst);
+    }
+
+    /// The shard wants to sleep. After this call it must look for work once more.
+    pub(super) fn fall_asleep(&self, shard: ShardId) {
+        self.shards[shard.index()]
+            .is_asleep
+            .store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+    }
+
+    pub(super) fn wake_up(&self, shard: ShardId) {
+        self.shards[shard.index()]
+            .is_asleep
+            .store(false, Ordering::Relaxed);
+    }
+}
+
+impl Bell {
+    #[inline]
+    fn ring_if_asleep(&self) {
+        if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::AcqRel) {
+            // An error means that the counter is full: the bell rings already.
+            let _ = rustix::io::write(&self.eventfd, &1u64.to_ne_bytes());
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The glommio executor and the ring of one shard. *Start-up.*
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a shard that has not begun may wait, and looks at the clock for that"
+)]
+
+use super::machine::scheduler;
+use super::ring::Ring;
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use std::io;
+use std::sync::PoisonError;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+use trunkline_configuration::base::ids::ShardId;
+
+/// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer
+/// fires before the executor looks at its task queues. It then sleeps with a runnable task in the
+/// queue, and nothing wakes it (docs/decisions/0002). With a short period this happens whenever the
+/// thread loses its core at the wrong moment. The pump lets other tasks run itself.
+const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
+/// Memory that glommio registers for file I/O of its own; the broker has none yet.
+const FILE_MEMORY: usize = 64 * 1024;
+/// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
+/// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
+/// restart comes sooner.
+pub(super) const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
+const LOCKED_MEMORY_EVERY: Duration = Duration::from_millis(20);
+
+/// What a shard needs of the kernel. It stays on the thread that has built it.
+pub(super) struct Engine {
+    pub(super) executor: LocalExecutor,
+    pub(super) ring: Ring,
+}
+
+impl Engine {
+    fn build(shard: ShardId) -> io::Result<Engine> {
+        // The ring comes first, because its errors say more than those of glommio.
+        let ring = Ring::new()?;
+        let executor = LocalExecutorBuilder::new(Placement::Unbound)
+            .name(&format!("shard-{shard}"))
+            .io_memory(FILE_MEMORY)
+            .preempt_timer(PREEMPT_EVERY)
+            .make()
+            .map_err(io::Error::from)?;
+        Ok(Engine { executor, ring })
+    }
+
+    /// Builds an engine. Tries again while there is no memory to lock, until `deadline`.
+    ///
+    /// The shards build one after another. glommio locks more memory than it needs if there is
+    /// some. If shards built at the same time, their order would decide whether the memory
+    /// suffices.
+    pub(super) fn build_by(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
+        #[allow(clippy::disallowed_types)] // There are no messages yet.
+        static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        loop {
+            let built = {
+                let _one_at_a_time = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
+                Engine::build(shard)
+            };
+            match built {
+                Err(error)
+                    if error.kind() == io::ErrorKind::OutOfMemory && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(LOCKED_MEMORY_EVERY);
+                }
+                done => return done,
+            }
+        }
+    }
+}
+
+/// Builds the engines of so many shards, and keeps all until the last one is built, as a start
+/// does. Returns how many were built, and why the next one was not.
+pub(super) fn rehearse(shards: u8) -> (u8, Option<io::Error>) {
+    let deadline = Instant::now() + LOCKED_MEMORY_WAIT_MAX;
+    let mut holds = Vec::new();
+    let mut threads = Vec::new();
+    let mut failure = None;
+    for number in 0..shards {
+        let (tell, told) = channel();
+        let (hold, held) = channel::<()>();
+        let spawned = std::thread::Builder::new().spawn(move || {
+            scheduler::ask_for_short_slices();
+            let (engine, outcome) = match Engine::build_by(deadline, ShardId(number)) {
+                Ok(engine) => (Some(engine), Ok(())),
+                Err(error) => (None, Err(error)),
+            };
+            // The receiver is there: it waits for this.
+            let _ = tell.send(outcome);
+            // The engine lives until the other end of this channel is dropped.
+            let _ = held.recv();
+            drop(engine);
+        });
+        let outcome = spawned.and_then(|thread| {
+            threads.push(thread);
+            let gone = || io::Error::other("the thread has ended");
+            told.recv().unwrap_or_else(|_| Err(gone()))
+        });
+        holds.push(hold);
+        if let Err(error) = outcome {
+            failure = Some((number, error));
+            break;
+        }
+    }
+    drop(holds);
+    for thread in threads {
+        // A panic has been reported on the thread itself.
+        let _ = thread.join();
+    }
+    match failure {
+        Some((got, error)) => (got, Some(error)),
+        None => (shards, None),
+    }
+}
+
+/// What an operator can do about an error in setting up io_uring.
+pub(super) fn remedy(error: &io::Error) -> String {
+    // glommio's errors have a kind and no number.
+    let is_out_of_memory = error.kind() == io::ErrorKind::OutOfMemory;
+    let number = is_out_of_memory.then_some(libc::ENOMEM);
+    match number.or_else(|| error.raw_os_error()) {
+        Some(libc::ENOSYS) => "this kernel has no io_uring, or a seccomp filter hides it: use Linux \
+            6.1 or newer; in a container allow io_uring_setup, io_uring_enter and \
+            io_uring_register in the seccomp profile (podman run --security-opt \
+            seccomp=PROFILE.json; docs/containers.md says how to make one)"
+            .to_owned(),
+        Some(libc::EPERM | libc::EACCES) => match disabled_by_sysctl() {
+            Some(level) => format!(
+                "io_uring is switched off: kernel.io_uring_disabled is {level}. Set it to 0 with \
+                 `sysctl kernel.io_uring_disabled=0`, or, at 1, run as a member of \
+                 kernel.io_uring_group"
+            ),
+            None => "a seccomp filter or security module forbids io_uring: in a container, allow \
+                io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile (docker \
+                run --security-opt seccomp=PROFILE.json; \
+                docs/containers.md says how to make one)"
+                .to_owned(),
+        },
+        Some(libc::EINVAL) => "this kernel's io_uring lacks SINGLE_ISSUER, DEFER_TASKRUN or provided \
+            buffer rings: use Linux 6.1 or newer"
+            .to_owned(),
+        Some(libc::ENOMEM) => "no more memory may be locked: run fewer shards, or raise what this \
+            user may lock, in all that it runs, with `ulimit -l`, in limits.conf, with systemd's \
+            LimitMEMLOCK=, or with docker run --ulimit memlock=-1"
+            .to_owned(),
+        Some(libc::EMFILE | libc::ENFILE) => "out of file descriptors: raise `ulimit -n`".to_owned(),
+        _ => "this error is not known here; please report it".to_owned(),
+    }
+}
+
+fn disabled_by_sysctl() -> Option<u32> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok()?;
+    text.trim().parse().ok().filter(|level| *level > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_error_has_a_remedy_that_names_its_cause() {
+        for (code, word) in [
+            (libc::ENOSYS, "6.1"),
+            (libc::EPERM, "io_uring"),
+            (libc::EINVAL, "DEFER_TASKRUN"),
+            (libc::ENOMEM, "MEMLOCK"),
+            (libc::EMFILE, "ulimit -n"),
+        ] {
+            assert!(remedy(&io::Error::from_raw_os_error(code)).contains(word));
+        }
+    }
+}

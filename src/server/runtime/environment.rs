@@ -1,0 +1,35 @@
+//! What a shard's thread uses of the other threads. *Start-up.*
+
+use super::account_changes::AccountChanges;
+use super::balance::Loads;
+use super::clock::Clock;
+use super::directive::{CalloutJob, Reports};
+use super::doorbell::Doorbells;
+use super::idle::IdlePolicy;
+use super::password_worker::PasswordWorkers;
+use super::store::workers::StoreWorkers;
+use crate::logger::Logger;
+use tokio::sync::mpsc::UnboundedSender;
+use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_protocols::wire::listener::ListenerPolicies;
+use trunkline_routing::cluster::LinkNews;
+
+/// The same for all shards.
+#[derive(Clone, Debug)]
+pub struct Environment {
+    pub bells: Doorbells,
+    pub reports: Reports,
+    pub logger: Logger,
+    pub passwords: PasswordWorkers,
+    pub callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    /// To the membership of the cluster.
+    pub link_news: UnboundedSender<(ClientNumber, LinkNews)>,
+    /// With JetStream.
+    pub store: Option<StoreWorkers>,
+    pub clock: Clock,
+    pub idle_policy: IdlePolicy,
+    pub account_changes: AccountChanges,
+    pub listener_policies: ListenerPolicies,
+    /// With `placement: pack`.
+    pub loads: Option<Loads>,
+}

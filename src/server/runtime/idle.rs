@@ -1,0 +1,436 @@
+//! Decides what an idle shard does: spin, linger or sleep. *Between turns.*
+//!
+//! A sleep costs the shard two context switches, and the thread that wakes it an interrupt to
+//! another core. A spin costs the core. Which one is right depends on the traffic
+//! (docs/decisions/0006):
+//!
+//! - **Spin** where the next message nearly always comes within the budget, as from a client that
+//!   waits for each answer. With messages at random times, as from many independent clients, a spin
+//!   would waste the core.
+//!   It does not spin where several conversations are active either: a wake-up then serves several
+//!   of them.
+//! - **Linger** where many messages come a few at a time and no client waits for an answer. This is
+//!   a sleep that single messages do not end. Each turn then finds several messages, and no thread
+//!   pays for waking the shard. The shard also lingers after a turn with few messages. It does not
+//!   where another shard has gathered its messages already.
+//! - **Sleep** otherwise, until something comes.
+
+use super::clock::Clock;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_routing::mesh::Fed;
+
+/// Arrivals from so many connections end the lingering: there is enough work for a turn.
+pub(super) const LINGER_ARRIVALS: usize = 64;
+/// The part of a core that the turns of a lingering shard may take. It lingers longer where they
+/// cost more.
+const LINGER_SHARE: u32 = 8;
+/// Messages that lingering must be expected to gather. With fewer, it would only delay them.
+const GATHERED_MIN: f64 = 2.0;
+/// With more messages or received bytes than this between two idle moments, lingering gains little.
+/// The senders of so fast a stream would fill the lanes and socket buffers of the sleeping shard,
+/// and have to wait.
+const GATHERED_MAX: u64 = 2048;
+const GATHERED_BYTES_MAX: u64 = 256 * 1024;
+/// How long a shard does not linger after it has gathered nothing.
+const HOLD_OFF: Duration = Duration::from_millis(50);
+/// One in so many arrivals may be an answer or wait for one.
+const TALK_SHARE: u64 = 64;
+/// With so many messages in a parcel, another shard has gathered them.
+const GATHERED_PARCEL: u64 = 4;
+/// How often the shard decides whether to linger.
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+
+/// How long waking takes, roughly. On bare metal it is a tenth of this, in a virtual machine up to
+/// the double.
+const WAKING_TAKES: Duration = Duration::from_micros(30);
+const ODDS_MAX: i8 = 16;
+/// From here on, the shard spins.
+const ODDS_GOOD: i8 = 8;
+/// A long idle period counts as much as this many short ones: eight in nine must be short.
+const LONG_PERIOD: i8 = 8;
+
+/// How long a shard may spin and linger (`spin_us`, `linger_us`). Zero: never.
+#[derive(Clone, Copy, Debug)]
+pub struct IdlePolicy {
+    /// The longest spin.
+    pub spin: Duration,
+    /// The longest delay that lingering may add to a message.
+    pub linger: Duration,
+}
+
+/// What one shard has learned about its idle periods.
+#[derive(Debug)]
+pub(super) struct Idle {
+    idle_policy: IdlePolicy,
+    /// Goes up with each idle period that was shorter than the spin budget, and down by more with
+    /// each longer one.
+    odds: i8,
+    lingers: bool,
+    /// How long a linger lasts.
+    period: Duration,
+    /// At most one conversation was active lately.
+    is_alone: bool,
+    looked_at: Now,
+    /// The processor time of this thread then.
+    used: Duration,
+    seen: Activity,
+    /// Idle moments since the last decision, and how many of them came without a message before.
+    moments: u64,
+    empty_moments: u64,
+    /// Messages at the last idle moment.
+    messages: u64,
+    holds_off_until: Now,
+}
+
+/// What a shard has done so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Activity {
+    /// Messages taken in or delivered.
+    pub(super) messages: u64,
+    /// Receives that have brought bytes, and the bytes.
+    pub(super) arrivals: u64,
+    pub(super) bytes: u64,
+    /// How many of these followed something that was sent on the same connection: the client may
+    /// have waited for it.
+    pub(super) talks: u64,
+    /// How many came from another connection than the two before. In a conversation, two
+    /// connections take turns.
+    strangers: u64,
+    latest: [Option<ConnectionId>; 2],
+    /// Messages from other shards.
+    pub(super) fed: Fed,
+}
+
+impl Activity {
+    /// So many bytes have come on this connection.
+    #[inline]
+    pub(super) fn heard(&mut self, id: ConnectionId, bytes: usize) {
+        self.arrivals += 1;
+        self.bytes += bytes as u64;
+        let [last, other] = self.latest;
+        if last != Some(id) && other != Some(id) {
+            self.strangers += 1;
+            self.latest = [Some(id), last];
+        }
+    }
+}
+
+impl Idle {
+    pub(super) fn new(idle_policy: IdlePolicy) -> Idle {
+        Idle {
+            idle_policy,
+            odds: ODDS_GOOD,
+            lingers: false,
+            period: idle_policy.linger,
+            is_alone: true,
+            looked_at: Now::ZERO,
+            used: Duration::ZERO,
+            seen: Activity::default(),
+            moments: 0,
+            empty_moments: 0,
+            messages: 0,
+            holds_off_until: Now::ZERO,
+        }
+    }
+
+    /// Whether the shard lingers in idle moments now.
+    #[inline]
+    pub(super) fn lingers(&self) -> bool {
+        self.lingers
+    }
+
+    /// How long to linger in this idle moment. `None`: not at all. `processor_time` is that of this
+    /// thread.
+    pub(super) fn linger(
+        &mut self,
+        now: Now,
+        activity: Activity,
+        processor_time: impl FnOnce() -> Duration,
+    ) -> Option<Duration> {
+        self.moments += 1;
+        self.empty_moments += u64::from(activity.messages == self.messages);
+        self.messages = activity.messages;
+        let elapsed = now.since(self.looked_at);
+        if elapsed >= LOOK_EVERY {
+            self.look(now, elapsed, activity, processor_time);
+        }
+        self.lingers.then_some(self.period)
+    }
+
+    /// Decides whether to linger until the next look, and for how long.
+    fn look(
+        &mut self,
+        now: Now,
+        elapsed: Duration,
+        activity: Activity,
+        processor_time: impl FnOnce() -> Duration,
+    ) {
+        let seen = std::mem::replace(&mut self.seen, activity);
+        let moments = std::mem::take(&mut self.moments);
+        let empty_moments = std::mem::take(&mut self.empty_moments);
+        self.looked_at = now;
+        self.is_alone = activity.strangers == seen.strangers;
+
+        let messages = activity.messages - seen.messages;
+        let arrivals = activity.arrivals - seen.arrivals;
+        let talks = activity.talks - seen.talks;
+        let parcels = activity.fed.parcels - seen.fed.parcels;
+        let is_fed_by_one = arrivals == 0 && activity.fed.changes == seen.fed.changes;
+        if self.lingers && 2 * empty_moments > moments {
+            // Messages come in bursts, and most sleeps have gathered nothing.
+            self.holds_off_until = now.after(HOLD_OFF);
+        }
+        let gathered = messages as f64 * self.idle_policy.linger.div_duration_f64(elapsed);
+        let lingered = self.lingers;
+        self.lingers = gathered >= GATHERED_MIN
+            && messages <= GATHERED_MAX * moments
+            && activity.bytes - seen.bytes <= GATHERED_BYTES_MAX * moments
+            && talks <= arrivals / TALK_SHARE
+            && !(is_fed_by_one && messages >= GATHERED_PARCEL * parcels)
+            && now >= self.holds_off_until;
+        if self.lingers {
+            let used = processor_time();
+            if lingered {
+                let moments = u32::try_from(moments).unwrap_or(u32::MAX);
+                let turn = used.saturating_sub(self.used) / moments;
+                self.period = (LINGER_SHARE * turn).min(self.idle_policy.linger);
+            }
+            self.used = used;
+        }
+    }
+
+    /// Spins until `has_work`, if that is likely to pay. Gives whether work came; `None` if it has
+    /// not spun.
+    pub(super) fn spin(&mut self, clock: Clock, has_work: impl FnMut() -> bool) -> Option<bool> {
+        let is_promising = self.is_alone && self.odds >= ODDS_GOOD;
+        if self.idle_policy.spin.is_zero() || !is_promising {
+            return None;
+        }
+        let came = clock.spin(self.idle_policy.spin, has_work);
+        self.note(came);
+        Some(came)
+    }
+
+    /// Learns from a sleep whether a spin would have been enough.
+    pub(super) fn slept(&mut self, asleep: Duration) {
+        self.note(asleep < self.idle_policy.spin + WAKING_TAKES);
+    }
+
+    fn note(&mut self, was_short: bool) {
+        self.odds = if was_short {
+            (self.odds + 1).min(ODDS_MAX)
+        } else {
+            (self.odds - LONG_PERIOD).max(0)
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::base::ids::Slot;
+
+    const BUDGET: Duration = Duration::from_micros(40);
+    const POLICY: IdlePolicy = IdlePolicy {
+        spin: BUDGET,
+        linger: Duration::from_micros(50),
+    };
+
+    /// In how many of a hundred idle periods it spins.
+    fn spins(is_short: impl Fn(u32) -> bool) -> u32 {
+        let mut idle = Idle::new(POLICY);
+        let mut spins = 0;
+        for round in 0..200 {
+            spins += u32::from(round >= 100 && idle.odds >= ODDS_GOOD);
+            idle.note(is_short(round));
+        }
+        spins
+    }
+
+    #[test]
+    fn it_spins_if_idle_periods_are_regularly_short() {
+        assert_eq!(spins(|_| true), 100);
+    }
+
+    #[test]
+    fn it_spins_although_some_idle_periods_are_long() {
+        assert!(spins(|round| round % 20 != 0) > 90);
+    }
+
+    #[test]
+    fn it_does_not_spin_if_idle_periods_are_random() {
+        assert_eq!(spins(|round| round % 3 != 0), 0);
+        assert_eq!(spins(|_| false), 0);
+    }
+
+    #[test]
+    fn it_spins_again_when_a_conversation_begins() {
+        let mut idle = Idle::new(POLICY);
+        for _ in 0..10 {
+            idle.slept(BUDGET + WAKING_TAKES);
+        }
+        for _ in 0..ODDS_GOOD {
+            assert!(idle.odds < ODDS_GOOD);
+            idle.slept(BUDGET);
+        }
+        assert!(idle.odds >= ODDS_GOOD);
+    }
+
+    #[test]
+    fn without_a_budget_it_never_spins() {
+        let mut idle = Idle::new(IdlePolicy {
+            spin: Duration::ZERO,
+            ..POLICY
+        });
+        let spun = idle.spin(Clock::start(), || unreachable!("it must not look"));
+        assert_eq!(spun, None);
+    }
+
+    /// What it does so long after the start, on a core that this thread has for itself.
+    fn linger(idle: &mut Idle, at: Duration, activity: Activity) -> Option<Duration> {
+        idle.linger(Now::ZERO.after(at), activity, || at)
+    }
+
+    /// Whether it lingers after this activity in one millisecond with so many idle moments.
+    fn lingers_after(idle_policy: IdlePolicy, moments: u64, activity: Activity) -> bool {
+        let mut idle = Idle::new(idle_policy);
+        for _ in 1..moments {
+            assert_eq!(linger(&mut idle, Duration::ZERO, Activity::default()), None);
+        }
+        linger(&mut idle, LOOK_EVERY, activity).is_some()
+    }
+
+    fn activity(messages: u64, arrivals: u64, talks: u64) -> Activity {
+        Activity {
+            messages,
+            arrivals,
+            talks,
+            ..Activity::default()
+        }
+    }
+
+    fn fed(messages: u64, parcels: u64, changes: u64) -> Activity {
+        Activity {
+            messages,
+            fed: Fed { parcels, changes },
+            ..Activity::default()
+        }
+    }
+
+    #[test]
+    fn it_lingers_in_streams_without_answers() {
+        assert!(lingers_after(POLICY, 40, activity(40, 40, 0)));
+        assert!(
+            lingers_after(POLICY, 10, activity(640, 640, 10)),
+            "now and then a PING"
+        );
+    }
+
+    #[test]
+    fn it_does_not_gather_what_one_other_shard_has_gathered() {
+        assert!(!lingers_after(POLICY, 100, fed(400, 100, 0)));
+        assert!(lingers_after(POLICY, 100, fed(399, 100, 0)), "one by one");
+        assert!(lingers_after(POLICY, 100, fed(400, 100, 1)), "from two");
+    }
+
+    #[test]
+    fn it_lingers_for_a_time_that_its_turns_are_worth() {
+        let period_of = |turn: Duration| {
+            let mut idle = Idle::new(POLICY);
+            let mut period = None;
+            // Ten turns in each millisecond, with ten messages each.
+            for moment in 1..=20 {
+                let now = Now::ZERO.after(LOOK_EVERY / 10 * moment);
+                let moment_number = u64::from(moment);
+                let stream = activity(10 * moment_number, moment_number, 0);
+                period = idle.linger(now, stream, || turn * moment);
+            }
+            period
+        };
+        let period = Some(Duration::from_micros(24));
+        assert_eq!(period_of(Duration::from_micros(3)), period);
+        assert_eq!(period_of(Duration::from_micros(7)), Some(POLICY.linger));
+    }
+
+    #[test]
+    fn it_spins_for_a_single_conversation() {
+        let id = |slot| ConnectionId {
+            slot: Slot(slot),
+            reuse: 0,
+        };
+        let spins = |connections: u32| {
+            let mut idle = Idle::new(POLICY);
+            let mut activity = Activity::default();
+            for look in 1..=2 {
+                (0..12).for_each(|arrival| activity.heard(id(arrival % connections), 1));
+                linger(&mut idle, LOOK_EVERY * look, activity);
+            }
+            idle.spin(Clock::start(), || true).is_some()
+        };
+        assert!(spins(1));
+        assert!(spins(2), "a question and its answer");
+        assert!(!spins(3));
+    }
+
+    #[test]
+    fn it_does_not_linger_for_few_messages_or_in_conversations() {
+        assert!(!lingers_after(POLICY, 39, activity(39, 39, 0)));
+        assert!(!lingers_after(POLICY, 640, activity(640, 640, 11)));
+        assert!(!lingers_after(POLICY, 50, activity(100, 50, 50)));
+    }
+
+    #[test]
+    fn it_does_not_linger_where_enough_comes_anyway() {
+        assert!(lingers_after(POLICY, 10, activity(20_480, 640, 0)));
+        assert!(!lingers_after(POLICY, 10, activity(20_481, 640, 0)));
+        let of_size = |size: u64| Activity {
+            bytes: 160 * size,
+            ..activity(160, 160, 0)
+        };
+        assert!(lingers_after(POLICY, 10, of_size(16 * 1024)));
+        assert!(!lingers_after(POLICY, 10, of_size(16 * 1024 + 1)));
+    }
+
+    /// For how many of a hundred milliseconds it lingers, if a burst of so many messages comes at
+    /// this interval. When it does not linger, it sleeps until the next burst.
+    fn lingers_among_heaps(heap: u64, every: Duration) -> u128 {
+        let mut idle = Idle::new(POLICY);
+        let (mut elapsed, mut lingered) = (Duration::ZERO, Duration::ZERO);
+        while elapsed < LOOK_EVERY * 100 {
+            let heaps = u64::try_from(elapsed.as_nanos() / every.as_nanos()).unwrap();
+            let said = linger(&mut idle, elapsed, activity(heap * heaps, heaps, 0));
+            lingered += said.unwrap_or_default();
+            elapsed += said.unwrap_or(every);
+        }
+        lingered.as_nanos() / LOOK_EVERY.as_nanos()
+    }
+
+    #[test]
+    fn it_lingers_only_where_most_sleeps_gather_something() {
+        let of_linger = |part: f64| POLICY.linger.mul_f64(part);
+        assert!(lingers_among_heaps(30, of_linger(0.3)) >= 98);
+        assert!(lingers_among_heaps(2000, of_linger(1.0)) >= 98);
+        assert_eq!(lingers_among_heaps(2200, of_linger(1.0)), 0, "too fast");
+        let heaps = lingers_among_heaps(1000, of_linger(3.0));
+        assert!((1..=4).contains(&heaps), "{heaps}: tried, and given up");
+    }
+
+    #[test]
+    fn without_a_linger_time_it_never_lingers() {
+        let idle_policy = IdlePolicy {
+            linger: Duration::ZERO,
+            ..POLICY
+        };
+        assert!(!lingers_after(idle_policy, 40, activity(400, 400, 0)));
+    }
+
+    #[test]
+    fn it_stops_lingering_when_a_stream_ends() {
+        let mut idle = Idle::new(POLICY);
+        let stream = activity(60, 60, 0);
+        assert!(linger(&mut idle, LOOK_EVERY, stream).is_some());
+        assert!(linger(&mut idle, LOOK_EVERY * 2, stream).is_none());
+    }
+}

@@ -1,0 +1,346 @@
+//! Received bytes that sessions have not taken in yet, and which connection is next. *Hot path.*
+//!
+//! The shard takes in bytes of a connection until the connection has used up its share of the turn
+//! ([`trunkline_configuration::base::limits::HELPING_STEPS`]); the rest of its bytes waits. Connections that have had
+//! no share since their bytes came go before those that want another one. So a flooding client
+//! waits for the others, and they do not wait for it.
+//!
+//! Invariants
+//! - The bytes of a connection are taken in in the order in which they came.
+//! - A connection whose bytes wait is listed exactly once.
+//! - If some connections wait for a first share and some for another one, neither group waits for
+//!   more than one turn of the other. A single share may take all the time of a turn.
+
+use super::ring::buffers::Lent;
+use rustix::io::Errno;
+use std::collections::VecDeque;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_shards::session::close::CloseReason;
+
+/// Connections whose bytes wait.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    first_helpings: VecDeque<ConnectionId>,
+    second_helpings: VecDeque<ConnectionId>,
+    /// Whether this turn must begin with a second share, because the turn before gave none.
+    owes_second: bool,
+    /// Whether this turn has given a second share.
+    has_heard_second: bool,
+    /// How many receive buffers wait.
+    lent: usize,
+    /// How many other bytes wait.
+    kept_bytes: usize,
+}
+
+/// What waits of one connection, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    parts: VecDeque<Part>,
+    is_listed: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Part {
+    /// Bytes as they came from the socket.
+    Received(Received),
+    /// Bytes for the session, which have passed all stages.
+    Opened(Kept),
+    /// Bytes that TLS has decrypted, for the stage behind it.
+    Decrypted(Kept),
+    /// The socket has ended.
+    SocketEnded(SocketEnd),
+    /// The decrypted stream has ended, and the socket has not.
+    StreamEnded(CloseReason),
+}
+
+/// Where received bytes are.
+#[derive(Debug)]
+pub(super) enum Received {
+    Lent(Lent),
+    /// They were copied, so that other connections have a buffer.
+    Copied(Kept),
+}
+
+impl Received {
+    /// Skips `count` bytes that were taken in. Says whether there are more.
+    pub(super) fn skip(&mut self, count: usize) -> bool {
+        match self {
+            Received::Lent(lent) => lent.skip(count),
+            Received::Copied(kept) => kept.skip(count),
+        }
+    }
+}
+
+/// Bytes of which some may have been taken in.
+#[derive(Debug)]
+pub(super) struct Kept {
+    bytes: Vec<u8>,
+    taken: usize,
+}
+
+impl Kept {
+    pub(super) fn new(bytes: Vec<u8>) -> Kept {
+        Kept { bytes, taken: 0 }
+    }
+
+    pub(super) fn rest(&self) -> &[u8] {
+        &self.bytes[self.taken..]
+    }
+
+    pub(super) fn rest_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[self.taken..]
+    }
+
+    /// Skips `count` bytes that were taken in. Says whether there are more.
+    pub(super) fn skip(&mut self, count: usize) -> bool {
+        self.taken += count;
+        self.taken < self.bytes.len()
+    }
+}
+
+/// Why no more bytes come from a socket.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SocketEnd {
+    /// The peer has closed its direction. It may still read.
+    Closed,
+    Broken(Errno),
+}
+
+impl SocketEnd {
+    pub(super) fn reason(self) -> CloseReason {
+        match self {
+            SocketEnd::Closed => CloseReason::ClientClosed,
+            SocketEnd::Broken(_) => CloseReason::ReadError,
+        }
+    }
+}
+
+impl Waiting {
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Removes the part that comes next.
+    #[inline]
+    pub(super) fn next(&mut self, inbox: &mut Inbox) -> Option<Part> {
+        let part = self.parts.pop_front()?;
+        inbox.count_out(&part);
+        Some(part)
+    }
+
+    /// Puts back the rest of a part. It comes next.
+    pub(super) fn put_back(&mut self, part: Part, inbox: &mut Inbox) {
+        inbox.count_in(&part);
+        self.parts.push_front(part);
+    }
+
+    /// Adds a part at the end, and does not list the connection.
+    pub(super) fn put_last(&mut self, part: Part, inbox: &mut Inbox) {
+        inbox.count_in(&part);
+        self.parts.push_back(part);
+    }
+
+    /// The connection moves to another shard. Nothing is in a receive buffer.
+    pub(super) fn leave(&mut self, inbox: &mut Inbox) {
+        self.is_listed = false;
+        self.parts.iter().for_each(|part| inbox.count_out(part));
+    }
+
+    /// The connection has come from another shard. It is not listed yet.
+    pub(super) fn enter(&mut self, inbox: &mut Inbox) {
+        self.parts.iter().for_each(|part| inbox.count_in(part));
+    }
+
+    /// Removes the last receive buffer. Returns it with its place.
+    pub(super) fn take_last_lent(&mut self, inbox: &mut Inbox) -> Option<(usize, Lent)> {
+        let is_lent = |part: &Part| matches!(part, Part::Received(Received::Lent(_)));
+        let index = self.parts.iter().rposition(is_lent)?;
+        match self.parts.remove(index)? {
+            Part::Received(Received::Lent(lent)) => {
+                inbox.lent -= 1;
+                Some((index, lent))
+            }
+            other => unreachable!("{other:?} was found as lent"),
+        }
+    }
+
+    /// Puts copied bytes in the place of their receive buffer.
+    pub(super) fn put_copied(&mut self, index: usize, bytes: Vec<u8>, inbox: &mut Inbox) {
+        let part = Part::Received(Received::Copied(Kept::new(bytes)));
+        inbox.count_in(&part);
+        self.parts.insert(index, part);
+    }
+}
+
+impl Inbox {
+    /// Adds a part at the end, and lists the connection.
+    #[inline]
+    pub(super) fn add(&mut self, id: ConnectionId, waiting: &mut Waiting, part: Part) {
+        waiting.put_last(part, self);
+        self.list(id, waiting);
+    }
+
+    /// Lists a connection, unless it is listed.
+    #[inline]
+    pub(super) fn list(&mut self, id: ConnectionId, waiting: &mut Waiting) {
+        if !std::mem::replace(&mut waiting.is_listed, true) {
+            self.first_helpings.push_back(id);
+        }
+    }
+
+    pub(super) fn begin_turn(&mut self) {
+        let had_their_turn = std::mem::take(&mut self.has_heard_second);
+        self.owes_second = !had_their_turn && !self.second_helpings.is_empty();
+    }
+
+    /// The connection that is next. Call [`Inbox::heard`] when it has had its share.
+    #[inline]
+    pub(super) fn next(&mut self) -> Option<ConnectionId> {
+        if !std::mem::take(&mut self.owes_second)
+            && let Some(first) = self.first_helpings.pop_front()
+        {
+            return Some(first);
+        }
+        let second = self.second_helpings.pop_front();
+        self.has_heard_second |= second.is_some();
+        second
+    }
+
+    /// A connection has had its share. Says whether it waits for another one.
+    #[inline]
+    pub(super) fn heard(&mut self, id: ConnectionId, waiting: &mut Waiting) -> bool {
+        waiting.is_listed = !waiting.is_empty();
+        if waiting.is_listed {
+            self.second_helpings.push_back(id);
+        }
+        waiting.is_listed
+    }
+
+    /// The listed connections, beginning with the last one.
+    pub(super) fn last_first(&self) -> impl Iterator<Item = ConnectionId> {
+        let last = self.second_helpings.iter().rev();
+        last.chain(self.first_helpings.iter().rev()).copied()
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.first_helpings.is_empty() && self.second_helpings.is_empty()
+    }
+
+    /// How many receive buffers wait.
+    pub(super) fn lent(&self) -> usize {
+        self.lent
+    }
+
+    /// How many bytes wait that are not in receive buffers.
+    pub(super) fn kept_bytes(&self) -> usize {
+        self.kept_bytes
+    }
+
+    #[inline]
+    fn count_in(&mut self, part: &Part) {
+        match part {
+            Part::Received(Received::Lent(_)) => self.lent += 1,
+            Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
+                self.kept_bytes += kept.bytes.len();
+            }
+            Part::SocketEnded(_) | Part::StreamEnded(_) => {}
+        }
+    }
+
+    #[inline]
+    fn count_out(&mut self, part: &Part) {
+        match part {
+            Part::Received(Received::Lent(_)) => self.lent -= 1,
+            Part::Received(Received::Copied(kept)) | Part::Opened(kept) | Part::Decrypted(kept) => {
+                self.kept_bytes -= kept.bytes.len();
+            }
+            Part::SocketEnded(_) | Part::StreamEnded(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::base::ids::Slot;
+
+    fn id(slot: u32) -> ConnectionId {
+        let slot = Slot(slot);
+        ConnectionId { slot, reuse: 0 }
+    }
+
+    fn kept(text: &[u8]) -> Part {
+        Part::Opened(Kept::new(text.to_vec()))
+    }
+
+    /// Takes a share of `helping` bytes of the next connection. Returns its slot and the bytes.
+    fn hear(inbox: &mut Inbox, all: &mut [Waiting], helping: usize) -> Option<(u32, Vec<u8>)> {
+        let id = inbox.next()?;
+        let waiting = &mut all[id.slot.index()];
+        let mut heard = Vec::new();
+        while heard.len() < helping
+            && let Some(part) = waiting.next(inbox)
+        {
+            let Part::Opened(mut kept) = part else {
+                panic!("only bytes were put in");
+            };
+            let count = kept.rest().len().min(helping - heard.len());
+            heard.extend_from_slice(&kept.rest()[..count]);
+            if kept.skip(count) {
+                waiting.put_back(Part::Opened(kept), inbox);
+            }
+        }
+        inbox.heard(id, waiting);
+        Some((id.slot.0, heard))
+    }
+
+    #[test]
+    fn a_quiet_connection_comes_before_the_second_share_of_a_flood() {
+        let mut inbox = Inbox::default();
+        let mut all = [Waiting::default(), Waiting::default(), Waiting::default()];
+        inbox.add(id(0), &mut all[0], kept(b"abcd"));
+        inbox.add(id(1), &mut all[1], kept(b"efgh"));
+        inbox.begin_turn();
+        assert_eq!(hear(&mut inbox, &mut all, 2), Some((0, b"ab".to_vec())));
+        inbox.add(id(0), &mut all[0], kept(b"xy"));
+        inbox.add(id(2), &mut all[2], kept(b"q"));
+        assert_eq!(hear(&mut inbox, &mut all, 2), Some((1, b"ef".to_vec())));
+        assert_eq!(hear(&mut inbox, &mut all, 2), Some((2, b"q".to_vec())));
+        // Later bytes of the flood come later.
+        assert_eq!(hear(&mut inbox, &mut all, 3), Some((0, b"cdx".to_vec())));
+        assert_eq!(hear(&mut inbox, &mut all, 3), Some((1, b"gh".to_vec())));
+        assert_eq!(hear(&mut inbox, &mut all, 3), Some((0, b"y".to_vec())));
+        assert!(inbox.is_empty() && inbox.kept_bytes() == 0);
+    }
+
+    #[test]
+    fn many_quiet_connections_do_not_starve_a_busy_one() {
+        let mut inbox = Inbox::default();
+        let mut all = [Waiting::default(), Waiting::default()];
+        inbox.add(id(0), &mut all[0], kept(b"ab"));
+        assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, b"a".to_vec())));
+        inbox.add(id(1), &mut all[1], kept(b"q"));
+        inbox.begin_turn();
+        assert_eq!(hear(&mut inbox, &mut all, 1), Some((0, b"b".to_vec())));
+        assert_eq!(hear(&mut inbox, &mut all, 1), Some((1, b"q".to_vec())));
+    }
+
+    #[test]
+    fn no_connection_starves_if_each_share_takes_a_whole_turn() {
+        let mut inbox = Inbox::default();
+        let mut all = [Waiting::default(), Waiting::default()];
+        let hear_in_a_turn = |inbox: &mut Inbox, all: &mut [Waiting]| {
+            inbox.begin_turn();
+            hear(inbox, all, 1).map(|(slot, _)| slot)
+        };
+        inbox.add(id(0), &mut all[0], kept(b"abcdef"));
+        assert_eq!(hear_in_a_turn(&mut inbox, &mut all), Some(0));
+        for _ in 0..2 {
+            inbox.add(id(1), &mut all[1], kept(b"q"));
+            let heard = [(); 2].map(|()| hear_in_a_turn(&mut inbox, &mut all));
+            assert!(heard.contains(&Some(1)), "{heard:?}");
+            assert!(heard.contains(&Some(0)), "{heard:?}");
+        }
+    }
+}

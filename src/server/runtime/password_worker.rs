@@ -1,0 +1,404 @@
+//! Threads that compare passwords with bcrypt hashes. A comparison takes too long for a shard.
+//!
+//! - Each source address has a queue of its own, and the workers take one check of each queue in
+//!   turn. So a flood of guesses delays another client by one check at most.
+//! - All queues together have a limit. When there is no room, the newest check of the longest queue
+//!   is refused without a comparison. It would have come too late anyway.
+//! - A check whose client has gone is left out. So clients that connect again and again do not make
+//!   a queue longer.
+//! - Checks with the same password for the same hash are done together. So a service that comes
+//!   back with a hundred connections costs one comparison.
+//! - The threads have a low priority: shards go first on their core.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these threads may wait; a shard that brings a check finds the lock free or held for some microseconds, once per login"
+)]
+
+use super::directive::Directive;
+use super::doorbell::Doorbells;
+use super::machine::scheduler;
+use super::work_queue::WorkQueue;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::thread;
+use trunkline_configuration::base::ids::{ConnectionId, ShardId};
+use trunkline_configuration::base::limits::PASSWORD_CHECKS_MAX;
+use trunkline_configuration::base::peer_address::Source;
+use trunkline_routing::auth::{CheckResult, PasswordCheck};
+
+/// The priority of the workers. Where a shard and a worker want the same core, the worker gets a
+/// tenth of it.
+const NICENESS: i32 = 10;
+
+/// A handle to the workers. Clones share them. They end when the last handle is dropped.
+#[derive(Clone, Debug)]
+pub struct PasswordWorkers {
+    queue: Arc<StopOnDrop>,
+}
+
+/// Ends the workers when it is dropped.
+#[derive(Debug)]
+struct StopOnDrop(Arc<Queue>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+#[derive(Debug)]
+struct Job {
+    shard: ShardId,
+    connection: ConnectionId,
+    check: PasswordCheck,
+}
+
+type Queue = WorkQueue<Waiting>;
+
+/// The checks that wait.
+#[derive(Debug, Default)]
+struct Waiting {
+    /// The first queue is served next. No queue is empty.
+    queues: VecDeque<AddressQueue>,
+    /// Checks in all queues.
+    count: usize,
+    /// Checks that were refused for want of room. Their shards are still to be told.
+    refused: Vec<Job>,
+}
+
+/// The checks of one address, the oldest first.
+#[derive(Debug)]
+struct AddressQueue {
+    source: Option<Source>,
+    jobs: VecDeque<Job>,
+}
+
+/// The next task of a worker.
+#[derive(Debug)]
+enum Task {
+    Compare(Job),
+    Refuse(Job),
+}
+
+impl PasswordWorkers {
+    /// Starts `count` workers, at least one. They may run on the cores that their creator may use.
+    ///
+    /// # Errors
+    /// When a thread cannot be started.
+    pub fn start(count: usize, bells: &Doorbells) -> io::Result<PasswordWorkers> {
+        let queue = Arc::new(Queue::default());
+        let workers = PasswordWorkers {
+            queue: Arc::new(StopOnDrop(Arc::clone(&queue))),
+        };
+        for index in 0..count.max(1) {
+            let (bells, queue) = (bells.clone(), Arc::clone(&queue));
+            thread::Builder::new()
+                .name(format!("passwords-{index}"))
+                .spawn(move || {
+                    scheduler::be_polite(NICENESS);
+                    work(&queue, |job, is_right| report(&bells, &job, is_right));
+                })?;
+        }
+        Ok(workers)
+    }
+
+    /// Queues a check. The shard gets [`Directive::Checked`]. Returns whether there was
+    /// room.
+    pub(super) fn submit(
+        &self,
+        shard: ShardId,
+        connection: ConnectionId,
+        check: PasswordCheck,
+    ) -> bool {
+        let StopOnDrop(queue) = &*self.queue;
+        let is_taken = queue.lock().work.push(Job {
+            shard,
+            connection,
+            check,
+        });
+        if is_taken {
+            queue.wake_one();
+        }
+        is_taken
+    }
+}
+
+impl Waiting {
+    /// Puts a check at the end of its queue. Returns whether there was room.
+    fn push(&mut self, job: Job) -> bool {
+        if self.count == PASSWORD_CHECKS_MAX {
+            self.drop_unwanted();
+        }
+        let source = job.check.source();
+        let own = self.queues.iter().position(|queue| queue.source == source);
+        if self.count == PASSWORD_CHECKS_MAX {
+            let own_len = own.map_or(0, |at| self.queues[at].jobs.len());
+            if !self.make_room(own_len) {
+                return false;
+            }
+        }
+        self.count += 1;
+        match own {
+            Some(at) => self.queues[at].jobs.push_back(job),
+            None => self.queues.push_back(AddressQueue {
+                source,
+                jobs: [job].into(),
+            }),
+        }
+        true
+    }
+
+    /// Refuses a check of the longest queue, if that stays longer than one with `own_len` checks
+    /// and one more.
+    fn make_room(&mut self, own_len: usize) -> bool {
+        if self.refused.len() == PASSWORD_CHECKS_MAX {
+            return false;
+        }
+        let longest = self.queues.iter_mut().max_by_key(|queue| queue.jobs.len());
+        let Some(queue) = longest.filter(|queue| queue.jobs.len() > own_len + 1) else {
+            return false;
+        };
+        // The queue does not become empty: it is longer than one.
+        self.refused.extend(queue.jobs.pop_back());
+        self.count -= 1;
+        true
+    }
+
+    fn drop_unwanted(&mut self) {
+        self.retain(|job| job.check.is_wanted());
+    }
+
+    /// The next check of the queue whose turn it is.
+    fn pop(&mut self) -> Option<Task> {
+        if let Some(job) = self.refused.pop() {
+            return Some(Task::Refuse(job));
+        }
+        while let Some(mut queue) = self.queues.pop_front() {
+            let job = queue.jobs.pop_front();
+            if !queue.jobs.is_empty() {
+                self.queues.push_back(queue);
+            }
+            let Some(job) = job else { continue };
+            self.count -= 1;
+            if job.check.is_wanted() {
+                return Some(Task::Compare(job));
+            }
+        }
+        None
+    }
+
+    /// Takes out all checks that wait for the same comparison.
+    fn take_same(&mut self, check: &PasswordCheck) -> Vec<Job> {
+        let mut same = Vec::new();
+        for queue in &mut self.queues {
+            let (taken, left): (Vec<Job>, Vec<Job>) = queue
+                .jobs
+                .drain(..)
+                .partition(|job| job.check.is_same_as(check));
+            queue.jobs = left.into();
+            same.extend(taken);
+        }
+        self.retain(|_| true);
+        same
+    }
+
+    fn retain(&mut self, keep: impl Fn(&Job) -> bool) {
+        for queue in &mut self.queues {
+            queue.jobs.retain(&keep);
+        }
+        self.queues.retain(|queue| !queue.jobs.is_empty());
+        self.count = self.queues.iter().map(|queue| queue.jobs.len()).sum();
+    }
+}
+
+/// Works until no more checks can come.
+fn work(queue: &Queue, mut done: impl FnMut(Job, bool)) {
+    while let Some(task) = queue.next(Waiting::pop) {
+        match task {
+            Task::Refuse(job) => done(job, false),
+            Task::Compare(job) => {
+                let is_right = job.check.run();
+                let same = queue.lock().work.take_same(&job.check);
+                done(job, is_right);
+                for job in same {
+                    done(job, is_right);
+                }
+            }
+        }
+    }
+}
+
+fn report(bells: &Doorbells, job: &Job, is_right: bool) {
+    let answer = Directive::Checked(job.connection, CheckResult::Password(is_right));
+    bells.tell_patiently(job.shard, answer);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+    use trunkline_configuration::base::ids::Slot;
+    use trunkline_configuration::config::Options;
+    use trunkline_configuration::model::{Auth, ConnectionType, Secret};
+    use trunkline_protocols::protocol::connect::ConnectOptions;
+    use trunkline_routing::auth::{Claim, Claimant, Directory, NonceKey, Verdict};
+
+    fn check(given: &str) -> (PasswordCheck, Arc<Claimant>) {
+        // The hash is a constant, because two hashes of the same password have different salts.
+        let hash = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
+        let options = Options {
+            auth: Auth::Token(Secret::new(hash)),
+            ..Options::default()
+        };
+        let directory = Directory::new(&options.access(), NonceKey::new([0; 32]));
+        let connect = ConnectOptions {
+            token: Secret::new(given),
+            ..ConnectOptions::default()
+        };
+        let verdict = directory.examine(&Claim {
+            connect: &connect,
+            nonce: None,
+            connection_type: ConnectionType::Standard,
+            certificate: None,
+            peer: None,
+            address: None,
+            now: Duration::ZERO,
+        });
+        let Verdict::Check(mut check, _) = verdict else {
+            panic!("a hash is compared later");
+        };
+        let claimant = check.claim();
+        (check, claimant)
+    }
+
+    fn connection(slot: u32) -> ConnectionId {
+        let slot = Slot(slot);
+        ConnectionId { slot, reuse: 0 }
+    }
+
+    /// Checks from some addresses, and the answers in their order.
+    struct Arrivals {
+        queue: StopOnDrop,
+        claimants: Vec<Arc<Claimant>>,
+    }
+
+    impl Arrivals {
+        fn new() -> Arrivals {
+            Arrivals {
+                queue: StopOnDrop(Arc::default()),
+                claimants: Vec::new(),
+            }
+        }
+
+        /// Queues a check. Returns whether there was room.
+        fn bring(&mut self, slot: u32, from: u8, given: &str) -> bool {
+            let (mut check, claimant) = check(given);
+            check.come_from(Source::V4([10, 0, 0, from].into()));
+            self.claimants.push(claimant);
+            self.queue.0.lock().work.push(Job {
+                shard: ShardId(0),
+                connection: connection(slot),
+                check,
+            })
+        }
+
+        fn answers(self) -> Vec<(u32, bool)> {
+            let queue = Arc::clone(&self.queue.0);
+            drop(self.queue);
+            let mut answers = Vec::new();
+            work(&queue, |job, is_right| {
+                answers.push((job.connection.slot.0, is_right));
+            });
+            assert_eq!(queue.lock().work.count, 0);
+            answers
+        }
+    }
+
+    #[test]
+    fn addresses_take_turns() {
+        let mut arrivals = Arrivals::new();
+        for slot in 0..4 {
+            assert!(arrivals.bring(slot, 1, &format!("guess {slot}")));
+        }
+        assert!(arrivals.bring(10, 2, "secret"));
+        assert!(arrivals.bring(20, 3, "secret "));
+        assert!(arrivals.bring(11, 2, "secret  "));
+        let order: Vec<u32> = arrivals.answers().iter().map(|(slot, _)| *slot).collect();
+        assert_eq!(order, [0, 10, 20, 1, 11, 2, 3]);
+    }
+
+    #[test]
+    fn equal_checks_take_one_comparison() {
+        let mut arrivals = Arrivals::new();
+        for slot in 0..3 {
+            arrivals.bring(slot, 1, "secret");
+            arrivals.bring(10 + slot, 1, "guess");
+            arrivals.bring(20 + slot, 2, "secret");
+        }
+        let answers = arrivals.answers();
+        // The check that was compared comes first, and then all that are equal to it.
+        assert_eq!(answers[0], (0, true));
+        assert!(
+            answers[..6]
+                .iter()
+                .all(|(slot, is_right)| *is_right && slot / 10 != 1)
+        );
+        assert!(
+            answers[6..]
+                .iter()
+                .all(|(slot, is_right)| !is_right && slot / 10 == 1)
+        );
+        assert_eq!(answers.len(), 9);
+    }
+
+    #[test]
+    fn the_longest_queue_makes_room_and_checks_without_client_are_left_out() {
+        let mut arrivals = Arrivals::new();
+        let max = u32::try_from(PASSWORD_CHECKS_MAX).expect("a small number");
+        for slot in 0..max {
+            // The same guess: one comparison answers all of them.
+            assert!(arrivals.bring(slot, 1, "guess"), "{slot}");
+        }
+        assert!(
+            !arrivals.bring(max, 1, "guess"),
+            "its own queue is the longest"
+        );
+        assert!(arrivals.bring(1000, 2, "secret"));
+        assert!(arrivals.bring(1001, 2, "secret"));
+        // Two clients of the flood have gone, which makes room.
+        arrivals.claimants.drain(..2);
+        assert!(arrivals.bring(1002, 1, "secret"));
+        let answers = arrivals.answers();
+        let of = |slot: u32| answers.iter().filter(move |answer| answer.0 == slot);
+        assert_eq!(
+            of(1000)
+                .chain(of(1001))
+                .chain(of(1002))
+                .filter(|answer| answer.1)
+                .count(),
+            3
+        );
+        // The last checks of the flood were refused.
+        assert_eq!(answers[..2], [(max - 2, false), (max - 1, false)]);
+        assert_eq!((of(0).count(), of(1).count()), (0, 0));
+        assert_eq!(answers.len(), PASSWORD_CHECKS_MAX - 2 + 3);
+    }
+
+    #[test]
+    fn the_answer_comes_as_a_directive() {
+        let (bells, mailboxes) = Doorbells::new(2).expect("bells");
+        let workers = PasswordWorkers::start(2, &bells).expect("threads");
+        let (right, _waits) = check("secret");
+        assert!(workers.submit(ShardId(1), connection(7), right));
+        let answer = mailboxes[1].recv_timeout(Duration::from_secs(30));
+        assert!(matches!(
+            answer,
+            Ok(Directive::Checked(
+                ConnectionId { slot: Slot(7), .. },
+                CheckResult::Password(true)
+            ))
+        ));
+    }
+}

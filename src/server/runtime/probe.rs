@@ -1,0 +1,189 @@
+//! Whether this machine can run the broker. *Start-up, and `trunkline doctor`.*
+//!
+//! The broker asks this first. glommio ends the process when the kernel is too old, and "Operation
+//! not permitted" does not tell an operator which of five settings to change.
+
+use super::doorbell::Doorbells;
+use super::engine::{self, remedy};
+use super::machine::{cores, locked_memory};
+use super::ring;
+use std::fmt;
+use std::io;
+use trunkline_configuration::config::Pin;
+
+/// The oldest kernel that has all features.
+const KERNEL_MIN: (u32, u32) = (6, 1);
+
+/// The result of one check.
+#[derive(Debug)]
+pub struct Finding {
+    pub what: &'static str,
+    /// What was found.
+    pub found: String,
+    /// What to do about it, if it keeps the broker from running.
+    pub remedy: Option<String>,
+}
+
+/// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
+/// is good.
+pub fn examine(shards: Option<u8>, pin: Pin) -> Vec<Finding> {
+    let shards = cores::shard_count(shards);
+    locked_memory::prepare(shards);
+    let mut findings = look();
+    findings.push(placement(shards, pin));
+    if findings.iter().all(|finding| finding.remedy.is_none()) {
+        findings.push(rehearsal(shards));
+    }
+    findings
+}
+
+/// The first finding that keeps the broker from running, without starting shards.
+pub fn obstacle() -> Option<Finding> {
+    look().into_iter().find(|finding| finding.remedy.is_some())
+}
+
+fn look() -> Vec<Finding> {
+    vec![kernel(), memlock(), io_uring()]
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mark = if self.remedy.is_some() {
+            "FAIL"
+        } else {
+            "ok  "
+        };
+        write!(f, "{mark}  {:<12} {}", self.what, self.found)?;
+        match &self.remedy {
+            Some(remedy) => write!(f, "\n      {:<12} {remedy}", "->"),
+            None => Ok(()),
+        }
+    }
+}
+
+fn kernel() -> Finding {
+    let release = rustix::system::uname()
+        .release()
+        .to_string_lossy()
+        .into_owned();
+    let is_new_enough = version(&release).is_none_or(|version| version >= KERNEL_MIN);
+    let (major, minor) = KERNEL_MIN;
+    Finding {
+        what: "kernel",
+        remedy: (!is_new_enough).then(|| {
+            format!(
+                "Linux {major}.{minor} or newer is needed (multishot receive, deferred task work)"
+            )
+        }),
+        found: format!("Linux {release}"),
+    }
+}
+
+fn version(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map(str::parse::<u32>);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+fn memlock() -> Finding {
+    let limit = locked_memory::limit_bytes();
+    let is_enough = limit.is_none_or(|limit| limit >= locked_memory::MIN);
+    let found = limit.map_or_else(
+        || "unlimited".to_owned(),
+        |limit| format!("{} KiB", limit / 1024),
+    );
+    Finding {
+        what: "memlock",
+        found,
+        remedy: (!is_enough).then(|| {
+            format!(
+                "locked memory is limited below {} KiB: raise it with `ulimit -l`, in limits.conf, \
+                 with systemd's LimitMEMLOCK=, or with docker run --ulimit memlock=-1",
+                locked_memory::MIN / 1024
+            )
+        }),
+    }
+}
+
+fn io_uring() -> Finding {
+    let (found, remedy) = match try_ring() {
+        // This is not about the memory limit: the shards wait for memory.
+        Err((_, error)) if error.kind() == io::ErrorKind::OutOfMemory => {
+            ("available, if memory can be locked".to_owned(), None)
+        }
+        Ok(()) => ("available, with every feature needed".to_owned(), None),
+        Err((step, error)) => (format!("{step}: {error}"), Some(remedy(&error))),
+    };
+    Finding {
+        what: "io_uring",
+        found,
+        remedy,
+    }
+}
+
+/// Builds a small ring. The kernel returns its locked memory late, and the shards need it.
+fn try_ring() -> Result<(), (&'static str, io::Error)> {
+    ring::builder()
+        .setup_cqsize(16)
+        .build(8)
+        .map_err(|error| ("setting up a ring", error))?;
+    Doorbells::new(1).map_err(|error| ("making an eventfd", error))?;
+    Ok(())
+}
+
+fn rehearsal(shards: u8) -> Finding {
+    let (got, error) = engine::rehearse(shards);
+    let found = match &error {
+        None => format!("{shards} can start"),
+        Some(error) => format!("{got} of {shards} can start: {error}"),
+    };
+    let fewer = match got {
+        0 => String::new(),
+        got => format!("; `--shards {got}` fits"),
+    };
+    Finding {
+        what: "shards",
+        found,
+        remedy: error.map(|error| remedy(&error) + &fewer),
+    }
+}
+
+fn placement(shards: u8, pin: Pin) -> Finding {
+    let have = cores::allowed().len();
+    let pinned = match cores::for_shards(shards, pin) {
+        Ok(_) => String::new(),
+        Err(unpinned) => format!("; the shards are not pinned: {}", unpinned.why),
+    };
+    Finding {
+        what: "cores",
+        found: format!("{have} in the affinity mask{pinned}"),
+        // The kernel runs this process, so there is a core.
+        remedy: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_versions_are_compared_as_numbers() {
+        assert_eq!(version("6.18.44-fc-v657"), Some((6, 18)));
+        assert_eq!(version("5.9"), Some((5, 9)));
+        assert!(version("5.10.0").expect("numbers") < KERNEL_MIN);
+        assert!(version("10.0-rc1").expect("numbers") > KERNEL_MIN);
+    }
+
+    #[test]
+    fn this_machine_can_run_it() {
+        let obstacle = examine(Some(1), Pin::default())
+            .into_iter()
+            .find(|finding| finding.remedy.is_some());
+        assert!(
+            obstacle.is_none(),
+            "{}",
+            obstacle.map_or(String::new(), |o| o.to_string())
+        );
+    }
+}

@@ -1,0 +1,403 @@
+//! The turn of a shard, from top to bottom: [`Pump::turn`]. *Hot path.*
+//!
+//! Each shard's thread runs one pump as a glommio task. A turn moves bytes between the kernel and
+//! the shard, in the order that `trunkline_shards::shard` asks for. A turn without work is followed by an
+//! idle period: the pump spins, lingers or sleeps.
+//!
+//! | file | what |
+//! |---|---|
+//! | `shard_io` | the shard, its ring and its sockets: what the steps of a turn work on |
+//! | `handshakes` | connections whose sessions have not begun |
+//! | `uncounted` | the server's own connection, and links to other servers |
+//! | `receiving`, `unarmed` | from the kernel's receive buffers to the sessions |
+//! | `sending` | from the outboxes to the sockets |
+//! | `closing` | connections whose sessions are over |
+//! | `moving` | connections that move to another shard, and those that come |
+//! | `directives` | what the supervisor and the acceptor want, and reports to the supervisor |
+//! | `idling` | between turns |
+
+mod closing;
+mod directives;
+mod handshakes;
+mod idling;
+pub(super) mod moving;
+mod receiving;
+mod sending;
+mod shard_io;
+mod unarmed;
+mod uncounted;
+
+use super::acceptor::Acceptor;
+use super::account_changes::AccountChanges;
+use super::directive::{Arrival, CalloutJob, Directive, Report, Reports, WaitingLogin};
+use super::environment::Environment;
+use super::idle::Idle;
+use super::machine::cores::ThreadId;
+use super::password_worker::PasswordWorkers;
+use super::ring::{Event, Ring};
+use super::store::workers::StoreWorkers;
+use crate::logger::Logger;
+use directives::Mailbox;
+use moving::Moving;
+use rustix::io::Errno;
+use shard_io::ShardIo;
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+use tokio::sync::mpsc::UnboundedSender;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{ClientNumber, ConnectionId};
+use trunkline_configuration::base::limits::{CHORE_STEPS, DRAIN_STEPS};
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_protocols::wire::listener::ListenerId;
+use trunkline_routing::auth::Check;
+use trunkline_routing::cluster::LinkNews;
+use trunkline_shards::shard::{Effect, Shard, Streams};
+
+/// Accepted connections that one turn begins.
+const NEWCOMERS_MAX: usize = 32;
+/// How often the log says that the kernel has no memory for I/O.
+const REFUSAL_TOLD_EVERY: Duration = Duration::from_secs(60);
+
+/// Drives one shard.
+#[derive(Debug)]
+pub(super) struct Pump {
+    io: ShardIo,
+    /// What the ring has completed; empty between turns.
+    events: Vec<Event>,
+    /// What the shard wants done; empty between turns.
+    effects: Vec<Effect>,
+    /// On shard 0.
+    acceptor: Option<Acceptor>,
+    /// Connections that have been accepted and have not begun.
+    newcomers: VecDeque<Arrival>,
+    mailbox: Mailbox,
+    reports: Reports,
+    logger: Logger,
+    passwords: PasswordWorkers,
+    callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    link_news: UnboundedSender<(ClientNumber, LinkNews)>,
+    store: Option<StoreWorkers>,
+    account_changes: AccountChanges,
+    moving: Moving,
+    idle: Idle,
+    /// When glommio's own timers and files last had their turn.
+    made_way_at: Now,
+    /// When the log last said that the kernel has no memory for I/O.
+    refusal_told_at: Option<Now>,
+}
+
+impl Pump {
+    pub(super) fn new(
+        shard: Shard,
+        ring: Ring,
+        directives: Receiver<Directive>,
+        acceptor: Option<Acceptor>,
+        environment: Environment,
+    ) -> Pump {
+        let Environment {
+            bells,
+            reports,
+            logger,
+            passwords,
+            callouts,
+            link_news,
+            store,
+            clock,
+            idle_policy,
+            account_changes,
+            listener_policies,
+            loads,
+        } = environment;
+        Pump {
+            logger: logger.of_shard(shard.id()),
+            io: ShardIo::new(shard, ring, bells, clock, listener_policies, loads),
+            events: Vec::new(),
+            effects: Vec::new(),
+            acceptor,
+            newcomers: VecDeque::new(),
+            mailbox: Mailbox::new(directives),
+            reports,
+            passwords,
+            callouts,
+            link_news,
+            store,
+            account_changes,
+            moving: Moving::default(),
+            idle: Idle::new(idle_policy),
+            made_way_at: Now::ZERO,
+            refusal_told_at: None,
+        }
+    }
+
+    /// Runs turns until the shard has shut down.
+    ///
+    /// # Errors
+    /// When the ring fails.
+    pub(super) async fn run(mut self) -> io::Result<()> {
+        self.io.listen_to_bell();
+        // Streams announce their subjects before any shard has a client.
+        self.turn()?;
+        while self.io.shard.has_chores() && !self.io.shard.is_congested() {
+            self.turn()?;
+        }
+        let thread = ThreadId::current();
+        self.reports.send(Report::Ready(self.io.id(), thread));
+        while !self.is_over() {
+            let messages_before = self.io.shard.messages();
+            let has_more = self.turn()?;
+            let messages = self.io.shard.messages() - messages_before;
+            if has_more {
+                self.make_way().await;
+            }
+            self.idle_after(has_more, messages)?;
+        }
+        self.report(Report::Stopped);
+        Ok(())
+    }
+
+    fn is_over(&mut self) -> bool {
+        let has_left = self.newcomers.is_empty() && self.io.sockets.are_all_closed();
+        // Streams may still have messages that wait for the disk.
+        self.io.is_stopping && has_left && !Streams::of(&mut self.io.shard).have_files_out()
+    }
+
+    /// One turn. Gives whether there is more to do at once.
+    ///
+    /// Reap before drain, drain before ingest, parcels before sends: docs/architecture.md says why.
+    fn turn(&mut self) -> io::Result<bool> {
+        self.io.begin_turn();
+        self.rebalance();
+
+        // Reap: learn what the kernel has done. Received bytes are only noted.
+        let mut has_heard = self.reap()?;
+
+        // Drain: take in what the other shards have pushed.
+        self.io.shard.grant(DRAIN_STEPS);
+        self.io.drain_lanes();
+
+        // Ingest: give received bytes to their sessions.
+        self.io.shard.grant(CHORE_STEPS);
+        let mut busy = self.follow_directives();
+        busy |= self.begin_newcomers();
+        has_heard |= self.io.ingest();
+
+        // Timers, then chores, then handshakes, which cost the most.
+        self.io.shard.grant(CHORE_STEPS);
+        self.io.run_timers();
+        busy |= self.io.run_handshakes();
+        self.retry_accept();
+
+        // Flush: push parcels, then send.
+        if self.moving.has_leaving() {
+            self.hand_over_leaving();
+        }
+        let lingers = self.idle.lingers();
+        self.io.flush(lingers);
+        self.perform_effects();
+        if self.io.shard.has_output() {
+            self.io.flush(lingers);
+        }
+        self.moving.send_mail(&self.io.bells, self.io.is_stopping);
+        self.io.shard.sends().end_borrowing();
+
+        // Leave the sockets ready for the next turn.
+        self.io.rearm_receives();
+        self.io.close_sockets();
+
+        self.write_log();
+        self.send_owed_reports();
+        let has_more = busy || self.has_more_work() || has_heard && self.io.has_news();
+        self.io.pulse.turn_ends(self.io.now, has_heard || has_more);
+        Ok(has_more)
+    }
+
+    /// Moves connections to other shards if this one has too much to do, or next to nothing.
+    fn rebalance(&mut self) {
+        if let Some(balance) = &mut self.io.balance {
+            let moves = balance.turn_begins(self.io.now);
+            self.moving.relieve(&mut self.io, moves);
+        }
+    }
+
+    /// Submits what is queued and notes what the kernel has done. Gives whether anything has come.
+    fn reap(&mut self) -> io::Result<bool> {
+        let mut events = std::mem::take(&mut self.events);
+        self.io.ring.submit_and_reap(&mut events)?;
+        if self.io.ring.refusal().is_some() {
+            self.tell_refusal();
+        }
+        let busy = !events.is_empty() || self.io.shard.has_arrivals();
+        self.io.put_off_late(&mut events);
+        for event in events.drain(..) {
+            match event {
+                Event::Received { id, bytes, is_last } => self.io.received(id, bytes, is_last),
+                Event::ReceiveEnded { id, error } => self.io.received_nothing(id, error),
+                Event::Sent { id, result } => self.io.sent(id, result),
+                Event::Writable { id } => self.io.send_rest(id),
+                Event::Rung { is_last: true } => self.io.listen_to_bell(),
+                Event::Rung { is_last: false } => {}
+                Event::Accepted {
+                    listener,
+                    result,
+                    is_last,
+                } => self.accepted(listener, result, is_last),
+            }
+        }
+        self.events = events;
+        Ok(busy)
+    }
+
+    fn accepted(&mut self, listener: ListenerId, result: Result<OwnedFd, Errno>, is_last: bool) {
+        let Some(acceptor) = &mut self.acceptor else {
+            return;
+        };
+        let arrival = acceptor.accepted(listener, result, self.io.now, &mut self.io.log);
+        if is_last {
+            acceptor.ended(listener, &mut self.io.ring);
+        }
+        self.newcomers.extend(arrival);
+    }
+
+    /// Begins connections that have been accepted, a few in each turn. Gives whether there were
+    /// any.
+    fn begin_newcomers(&mut self) -> bool {
+        let some = self.newcomers.len().min(NEWCOMERS_MAX);
+        for arrival in self.newcomers.drain(..some) {
+            self.io.adopt(arrival);
+        }
+        some > 0
+    }
+
+    /// Hands over connections to other shards, between parcels and sends.
+    #[cold]
+    fn hand_over_leaving(&mut self) {
+        self.io.push_parcels();
+        if self.io.shard.may_send() {
+            self.moving.hand_over(&mut self.io);
+        }
+    }
+
+    fn retry_accept(&mut self) {
+        if let Some(acceptor) = &mut self.acceptor
+            && acceptor.retry_at().is_some_and(|at| at <= self.io.now)
+        {
+            acceptor.arm(&mut self.io.ring);
+        }
+    }
+
+    /// Does what the shard asks for.
+    fn perform_effects(&mut self) {
+        let mut effects = std::mem::take(&mut self.effects);
+        self.io.shard.take_effects(&mut effects);
+        // One effect may lead to another. None may be left: the shard may sleep after this turn.
+        while !effects.is_empty() {
+            for effect in effects.drain(..) {
+                self.perform(effect);
+            }
+            self.io.shard.take_effects(&mut effects);
+        }
+        self.effects = effects;
+    }
+
+    fn perform(&mut self, effect: Effect) {
+        match effect {
+            Effect::Close(id, reason) => self.io.begin_close(id, reason),
+            Effect::Drain(id) => self.io.drain(id),
+            Effect::PauseReading(id) => self.io.pause_reading(id),
+            Effect::ResumeReading(id) => self.io.resume_reading(id),
+            Effect::Check(id, check) => self.begin_check(id, check),
+            // Newcomers are clients too. The shard reports again when it has closed them.
+            Effect::Deserted if !self.newcomers.is_empty() => {}
+            Effect::Deserted => self.report(Report::Deserted),
+            Effect::Arrived(id) => moving::arrived(&mut self.io, id),
+            Effect::SendRest(to, rest) => {
+                self.moving.post(&self.io, to, Directive::Complete(rest));
+            }
+            Effect::AccountChanged(change) => self.account_changes.note(change),
+            // The thread has gone when the server stops.
+            Effect::Link(number, news) => drop(self.link_news.send((number, news))),
+            Effect::Compress(id, is_on) => {
+                let stages = self.io.sockets.get(id).map(|one| &mut one.transport.stages);
+                if let Some(s2) = stages.and_then(|stages| stages.as_mut()?.s2()) {
+                    s2.set_compression(is_on);
+                }
+            }
+            Effect::File(work) => {
+                // Streams exist with JetStream only, and that has a store.
+                if let Some(store) = &mut self.store {
+                    store.submit(self.io.id(), work);
+                }
+            }
+        }
+    }
+
+    /// Hands a check to the thread that does this kind.
+    fn begin_check(&mut self, connection: ConnectionId, check: Check) {
+        let shard = self.io.id();
+        let login = WaitingLogin { shard, connection };
+        let has_room = match check {
+            Check::Password(check) => self.passwords.submit(shard, connection, check),
+            Check::Callout(request) => self.callouts.try_send((login, request)).is_ok(),
+            Check::Account(key) => return self.reports.send(Report::AccountWanted(login, key)),
+        };
+        if !has_room {
+            self.io.shard.unchecked(connection);
+        }
+    }
+
+    /// Whether there is work that the next turn can go on with at once.
+    fn has_more_work(&mut self) -> bool {
+        // Queued submissions reach the kernel with the next turn; after a refusal, a little later.
+        let has_queued = self.io.ring.has_queued() && self.io.ring.refusal().is_none();
+        has_queued
+            || self.mailbox.has_more()
+            || !self.newcomers.is_empty()
+            || self.moving.has_more()
+            || self.io.has_more_work()
+    }
+
+    fn write_log(&mut self) {
+        for record in self.io.log.drain(..) {
+            self.logger.log(record);
+        }
+        if self.io.shard.has_log() {
+            for record in self.io.shard.take_log() {
+                self.logger.log(record);
+            }
+        }
+    }
+
+    /// Logs that the kernel does not take what is queued, but not in every turn.
+    #[cold]
+    fn tell_refusal(&mut self) {
+        let now = self.io.now;
+        let is_news = |at: Now| now.since(at) >= REFUSAL_TOLD_EVERY;
+        if let Some(why) = self.io.ring.refusal()
+            && self.refusal_told_at.is_none_or(is_news)
+        {
+            self.refusal_told_at = Some(now);
+            let why = io::Error::from(why);
+            let text =
+                format!("The kernel has no memory for more I/O now, and is asked again: {why}");
+            self.io.log.push(Record::new(Level::Warn, text));
+        }
+    }
+}
+
+impl Drop for Pump {
+    fn drop(&mut self) {
+        for socket in self.io.sockets.drain() {
+            if let Some(in_flight) = socket.in_flight.filter(|load| load.in_kernel) {
+                // The kernel may read it until the process ends.
+                std::mem::forget(in_flight.load);
+            }
+        }
+        if std::thread::panicking() {
+            self.logger
+                .log(Record::new(Level::Fatal, "A shard has panicked"));
+        }
+    }
+}

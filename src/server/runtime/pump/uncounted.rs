@@ -1,0 +1,39 @@
+//! Connections that are no clients, so that the acceptor does not count them. *Control path.*
+
+use super::shard_io::ShardIo;
+use crate::runtime::directive::NewLink;
+use crate::runtime::inbox::{Kept, Part};
+use crate::runtime::socket::Transport;
+use std::os::fd::OwnedFd;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_shards::shard::Routes;
+
+/// Takes in the server's own connection.
+pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
+    if !io.is_stopping {
+        let id = io.shard.host(account);
+        begin(io, id, Transport::new(socket));
+    }
+}
+
+/// Takes in a link to another server.
+pub(super) fn link(io: &mut ShardIo, link: NewLink) {
+    if io.is_stopping {
+        return;
+    }
+    let id = Routes::of(&mut io.shard).adopt(link.facts);
+    let mut transport = Transport::new(link.socket);
+    transport.stages = link.stages;
+    transport.is_link = true;
+    begin(io, id, transport);
+    if !link.opened.is_empty() {
+        io.read_next(id, Part::Opened(Kept::new(link.opened)));
+    }
+}
+
+fn begin(io: &mut ShardIo, id: ConnectionId, mut transport: Transport) {
+    transport.is_counted = false;
+    let socket = io.sockets.insert(id, transport);
+    socket.is_receiving = true;
+    io.ring.receive(socket.descriptor(), id);
+}

@@ -1,0 +1,427 @@
+//! The sockets of a shard: bytes, not meaning. *Hot path.*
+//!
+//! A [`Socket`] is a [`Transport`] and what this shard does with it. The transport belongs to no
+//! shard, so a connection can take it to another one.
+
+use super::inbox::{SocketEnd, Waiting};
+use rustix::io::Errno;
+use rustix::net::{SendAncillaryBuffer, SendFlags, getsockname, sendmsg};
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_protocols::wire::handshake::Handshake;
+use trunkline_protocols::wire::stages::Stages;
+use trunkline_routing::router::Batch;
+
+/// After its session is over, a connection must take some of the bytes that it is owed within this
+/// time, and all of them within the other (nats-server's `write_deadline`).
+pub(super) const CLOSING_STALL_MAX: Duration = Duration::from_secs(1);
+const CLOSING_MAX: Duration = Duration::from_secs(10);
+/// How long a client may finish sending a message that was refused.
+const DRAIN_MAX: Duration = Duration::from_millis(200);
+/// Slices that one send can name (`UIO_MAXIOV`).
+const SLICES_MAX: usize = 1024;
+
+/// A connected socket with the stages on it. It names no shard, ring or slot.
+#[derive(Debug)]
+pub(super) struct Transport {
+    descriptor: OwnedFd,
+    /// `None` for a plain connection, which needs no stages.
+    pub(super) stages: Option<Box<Stages>>,
+    /// The acceptor has counted the connection, and has to learn when it is gone.
+    pub(super) is_counted: bool,
+    /// The other end is a server of the cluster.
+    pub(super) is_link: bool,
+    /// The peer has closed its direction, or the connection is broken: no more bytes come.
+    pub(super) has_ended: bool,
+    /// Nothing that is sent can arrive any more.
+    pub(super) is_broken: bool,
+}
+
+/// The socket of a connection of this shard.
+#[derive(Debug)]
+pub(super) struct Socket {
+    pub(super) id: ConnectionId,
+    pub(super) transport: Transport,
+    /// A multishot receive is armed.
+    pub(super) is_receiving: bool,
+    /// The armed receive has been cancelled and will end soon.
+    pub(super) is_cancelled: bool,
+    /// The session wants bytes. Not while its publisher is paused.
+    pub(super) wants_bytes: bool,
+    /// The connection is about to leave for another shard. Nothing is received.
+    pub(super) is_leaving: bool,
+    /// It has come from another shard, and the rest of its outbox has not. Nothing is read.
+    pub(super) is_arriving: bool,
+    /// Received bytes that the session has not taken yet.
+    pub(super) waiting: Waiting,
+    /// The last turn in which bytes came.
+    pub(super) received_in_turn: u64,
+    /// The last turn in which the connection has got some of the budget for deflating.
+    pub(super) deflated_in_turn: u64,
+    /// Something was sent since bytes last came.
+    pub(super) was_sent_to: bool,
+    /// The handshake is in the queue of those that can go on.
+    pub(super) is_handshake_queued: bool,
+    pub(super) in_flight: Option<InFlight>,
+    /// Something has to be sent once `in_flight` is gone.
+    pub(super) wants_send: bool,
+    /// The session is over. What it has written may still be sent, until this deadline.
+    pub(super) closing: Option<CloseDeadline>,
+}
+
+/// How long a connection whose session is over has time to take the bytes that it is owed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CloseDeadline {
+    /// Bytes owed when progress was last seen.
+    owed: usize,
+    stalls_at: Now,
+    ends_at: Now,
+    /// Until then, bytes of the client are received and dropped.
+    drains_until: Now,
+}
+
+impl CloseDeadline {
+    pub(super) fn new(now: Now, owed: usize) -> CloseDeadline {
+        CloseDeadline {
+            owed,
+            stalls_at: now.after(CLOSING_STALL_MAX),
+            ends_at: now.after(CLOSING_MAX),
+            drains_until: Now::ZERO,
+        }
+    }
+
+    pub(super) fn end_at(&mut self, now: Now) {
+        self.ends_at = now;
+    }
+
+    pub(super) fn drain(&mut self, now: Now) {
+        self.drains_until = now.after(DRAIN_MAX);
+    }
+
+    /// Whether the time is over, if this many bytes are owed now.
+    pub(super) fn is_over(&mut self, now: Now, owed: usize) -> bool {
+        if owed < self.owed {
+            self.owed = owed;
+            self.stalls_at = now.after(CLOSING_STALL_MAX);
+        }
+        now >= self.stalls_at.min(self.ends_at)
+    }
+}
+
+/// The sockets of a shard, by the slots of their connections.
+#[derive(Debug, Default)]
+pub(super) struct Sockets {
+    by_slot: Vec<Option<Socket>>,
+}
+
+impl Sockets {
+    /// Puts a transport into the slot of its connection, which is free.
+    pub(super) fn insert(&mut self, id: ConnectionId, transport: Transport) -> &mut Socket {
+        let index = id.slot.index();
+        if self.by_slot.len() <= index {
+            self.by_slot.resize_with(index + 1, || None);
+        }
+        self.by_slot[index].insert(Socket::new(id, transport))
+    }
+
+    /// The socket of a connection. `None` if it is gone, even if its slot has another connection.
+    #[inline]
+    pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut Socket> {
+        let socket = self.by_slot.get_mut(id.slot.index())?.as_mut()?;
+        (socket.id == id).then_some(socket)
+    }
+
+    /// Takes the transport of a connection out of its slot. The kernel must have let go of its
+    /// loads.
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<Transport> {
+        let socket = self.by_slot[id.slot.index()].take()?;
+        assert!(
+            socket.in_flight.is_none_or(|load| !load.in_kernel),
+            "a load outlives its send"
+        );
+        Some(socket.transport)
+    }
+
+    pub(super) fn are_all_closed(&self) -> bool {
+        self.by_slot.iter().all(Option::is_none)
+    }
+
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Socket> {
+        self.by_slot.drain(..).flatten()
+    }
+}
+
+/// A load that the kernel has not taken as a whole.
+#[derive(Debug)]
+pub(super) struct InFlight {
+    pub(super) load: Load,
+    pub(super) sent: usize,
+    /// The ring has a pointer into the load, which must stay unchanged until the send completes.
+    pub(super) in_kernel: bool,
+}
+
+/// What is sent at once.
+#[derive(Debug)]
+pub(super) enum Load {
+    Plain(Batch),
+    /// A batch as it is, behind the head of its WebSocket frame.
+    Framed {
+        head: Vec<u8>,
+        batch: Batch,
+    },
+    /// What stages have made of a batch, and what they send by themselves.
+    Staged {
+        bytes: Vec<u8>,
+        batch: Option<Batch>,
+    },
+}
+
+/// How far a load has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// Bytes of the batch that one send has taken.
+    pub(super) of_batch: usize,
+    /// How much of the load has been sent by now. `None`: all of it.
+    pub(super) rest_from: Option<usize>,
+}
+
+impl Load {
+    /// The progress when the kernel takes `taken` bytes behind the first `sent`.
+    #[inline]
+    pub(super) fn progress(&self, sent: usize, taken: usize) -> Progress {
+        let now = sent + taken;
+        Progress {
+            of_batch: self.of_batch(now) - self.of_batch(sent),
+            rest_from: (now < self.len()).then_some(now),
+        }
+    }
+
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Load::Plain(batch) => batch.len(),
+            Load::Framed { head, batch } => head.len() + batch.len(),
+            Load::Staged { bytes, .. } => bytes.len(),
+        }
+    }
+
+    pub(super) fn as_one_slice(&self) -> Option<&[u8]> {
+        match self {
+            Load::Plain(batch) => batch.as_one_slice(),
+            Load::Framed { .. } => None,
+            Load::Staged { bytes, .. } => Some(bytes),
+        }
+    }
+
+    /// How many bytes of the batch are among the first `sent` of the load. In a staged load, the
+    /// batch is spread evenly.
+    #[inline]
+    fn of_batch(&self, sent: usize) -> usize {
+        match self {
+            Load::Plain(_) => sent,
+            Load::Framed { head, .. } => sent.saturating_sub(head.len()),
+            Load::Staged { bytes, batch } => {
+                let batch = batch.as_ref().map_or(0, Batch::len);
+                if sent == bytes.len() {
+                    batch
+                } else {
+                    batch * sent / bytes.len()
+                }
+            }
+        }
+    }
+}
+
+impl Transport {
+    pub(super) fn new(descriptor: OwnedFd) -> Transport {
+        Transport {
+            descriptor,
+            stages: None,
+            is_counted: true,
+            is_link: false,
+            has_ended: false,
+            is_broken: false,
+        }
+    }
+
+    /// Takes the descriptor to close it.
+    pub(super) fn into_descriptor(self) -> OwnedFd {
+        self.descriptor
+    }
+
+    /// Makes the kernel drop its unsent bytes when the socket is closed, and send a reset.
+    pub(super) fn reset_on_close(&self) {
+        // An error means that the connection is gone already.
+        let _ = rustix::net::sockopt::set_socket_linger(&self.descriptor, Some(Duration::ZERO));
+    }
+
+    /// Ends the connection in both directions. An armed receive ends, too.
+    pub(super) fn shut_down(&self) {
+        // An error means that the connection is gone already.
+        let _ = rustix::net::shutdown(&self.descriptor, rustix::net::Shutdown::Both);
+    }
+}
+
+impl Socket {
+    fn new(id: ConnectionId, transport: Transport) -> Socket {
+        Socket {
+            id,
+            transport,
+            is_receiving: false,
+            is_cancelled: false,
+            wants_bytes: true,
+            is_leaving: false,
+            is_arriving: false,
+            waiting: Waiting::default(),
+            received_in_turn: 0,
+            deflated_in_turn: 0,
+            was_sent_to: false,
+            is_handshake_queued: false,
+            in_flight: None,
+            wants_send: false,
+            closing: None,
+        }
+    }
+
+    /// The stages, while the connection is not closing.
+    #[inline]
+    pub(super) fn stages(&mut self) -> Option<&mut Stages> {
+        match self.closing {
+            None => self.transport.stages.as_deref_mut(),
+            Some(_) => None,
+        }
+    }
+
+    /// The handshake, until it is over.
+    pub(super) fn handshake(&mut self) -> Option<&mut Handshake> {
+        self.stages()?.handshake()
+    }
+
+    /// Whether the stages have something to send by themselves, closing or not.
+    pub(super) fn stages_owe_bytes(&self) -> bool {
+        let stages = self.transport.stages.as_ref();
+        stages.is_some_and(|stages| stages.owe_bytes())
+    }
+
+    /// Whether received bytes still have a session to go to.
+    #[inline]
+    pub(super) fn has_reader(&self) -> bool {
+        !self.transport.has_ended && self.closing.is_none()
+    }
+
+    /// Whether the session is over and the client may still be sending.
+    #[inline]
+    pub(super) fn is_draining(&self, now: Now) -> bool {
+        let deadline = self.closing.as_ref();
+        !self.transport.has_ended && deadline.is_some_and(|deadline| now < deadline.drains_until)
+    }
+
+    /// Notes that no more bytes come.
+    pub(super) fn end(&mut self, end: SocketEnd) {
+        self.transport.has_ended = true;
+        self.transport.is_broken |= matches!(end, SocketEnd::Broken(_));
+    }
+
+    /// The server's end of the connection.
+    pub(super) fn local_address(&self) -> Option<SocketAddr> {
+        let address = getsockname(&self.transport.descriptor).ok()?;
+        let address = SocketAddr::try_from(address).ok()?;
+        let ip = address.ip().to_canonical();
+        Some(SocketAddr::new(ip, address.port()))
+    }
+
+    pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.transport.descriptor.as_fd()
+    }
+
+    /// Sends what the socket takes right now of a load, from `skip` on. Gives how many bytes that
+    /// are.
+    pub(super) fn send_now(&self, load: &Load, skip: usize) -> Result<usize, Errno> {
+        let descriptor = self.descriptor();
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let send = |bytes: &[u8]| rustix::net::send(descriptor, &bytes[skip..], flags);
+        let send_slices = |head: &[u8], batch: &Batch| {
+            let rest = batch.slices(skip.saturating_sub(head.len()));
+            let slices = head.get(skip..).into_iter().chain(rest).take(SLICES_MAX);
+            let slices: Vec<IoSlice<'_>> = slices.map(IoSlice::new).collect();
+            let nothing = &mut SendAncillaryBuffer::default();
+            sendmsg(descriptor, &slices, nothing, flags)
+        };
+        let sent = match load {
+            Load::Framed { head, batch } => send_slices(head, batch),
+            Load::Staged { bytes, .. } => send(bytes),
+            Load::Plain(batch) => match batch.as_one_slice() {
+                Some(bytes) => send(bytes),
+                None => send_slices(&[], batch),
+            },
+        };
+        match sent {
+            // There is no room right now.
+            Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => Ok(0),
+            other => other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::base::ids::Slot;
+    use trunkline_routing::router::{OutboxLimits, Outboxes};
+
+    fn batch(bytes: usize) -> Batch {
+        let mut outboxes = Outboxes::new(OutboxLimits {
+            pending: 1 << 20,
+            stall: false,
+        });
+        outboxes.open(Slot(0));
+        outboxes.write(Slot(0), |into| into.resize(bytes, b'x'));
+        outboxes.take(Slot(0)).expect("a batch")
+    }
+
+    #[test]
+    fn a_transport_can_move_to_another_shard() {
+        fn can_move<T: Send + 'static>() {}
+        can_move::<Transport>();
+    }
+
+    #[test]
+    fn partial_sends_count_each_byte_of_a_batch_once() {
+        let staged = |bytes: usize, of_batch: Option<usize>| Load::Staged {
+            bytes: vec![b's'; bytes],
+            batch: of_batch.map(batch),
+        };
+        for (load, whole) in [
+            (Load::Plain(batch(1_000)), 1_000),
+            (
+                Load::Framed {
+                    head: vec![0; 4],
+                    batch: batch(1_000),
+                },
+                1_000,
+            ),
+            (staged(1_029, Some(1_000)), 1_000),
+            (staged(100, Some(10)), 10),
+            (staged(100, None), 0),
+        ] {
+            for step in [1, 7, 333, load.len() - 1, load.len()] {
+                let (mut sent, mut of_batch) = (0, 0);
+                loop {
+                    let taken = step.min(load.len() - sent);
+                    let progress = load.progress(sent, taken);
+                    of_batch += progress.of_batch;
+                    sent += taken;
+                    let Some(rest_from) = progress.rest_from else {
+                        break;
+                    };
+                    assert_eq!(rest_from, sent);
+                }
+                assert_eq!((sent, of_batch), (load.len(), whole), "{step} at a time");
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! `trunkline store check DIR`: verifies the files of all streams while no server uses them. *In a
+//! process of its own.*
+//!
+//! It opens each stream as a start does, with all its checks, but it only reads. Where a start
+//! would remove, cut off or rename a file, it says so.
+
+use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
+use super::work;
+use bytes::Bytes;
+use std::fs::{self, File};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trunkline_jetstream::store::{
+    Checkpoint, FileError, FileNumber, FileOrder, FileResult, LogState, Opened, Opening, Report,
+    Step, Work,
+};
+use trunkline_jetstream::stream::is_readable;
+
+/// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
+/// exit code: 0 if all is good, 1 if something is damaged, 2 if there is nothing to check.
+pub fn run(program: &str, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
+    let directory = match words {
+        [command, directory] if command == "check" => directory,
+        _ => {
+            say(&format!("Usage: {program} store check DIR"));
+            return 2;
+        }
+    };
+    match check(Path::new(directory), say) {
+        Ok(true) => 0,
+        Ok(false) => 1,
+        Err(why) => {
+            say(&why);
+            2
+        }
+    }
+}
+
+/// Checks all streams. Returns whether they are good.
+fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+    let store = StoreDirectory::inspect(parent)?;
+    let shown = store.path().display();
+    let listed = store.list();
+    let Listed {
+        mut streams,
+        unreadable,
+        deleted,
+        foreign,
+    } = listed.map_err(|error| format!("{shown} cannot be read: {error}"))?;
+    for (path, error) in &unreadable {
+        say(&format!("{} cannot be read: {error}", path.display()));
+    }
+    for path in deleted {
+        let path = path.display();
+        say(&format!(
+            "{path} is left of a deleted stream. The next start removes it"
+        ));
+    }
+    for path in foreign {
+        say(&format!("{} is not part of the store", path.display()));
+    }
+    streams.sort_by(|one, other| {
+        let name = |found: &Found| {
+            (
+                found.directory.account.clone(),
+                found.directory.stream.clone(),
+            )
+        };
+        name(one).cmp(&name(other))
+    });
+    let (count, mut damaged) = (streams.len(), unreadable.len());
+    for found in streams {
+        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        let name = format!("Stream {stream:?} of account {account:?}");
+        let path = store.of(&found.directory);
+        let Checked {
+            opened,
+            faults,
+            notes,
+        } = check_stream(found, &path);
+        let state = opened.map(|opened| opened.log.state()).unwrap_or_default();
+        let verdict = if faults.is_empty() { "good" } else { "DAMAGED" };
+        let LogState {
+            messages,
+            first,
+            last,
+            ..
+        } = state;
+        say(&format!(
+            "{name}: {verdict}, sequences {first} to {last}, messages: {messages}"
+        ));
+        if !faults.is_empty() {
+            damaged += 1;
+            say(&format!("    in {}", path.display()));
+        }
+        for line in faults.iter().chain(&notes) {
+            say(&format!("    {line}"));
+        }
+    }
+    say(&format!("{shown}: streams: {count}, damaged: {damaged}"));
+    Ok(damaged == 0)
+}
+
+/// What is known of a stream's files.
+#[derive(Debug, Default)]
+struct Checked {
+    /// `None` if they cannot be read.
+    opened: Option<Opened>,
+    /// What is lost or damaged.
+    faults: Vec<String>,
+    /// What a crash may leave, and what does no harm.
+    notes: Vec<String>,
+}
+
+fn check_stream(found: Found, path: &Path) -> Checked {
+    let mut checked = Checked::default();
+    let number = found.directory.number;
+    let mut opening = Opening::new(Arc::new(found.directory), found.files.clone(), 1, 0);
+    let opened = loop {
+        let mut orders = Vec::new();
+        opening.take_orders(&mut orders);
+        for order in orders {
+            let (ticket, result) = (order.ticket, checked.look(order, &found.files, path));
+            opening.completed(ticket, result);
+        }
+        match opening.step() {
+            Step::More | Step::Waiting => {}
+            Step::Failed(_) => return checked,
+            Step::Done(opened) => break *opened,
+        }
+    };
+    checked.add_report(&opened.report);
+    checked.compare(&path.join(CHECKPOINT), number, &found.files, &opened);
+    let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
+    if is_unfinished && checked.faults.is_empty() && found.others.is_empty() {
+        let note = "its creation was not finished. The next start removes it";
+        checked.notes.push(note.to_owned());
+    } else if !opened.states.contains_key(&b"."[..]) {
+        let fault = "its configuration is lost, so the stream is offline";
+        checked.faults.push(fault.to_owned());
+    }
+    for (name, saved) in &opened.states {
+        if !is_readable(name, saved) {
+            let name = String::from_utf8_lossy(name);
+            let fault = format!("the state {name:?} cannot be read");
+            checked.faults.push(fault);
+        }
+    }
+    for other in found.others {
+        let name = other.file_name().unwrap_or_default().to_string_lossy();
+        let note = format!("{name} is no file of the log, and was perhaps set aside earlier");
+        checked.notes.push(note);
+    }
+    checked.opened = Some(opened);
+    checked
+}
+
+impl Checked {
+    /// Does an order if it reads. Otherwise notes what it would do.
+    fn look(&mut self, order: FileOrder, files: &[(FileNumber, u64)], path: &Path) -> FileResult {
+        let name = order.file.name();
+        match order.work {
+            Work::Read { offset, bytes } => return self.read(&path.join(&name), offset, bytes),
+            Work::Remove => {
+                let note = format!("{name} is left of an interrupted write. A start removes it");
+                self.notes.push(note);
+            }
+            Work::Truncate { bytes } => {
+                let length = files.iter().find(|(number, _)| *number == order.file);
+                let length = length.map_or(0, |(_, length)| *length);
+                let rest = u32::try_from(length)
+                    .unwrap_or(u32::MAX)
+                    .saturating_sub(bytes);
+                let rest = self.read(&path.join(&name), bytes, rest)?;
+                // Space that is reserved for later messages is zero.
+                let written = rest.iter().rposition(|byte| *byte != 0);
+                if let Some(last) = written {
+                    let note = format!(
+                        "{name} ends with {} bytes of a write that was not finished, and of which \
+                         no client was told. A start cuts them off",
+                        last + 1
+                    );
+                    self.notes.push(note);
+                }
+            }
+            // The report names files that are set aside.
+            _ => {}
+        }
+        Ok(Bytes::new())
+    }
+
+    fn read(&mut self, file: &PathBuf, offset: u32, bytes: u32) -> FileResult {
+        let read = File::open(file).and_then(|file| work::read(&file, offset, bytes));
+        read.map_err(|error| {
+            let name = file.file_name().unwrap_or_default().to_string_lossy();
+            self.faults.push(format!("{name} cannot be read: {error}"));
+            FileError::Failed
+        })
+    }
+
+    /// Compares the checkpoint with the stream, if it is for the same files.
+    fn compare(&mut self, file: &Path, number: u64, files: &[(FileNumber, u64)], opened: &Opened) {
+        let Ok(bytes) = fs::read(file) else {
+            return;
+        };
+        match Checkpoint::from_bytes(&bytes, number) {
+            None => {
+                let note = "its checkpoint is damaged, so a start reads all files";
+                self.notes.push(note.to_owned());
+            }
+            Some(checkpoint) if checkpoint.files == files => {
+                let is_right =
+                    checkpoint.state == opened.log.state() && checkpoint.states() == opened.states;
+                if !is_right && self.faults.is_empty() {
+                    let fault = "its checkpoint says something else than its files: remove the \
+                                 file `checkpoint`";
+                    self.faults.push(fault.to_owned());
+                }
+            }
+            Some(_) => {}
+        }
+    }
+
+    fn add_report(&mut self, report: &Report) {
+        let lost = report.lost.iter().map(RangeInclusive::clone);
+        let faults = lost.map(|range| match range.into_inner() {
+            (first, last) if first == last => format!("message {first} is damaged and lost"),
+            (first, last) => format!("messages {first} to {last} are damaged and lost"),
+        });
+        self.faults.extend(faults);
+        for (file, bytes) in &report.damaged {
+            let fault = format!("{} has {bytes} damaged bytes", file.name());
+            self.faults.push(fault);
+        }
+        for file in &report.quarantined {
+            let fault = format!("{} does not begin as a file of this stream", file.name());
+            self.faults.push(fault);
+        }
+        if report.misplaced > 0 {
+            let fault = format!("{} messages are not in their order", report.misplaced);
+            self.faults.push(fault);
+        }
+    }
+}

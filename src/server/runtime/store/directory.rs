@@ -1,0 +1,468 @@
+//! The directory of the store: `DIR/jetstream/ACCOUNT/streams/NAME.NUMBER/`. *At the start.*
+//!
+//! - The file `trunkline` says which format the store has. The server locks it while it runs, so
+//!   that no second server writes into the same files.
+//! - nats-server uses the same names for its directories. A store that it has written is refused
+//!   and not touched.
+//! - What the store does not know stays as it is.
+//!
+//! The directory and its files are for the user of the server only.
+
+use super::accounts::AccountDirectories;
+use super::names;
+use super::removal::{self, DELETED, DELETED_FILE};
+use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use trunkline_jetstream::store::{FileNumber, StreamDirectory};
+
+/// What the format file has: the version is at the end.
+const FORMAT: &str = "trunkline store 2\n";
+/// Earlier formats that this version reads. A start makes them the present one.
+const EARLIER_FORMATS: [&str; 1] = ["trunkline store 1\n"];
+const FORMAT_FILE: &str = "trunkline";
+
+/// The file with the checkpoint of a stream.
+pub(super) const CHECKPOINT: &str = "checkpoint";
+
+/// The directory of the store, locked.
+#[derive(Debug)]
+pub struct StoreDirectory {
+    path: PathBuf,
+    accounts: AccountDirectories,
+    /// The lock ends when it is dropped.
+    _lock: File,
+}
+
+/// A stream of which there is a directory.
+#[derive(Debug)]
+pub(super) struct Found {
+    pub(super) directory: StreamDirectory,
+    pub(super) files: Vec<(FileNumber, u64)>,
+    /// Other files, such as damaged ones that were renamed.
+    pub(super) others: Vec<PathBuf>,
+}
+
+/// What is in the store.
+#[derive(Debug, Default)]
+pub(super) struct Listed {
+    pub(super) streams: Vec<Found>,
+    /// Directories that cannot be read.
+    pub(super) unreadable: Vec<(PathBuf, io::Error)>,
+    /// What is left of deleted streams.
+    pub(super) deleted: Vec<PathBuf>,
+    /// What is not of this store.
+    pub(super) foreign: Vec<PathBuf>,
+}
+
+impl StoreDirectory {
+    /// Opens the store in `parent`, or creates it.
+    ///
+    /// # Errors
+    /// When it cannot be used, with a text for the operator.
+    pub fn open(parent: &Path) -> Result<StoreDirectory, String> {
+        let path = parent.join("jetstream");
+        let shown = path.display();
+        let failed =
+            |error: io::Error| format!("Could not use the store directory {shown}: {error}");
+        let format_file = path.join(FORMAT_FILE);
+        let is_new = !format_file.try_exists().map_err(failed)?;
+        if is_new && is_store(parent) {
+            return Err(format!(
+                "The store_dir {} has the files of a store itself. They belong into {shown}: move \
+                 them there",
+                parent.display()
+            ));
+        }
+        // The operator may have named the directory that nats-server shows, or the one above it.
+        let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
+        if !is_in_parent {
+            create_directories(&path).map_err(failed)?;
+        }
+        if is_in_parent || is_new && is_of_nats_server(&path).map_err(failed)? {
+            let shown = if is_in_parent { parent } else { &path }.display();
+            return Err(format!(
+                "The store directory {shown} was written by nats-server, and Trunkline cannot read \
+                 its files. Use another directory. To take the data along, let clients copy it \
+                 from one server to the other"
+            ));
+        }
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(format_file)
+            .map_err(failed)?;
+        match file.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                return Err(format!("Another server uses the store directory {shown}"));
+            }
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
+        let format = read_format(&mut file).map_err(failed)?;
+        if is_unfinished(&format) {
+            // While the format is unfinished, each start does this again.
+            sync_ancestors(&path).map_err(failed)?;
+        } else if !is_known(&format) {
+            return Err(other_format(&path, &format));
+        }
+        if format != FORMAT {
+            file.write_all_at(FORMAT.as_bytes(), 0).map_err(failed)?;
+            file.sync_all().map_err(failed)?;
+        }
+        StoreDirectory::locked(&path, file).map_err(failed)
+    }
+
+    fn locked(path: &Path, lock: File) -> io::Result<StoreDirectory> {
+        Ok(StoreDirectory {
+            path: path.to_owned(),
+            accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
+            _lock: lock,
+        })
+    }
+
+    /// Opens the store in `parent` to look at it. Nothing is created or changed.
+    ///
+    /// # Errors
+    /// When there is none, or a server uses it, with a text for the operator.
+    pub(super) fn inspect(parent: &Path) -> Result<StoreDirectory, String> {
+        let path = parent.join("jetstream");
+        let shown = path.display();
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::NotFound => format!("{} has no store of Trunkline", parent.display()),
+            _ => format!("{shown} cannot be read: {error}"),
+        };
+        let mut file = File::open(path.join(FORMAT_FILE)).map_err(failed)?;
+        // NFS gives an exclusive lock only for a file that is open for writing.
+        match file.try_lock_shared() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                return Err(format!("A server uses {shown}: stop it first"));
+            }
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
+        let format = read_format(&mut file).map_err(failed)?;
+        if !is_known(&format) && !is_unfinished(&format) {
+            return Err(other_format(&path, &format));
+        }
+        StoreDirectory::locked(&path, file).map_err(failed)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The directory of a stream.
+    pub(super) fn of(&self, directory: &StreamDirectory) -> PathBuf {
+        let account = self.accounts.of(&self.path, &directory.account);
+        account.join("streams").join(names::of_stream(directory))
+    }
+
+    /// The directories of a stream that must be durable, from its own up to the store's.
+    pub(super) fn up_from<'a>(&'a self, stream: &'a Path) -> impl Iterator<Item = &'a Path> {
+        stream
+            .ancestors()
+            .take_while(|path| path.starts_with(&self.path))
+    }
+
+    /// Creates the directory of a stream, and those above it.
+    pub(super) fn create(&self, stream: &Path) -> io::Result<()> {
+        create_directories(stream)
+    }
+
+    /// Removes a stream.
+    pub(super) fn remove(&self, stream: &Path) -> io::Result<()> {
+        removal::remove(stream)
+    }
+
+    /// Lists the streams that are there.
+    pub(super) fn list(&self) -> io::Result<Listed> {
+        let mut all = Listed::default();
+        for (name, path) in entries(fs::read_dir(&self.path)?)? {
+            if name == FORMAT_FILE {
+                continue;
+            }
+            let account = names::account(&name).map(|(account, _)| account);
+            let account = account.filter(|_| may_have_streams(&name, &path));
+            let is_own = |account: &String| self.accounts.of(&self.path, account) == path;
+            let Some(account) = account.filter(is_own) else {
+                all.foreign.push(path);
+                continue;
+            };
+            let streams = path.join("streams");
+            match fs::read_dir(&streams).and_then(entries) {
+                Ok(listed) => all.add_streams(&account, listed),
+                Err(error) => all.unreadable.push((streams, error)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
+    pub(super) fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
+        let mut parts = path.strip_prefix(&self.path).ok()?.iter();
+        let (account, _) = names::account(parts.next()?.to_str()?)?;
+        let stream = parts.nth(1).and_then(|name| name.to_str());
+        let stream = stream.and_then(|name| names::stream(&account, name));
+        Some((account, stream))
+    }
+}
+
+impl Listed {
+    /// Adds what is in the directory `streams` of an account.
+    fn add_streams(&mut self, account: &str, entries: Vec<(String, PathBuf)>) {
+        for (name, path) in entries {
+            let deleted = name.strip_suffix(DELETED);
+            if deleted.is_some_and(|name| names::stream(account, name).is_some()) {
+                self.deleted.push(path);
+            } else if let Some(directory) = names::stream(account, &name) {
+                match find_files(directory, &path) {
+                    Ok(found) if found.others.contains(&path.join(DELETED_FILE)) => {
+                        self.deleted.push(path);
+                    }
+                    Ok(found) => self.streams.push(found),
+                    Err(error) => self.unreadable.push((path, error)),
+                }
+            } else {
+                self.foreign.push(path);
+            }
+        }
+    }
+}
+
+/// Whether an entry of the store has a directory `streams`, or does not let the server find out.
+fn may_have_streams(name: &str, path: &Path) -> bool {
+    match fs::symlink_metadata(path.join("streams")).map_err(|error| error.kind()) {
+        Ok(_) => true,
+        Err(ErrorKind::NotADirectory) => false,
+        // A link may lead to a volume that is not mounted.
+        Err(ErrorKind::NotFound) => path.is_symlink() && !path.exists(),
+        // Only root may look into this one.
+        Err(_) => name != "lost+found",
+    }
+}
+
+/// Whether the directory has the format file of a store.
+pub fn is_store(directory: &Path) -> bool {
+    let path = directory.join(FORMAT_FILE);
+    let read = || read_format(&mut File::open(&path)?);
+    path.is_file() && read().is_ok_and(|format| format.starts_with("trunkline store "))
+}
+
+/// Looks for the files of a stream's log.
+pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<Found> {
+    let mut found = Found {
+        directory,
+        files: Vec::new(),
+        others: Vec::new(),
+    };
+    for (name, path) in entries(fs::read_dir(path)?)? {
+        match FileNumber::parse(&name) {
+            Some(number) => found.files.push((number, fs::metadata(path)?.len())),
+            None if name == CHECKPOINT => {}
+            None => found.others.push(path),
+        }
+    }
+    found.files.sort_unstable();
+    Ok(found)
+}
+
+/// The files of the log in a stream's directory, with their lengths.
+pub(super) fn segments_in(path: &Path) -> io::Result<Vec<(FileNumber, u64)>> {
+    let entries = entries(fs::read_dir(path)?)?.into_iter();
+    let numbered = entries.filter_map(|(name, path)| Some((FileNumber::parse(&name)?, path)));
+    numbered
+        .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
+        .collect()
+}
+
+/// Names and paths of what is in a directory. A name that is no text is empty: it is not of this
+/// store.
+fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut entries = Vec::new();
+    for entry in listed {
+        let entry = entry?;
+        let name = entry.file_name().into_string().unwrap_or_default();
+        entries.push((name, entry.path()));
+    }
+    Ok(entries)
+}
+
+fn create_directories(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+fn read_format(file: &mut File) -> io::Result<String> {
+    let mut format = String::new();
+    let mut start = file.take(FORMAT.len() as u64 + 10);
+    start.read_to_string(&mut format)?;
+    Ok(format)
+}
+
+fn is_known(format: &str) -> bool {
+    format == FORMAT || EARLIER_FORMATS.contains(&format)
+}
+
+/// Whether a first start has ended before it had written the whole format.
+fn is_unfinished(format: &str) -> bool {
+    let written = format.trim_end_matches('\0');
+    let mut formats = EARLIER_FORMATS.iter().chain([&FORMAT]);
+    !is_known(format) && formats.any(|whole| whole.starts_with(written))
+}
+
+fn other_format(store: &Path, format: &str) -> String {
+    format!(
+        "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} and earlier ones only",
+        store.display(),
+        format.trim_end(),
+        FORMAT.trim_end()
+    )
+}
+
+/// Makes the names in a new store durable, and those that lead to it: any directory above it on its
+/// file system may be new, too.
+fn sync_ancestors(store: &Path) -> io::Result<()> {
+    let store = fs::canonicalize(store)?;
+    let device = fs::metadata(&store)?.dev();
+    for directory in store.ancestors() {
+        let opened = match File::open(directory) {
+            // The server has not created a directory that it may not read.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
+            opened => opened?,
+        };
+        if opened.metadata()?.dev() != device {
+            break;
+        }
+        opened.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Whether nats-server has streams here: they have a file `meta.inf`.
+fn is_of_nats_server(store: &Path) -> io::Result<bool> {
+    for (_, account) in entries(fs::read_dir(store)?)? {
+        let Ok(streams) = fs::read_dir(account.join("streams")) else {
+            continue;
+        };
+        for (_, stream) in entries(streams)? {
+            if stream.join("meta.inf").exists() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    /// A directory that goes at the end.
+    pub(in crate::runtime::store) struct Scratch(PathBuf);
+
+    impl Scratch {
+        pub(in crate::runtime::store) fn new(name: &str) -> Scratch {
+            let name = format!("trunkline-store-{name}-{}", std::process::id());
+            let path = std::env::temp_dir().join(name);
+            let _ = fs::remove_dir_all(&path);
+            Scratch(path)
+        }
+
+        pub(in crate::runtime::store) fn path(&self) -> &Path {
+            &self.0
+        }
+    }
+
+    impl Drop for Scratch {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    #[test]
+    fn a_store_is_for_one_server_and_one_user() {
+        let scratch = Scratch::new("lock");
+        let store = StoreDirectory::open(&scratch.0).expect("a new store");
+        let mode = fs::metadata(store.path()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
+        let refused = StoreDirectory::open(&scratch.0).unwrap_err();
+        assert!(refused.starts_with("Another server uses"), "{refused}");
+        drop(store);
+        StoreDirectory::open(&scratch.0).expect("the lock is gone");
+    }
+
+    #[test]
+    fn stores_of_others_are_refused_and_stay() {
+        let scratch = Scratch::new("others");
+        let stream = scratch.0.join("jetstream/$G/streams/ORDERS");
+        fs::create_dir_all(&stream).unwrap();
+        fs::write(stream.join("meta.inf"), "{}").unwrap();
+        let refused = StoreDirectory::open(&scratch.0).unwrap_err();
+        assert!(refused.contains("written by nats-server"), "{refused}");
+        assert!(!scratch.0.join("jetstream").join(FORMAT_FILE).exists());
+        fs::remove_file(stream.join("meta.inf")).unwrap();
+        drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
+        let format = scratch.0.join("jetstream").join(FORMAT_FILE);
+        for unknown in ["trunkline store 3\n", "something else"] {
+            fs::write(&format, unknown).unwrap();
+            let refused = StoreDirectory::open(&scratch.0).unwrap_err();
+            assert!(refused.contains(unknown.trim_end()), "{refused}");
+            assert_eq!(fs::read_to_string(&format).unwrap(), unknown);
+        }
+        fs::write(&format, EARLIER_FORMATS[0]).unwrap();
+        drop(StoreDirectory::inspect(&scratch.0).expect("an earlier format"));
+        assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMATS[0]);
+        drop(StoreDirectory::open(&scratch.0).expect("an earlier format"));
+        assert_eq!(fs::read_to_string(&format).unwrap(), FORMAT);
+        // The first start was killed while it wrote the file.
+        fs::write(&format, "trunkl").unwrap();
+        drop(StoreDirectory::open(&scratch.0).expect("it has no format yet"));
+        assert_eq!(fs::read_to_string(format).unwrap(), FORMAT);
+    }
+
+    #[test]
+    fn only_streams_are_listed_and_nothing_else_goes() {
+        let scratch = Scratch::new("list");
+        let store = StoreDirectory::open(&scratch.0).expect("a new store");
+        let directory = StreamDirectory {
+            account: "a/b".to_owned(),
+            stream: "S".to_owned(),
+            number: 7,
+        };
+        let stream = store.of(&directory);
+        store.create(&stream).unwrap();
+        fs::write(stream.join("00000001.seg"), "123").unwrap();
+        fs::write(stream.join("00000002.seg.damaged"), "123").unwrap();
+        let foreign = [
+            store.path().join("lost+found/x"),
+            stream.with_file_name("OTHER"),
+        ];
+        for path in &foreign {
+            fs::create_dir_all(path).unwrap();
+        }
+        let deleted = stream.with_file_name("GONE.0000000000000001.deleted");
+        fs::create_dir_all(&deleted).unwrap();
+        let listed = store.list().expect("a list");
+        let mut others = listed.foreign;
+        others.sort();
+        assert_eq!(
+            others,
+            [foreign[1].clone(), store.path().join("lost+found")]
+        );
+        assert_eq!(listed.deleted, [deleted]);
+        let found = listed.streams;
+        assert!(listed.unreadable.is_empty() && found.len() == 1);
+        assert_eq!(found[0].directory, directory);
+        let number = FileNumber::parse("00000001.seg").expect("a number");
+        assert_eq!(found[0].files, [(number, 3)]);
+        assert_eq!(found[0].others.len(), 1);
+        store.remove(&stream).expect("it is there");
+        store.remove(&stream).expect("it is gone already");
+        assert!(!stream.exists() && store.list().unwrap().streams.is_empty());
+    }
+}

@@ -1,0 +1,107 @@
+//! The streams whose files cannot be written, for health checks and advisories. *On threads that
+//! may wait.*
+#![allow(
+    clippy::disallowed_types,
+    reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
+)]
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+use trunkline_jetstream::store::{FileError, StreamDirectory};
+
+/// Shared by the workers and the monitor.
+#[derive(Debug, Default)]
+pub struct StoreFaults {
+    /// By number, the streams whose last write has failed. `None` after the first failure: that may
+    /// be the fault of one file, or of a reservation that was too large.
+    failing: Mutex<Failing>,
+    has_become_full: Notify,
+}
+
+type Failing = BTreeMap<u64, Option<Fault>>;
+
+/// The last writes of a stream have failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault {
+    pub directory: Arc<StreamDirectory>,
+    pub error: FileError,
+}
+
+impl StoreFaults {
+    /// One of the present faults.
+    pub fn any(&self) -> Option<Fault> {
+        self.lock().values().flatten().next().cloned()
+    }
+
+    /// Waits until the disk becomes full, and returns a stream that has noticed it. It becomes full
+    /// again only after all streams have found room. For one task only.
+    pub async fn full_disk(&self) -> Arc<StreamDirectory> {
+        loop {
+            self.has_become_full.notified().await;
+            if let Some(fault) = without_room(&self.lock()) {
+                return Arc::clone(&fault.directory);
+            }
+        }
+    }
+
+    /// A stream has written, or has tried to. The removal of its files counts as a write.
+    pub(super) fn note(&self, directory: &Arc<StreamDirectory>, error: Option<FileError>) {
+        let mut failing = self.lock();
+        let Some(error) = error else {
+            failing.remove(&directory.number);
+            return;
+        };
+        let is_repeated = failing.contains_key(&directory.number);
+        if is_repeated && error == FileError::Full && without_room(&failing).is_none() {
+            self.has_become_full.notify_one();
+        }
+        let fault = is_repeated.then(|| Fault {
+            directory: Arc::clone(directory),
+            error,
+        });
+        failing.insert(directory.number, fault);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Failing> {
+        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn without_room(failing: &Failing) -> Option<&Fault> {
+    let mut faults = failing.values().flatten();
+    faults.find(|fault| fault.error == FileError::Full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_lite::future::{block_on, poll_once};
+
+    #[test]
+    fn a_full_disk_is_told_once_until_all_streams_have_room() {
+        let [a, b] = [1, 2].map(|number| {
+            Arc::new(StreamDirectory {
+                account: "A".to_owned(),
+                stream: format!("S{number}"),
+                number,
+            })
+        });
+        let faults = StoreFaults::default();
+        let told = || block_on(poll_once(faults.full_disk()));
+        faults.note(&b, Some(FileError::Full));
+        assert_eq!((told(), faults.any()), (None, None));
+        (0..2).for_each(|_| faults.note(&a, Some(FileError::Failed)));
+        assert_eq!(told(), None);
+        faults.note(&b, Some(FileError::Full));
+        assert_eq!(told(), Some(Arc::clone(&b)));
+        faults.note(&a, Some(FileError::Full));
+        faults.note(&b, None);
+        assert_eq!(told(), None);
+        assert_eq!(faults.any().map(|fault| fault.directory.number), Some(1));
+        faults.note(&a, None);
+        assert_eq!(faults.any(), None);
+        (0..2).for_each(|_| faults.note(&a, Some(FileError::Full)));
+        assert_eq!(told(), Some(a));
+    }
+}

@@ -1,0 +1,152 @@
+//! What the workers of the store have done, for the monitor. *On threads that may wait.*
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
+)]
+
+use super::faults::StoreFaults;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::histogram::Histogram;
+use trunkline_jetstream::store::StreamDirectory;
+
+/// Shared by the workers and the monitor.
+#[derive(Debug, Default)]
+pub struct StoreFigures {
+    counted: Mutex<Figures>,
+    pub faults: StoreFaults,
+    unreadable: Mutex<Unreadable>,
+}
+
+/// By number, the streams whose last read has failed, and when.
+type Unreadable = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
+
+/// A failed read is forgotten after this time. A consumer that waits tries again much sooner.
+const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
+
+/// Since the start, but for `waiting_bytes`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Figures {
+    /// How long it took to write and flush the changes of a stream.
+    pub waves: Histogram,
+    /// Waves by their size, in the classes of [`WAVE_STEPS`], and one for larger ones.
+    pub wave_sizes: [u64; WAVE_STEPS.len() + 1],
+    pub wave_bytes: u64,
+    /// What streams have given to the workers, and what is not durable yet.
+    pub waiting_bytes: u64,
+    /// Reads of messages that were not in memory.
+    pub reads: u64,
+    pub read_bytes: u64,
+    /// What was copied to free the space of removed messages.
+    pub copied_bytes: u64,
+    /// Pieces of work that the file system has refused.
+    pub failures: u64,
+}
+
+/// The upper ends of the classes of sizes.
+pub const WAVE_STEPS: [u64; 8] = [
+    1 << 10,
+    4 << 10,
+    16 << 10,
+    64 << 10,
+    256 << 10,
+    1 << 20,
+    4 << 20,
+    16 << 20,
+];
+
+/// What a piece of work was for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Wave,
+    Read,
+    Copy,
+    Other,
+}
+
+impl StoreFigures {
+    pub fn get(&self) -> Figures {
+        self.with(|figures| *figures)
+    }
+
+    fn with<T>(&self, use_them: impl FnOnce(&mut Figures) -> T) -> T {
+        use_them(&mut self.counted.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// A stream whose last read has failed a moment ago.
+    pub fn unreadable_stream(&self) -> Option<Arc<StreamDirectory>> {
+        let mut unreadable = self.unreadable();
+        unreadable.retain(|_, (_, failed)| failed.elapsed() < FAILED_READ_KEPT);
+        unreadable
+            .values()
+            .next()
+            .map(|(stream, _)| Arc::clone(stream))
+    }
+
+    /// A stream has read, or has tried to.
+    pub(super) fn note_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
+        match has_failed {
+            true => self
+                .unreadable()
+                .insert(stream.number, (stream, Instant::now())),
+            false => self.unreadable().remove(&stream.number),
+        };
+    }
+
+    fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
+        self.unreadable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A wave waits for a thread.
+    pub(super) fn waits(&self, bytes: u64) {
+        self.with(|figures| figures.waiting_bytes += bytes);
+    }
+
+    pub(super) fn has_failed(&self) {
+        self.with(|figures| figures.failures += 1);
+    }
+
+    /// A piece of work is done.
+    pub(super) fn is_done(&self, kind: Kind, bytes: u64, took: Duration) {
+        self.with(|figures| match kind {
+            Kind::Wave => {
+                let larger = WAVE_STEPS.iter().take_while(|step| bytes > **step).count();
+                figures.wave_sizes[larger] += 1;
+                figures.wave_bytes += bytes;
+                figures.waiting_bytes -= bytes;
+                figures.waves.record(Now::ZERO, Now::ZERO.after(took));
+            }
+            Kind::Read => {
+                figures.reads += 1;
+                figures.read_bytes += bytes;
+            }
+            Kind::Copy => figures.copied_bytes += bytes,
+            Kind::Other => {}
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wave_is_in_one_class() {
+        let figures = StoreFigures::default();
+        for (bytes, class) in [(1, 0), (1024, 0), (1025, 1), (16 << 20, 7), (17 << 20, 8)] {
+            let before = figures.get();
+            figures.waits(bytes);
+            assert_eq!(figures.get().waiting_bytes, bytes);
+            figures.is_done(Kind::Wave, bytes, Duration::from_millis(1));
+            let after = figures.get();
+            assert_eq!(after.wave_sizes[class], before.wave_sizes[class] + 1);
+            assert_eq!(after.waiting_bytes, 0);
+        }
+        assert_eq!(figures.get().waves.sum(), Duration::from_millis(5));
+    }
+}

@@ -1,0 +1,125 @@
+//! Names of accounts and streams as names of directories. Accounts and streams have any names that
+//! clients and operators choose, so a name may contain what a path must not.
+
+use trunkline_jetstream::account_directory::directory_name;
+use trunkline_jetstream::store::StreamDirectory;
+
+/// Bytes of a stream's name that its directory shows. The configuration in its log has the whole
+/// name, and the number makes the directory's name unique.
+const STREAM_BYTES_MAX: usize = 200;
+
+/// Stands between the name of an account and a number. No escaped name has it.
+const VARIANT: &str = "%%";
+
+/// A name for an account's directory. Variant 0 is the usual one, and the others end in `%%` and
+/// their number: they are for accounts whose usual name is taken.
+pub(super) fn of_account(account: &str, variant: u32) -> String {
+    match variant {
+        0 => directory_name(account),
+        _ => format!("{}{VARIANT}{variant}", directory_name(account)),
+    }
+}
+
+/// The account whose directory has this name, and the variant. `None` if [`of_account`] does not
+/// make such names.
+pub(super) fn account(name: &str) -> Option<(String, u32)> {
+    let (escaped, variant) = name.split_once(VARIANT).unwrap_or((name, "0"));
+    let variant = variant.parse().ok()?;
+    let mut parts = escaped.split('%');
+    let mut account = parts.next()?.to_owned();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        account.push(char::from(u8::from_str_radix(digits, 16).ok()?));
+        account.push_str(rest);
+    }
+    (!account.is_empty() && of_account(&account, variant) == name).then_some((account, variant))
+}
+
+/// The name of a stream's directory: `NAME.NUMBER`.
+pub(super) fn of_stream(directory: &StreamDirectory) -> String {
+    let is_usable = |char: &char| !matches!(char, '/' | '.' | '\0'..='\x1f' | '\x7f');
+    let mut name = String::new();
+    for char in directory.stream.chars().filter(is_usable) {
+        if name.len() + char.len_utf8() > STREAM_BYTES_MAX {
+            break;
+        }
+        name.push(char);
+    }
+    format!("{name}.{:016x}", directory.number)
+}
+
+/// The stream whose directory has this name.
+pub(super) fn stream(account: &str, name: &str) -> Option<StreamDirectory> {
+    let (stream, number) = name.split_once('.')?;
+    let directory = StreamDirectory {
+        account: account.to_owned(),
+        stream: stream.to_owned(),
+        number: u64::from_str_radix(number, 16).ok()?,
+    };
+    (of_stream(&directory) == name).then_some(directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn names_that_are_paths_stay_in_the_directory() {
+        for (name, directory) in [
+            ("$G", "$G"),
+            ("..", "%2E."),
+            ("../../etc", "%2E.%2F..%2Fetc"),
+            ("a.b 100%\n", "a.b 100%25%0A"),
+            ("Zürich", "Zürich"),
+        ] {
+            assert_eq!(of_account(name, 0), directory);
+            assert_eq!(account(directory), Some((name.to_owned(), 0)));
+        }
+        for other in [
+            "",
+            ".",
+            "..",
+            "lost+found%",
+            "%2e.",
+            "%41",
+            "a%2",
+            "%zz",
+            "a%%0",
+            "%%1",
+        ] {
+            assert_eq!(account(other), None, "{other}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn an_account_comes_back(name in ".{1,40}", variant in 0..3_u32) {
+            let directory = of_account(&name, variant);
+            prop_assert!(!directory.contains('/') && !directory.starts_with('.'));
+            prop_assert_eq!(account(&directory), Some((name, variant)));
+        }
+
+        #[test]
+        fn a_stream_finds_its_directory_again(name in ".{0,300}", number: u64) {
+            let before = StreamDirectory { account: "A".to_owned(), stream: name, number };
+            let directory = of_stream(&before);
+            prop_assert!(!directory.contains('/') && directory.len() < 256);
+            let after = stream("A", &directory).expect("it is a stream's");
+            prop_assert_eq!(after.number, number);
+            prop_assert_eq!(of_stream(&after), directory);
+        }
+    }
+
+    #[test]
+    fn other_directories_are_no_streams() {
+        for name in [
+            "ORDERS",
+            "ORDERS.1",
+            "ORDERS.00000000000000ZZ",
+            "A.0000000000000001.deleted",
+        ] {
+            assert_eq!(stream("A", name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,356 @@
+//! Opens the logs of streams, before the server takes clients. *At the start.*
+//!
+//! A stream in which nothing has happened since its last checkpoint is not read, if nothing will
+//! happen there before a client asks for it. So a start takes as long as it takes to read what was
+//! in use. Larger streams are read all the same: to read them later would take their clients too
+//! long.
+//!
+//! Several threads open streams side by side. The logs come out as values, and their homes take
+//! them in.
+//!
+//! A start removes only what is left of deleted streams, and streams whose creation was never
+//! finished. A stream that cannot be opened comes out as offline. A second directory of one stream
+//! is set aside. The log names all else that is in the store.
+//!
+//! A log writes its last wave again and syncs it before it is used. For many streams that would be
+//! many flushes. So the syncs are left out, and one sync of the whole file system follows.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these threads end before the shards have work"
+)]
+
+use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
+use super::removal::{SET_ASIDE, remove_remains, set_aside};
+use super::work::{self, Syncs};
+use crate::logger::Logger;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::rng::Rng;
+use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
+use trunkline_jetstream::registrar::Entry;
+use trunkline_jetstream::store::{Checkpoint, Opened, Opening, Report, Step, StreamDirectory};
+use trunkline_jetstream::stream::Resting;
+
+/// A stream of the store. If its log could not be opened, its files stay as they are.
+#[derive(Debug)]
+pub struct Recovered {
+    pub directory: Arc<StreamDirectory>,
+    pub restored: Restored,
+}
+
+/// The files of a stream that is not read at the start, together. To read them takes some
+/// milliseconds, for which all streams of the account wait.
+const UNREAD_BYTES_MAX: u64 = 4 << 20;
+
+/// Streams that are opened at once. Each may hold a whole segment in memory.
+const THREADS: usize = 8;
+
+/// Attempts to open a stream. Without its files, its subjects may be unknown.
+const ATTEMPTS: usize = 3;
+
+/// Attempts to list the store. An account that was not listed is not tried again later.
+const LIST_ATTEMPTS: usize = 20;
+const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// Opens all streams. Tells the log what an operator should know. `seed` is a secret.
+///
+/// # Errors
+/// When the store cannot be read, or not be made durable.
+pub fn recover(
+    store: &StoreDirectory,
+    seed: u64,
+    logger: &Logger,
+) -> Result<Vec<Recovered>, String> {
+    let begun = Instant::now();
+    let shown = store.path().display();
+    let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
+    let listed = list(store).map_err(failed)?;
+    for path in listed.deleted {
+        let _ = remove_remains(&path);
+    }
+    for path in listed.foreign {
+        tell_foreign(&path, logger);
+    }
+    let mut recovered = open_all(store, listed.streams, seed, logger);
+    for (path, error) in listed.unreadable {
+        let text = format!("Store: {} cannot be read: {error}", path.display());
+        logger.log(Record::new(Level::Error, text));
+        recovered.extend(unreadable(store, &path));
+    }
+    if recovered.is_empty() {
+        return Ok(recovered);
+    }
+    let recovered = without_superseded(store, recovered, logger);
+    let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
+    synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
+    let (mut count, mut unread) = (0, 0);
+    for one in &recovered {
+        let is_unread = matches!(one.restored, Restored::Unread(..));
+        unread += usize::from(is_unread);
+        count += usize::from(is_unread || matches!(one.restored, Restored::Read(_)));
+    }
+    let rest = match unread {
+        0 => String::new(),
+        unread => format!("; {unread} of them are read when a client asks for them"),
+    };
+    let seconds = begun.elapsed().as_secs_f64();
+    let text = format!("Restored {count} streams from {shown} in {seconds:.3} s{rest}");
+    logger.log(Record::new(Level::Info, text));
+    Ok(recovered)
+}
+
+/// Lists the store, and again if not all of it could be read.
+fn list(store: &StoreDirectory) -> io::Result<Listed> {
+    for _ in 1..LIST_ATTEMPTS {
+        match store.list() {
+            Ok(listed) if listed.unreadable.is_empty() => return Ok(listed),
+            _ => thread::sleep(LIST_AGAIN_AFTER),
+        }
+    }
+    store.list()
+}
+
+/// Logs something in the store that is not used.
+fn tell_foreign(path: &Path, logger: &Logger) {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let what = match &*name {
+        "lost+found" => return,
+        name if name.contains(SET_ASIDE) => "was set aside by an earlier start",
+        _ => "is not part of the store",
+    };
+    let text = format!("Store: {} {what}, and stays as it is", path.display());
+    logger.log(Record::new(Level::Warn, text));
+}
+
+/// Opens streams side by side.
+fn open_all(
+    store: &StoreDirectory,
+    found: Vec<Found>,
+    seed: u64,
+    logger: &Logger,
+) -> Vec<Recovered> {
+    let threads = THREADS.min(found.len());
+    let found = Mutex::new((found, Rng::from_seed(seed)));
+    let next = || {
+        let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
+        let seed = found.1.next_u64();
+        found.0.pop().map(|found| (found, seed))
+    };
+    let work = || {
+        let mut recovered = Vec::new();
+        while let Some((found, seed)) = next() {
+            let unread = unread(store, &found);
+            recovered.push(unread.unwrap_or_else(|| open(store, found, seed, logger)));
+        }
+        recovered
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        // A panic ends the process before this.
+        results.flatten().flatten().collect()
+    })
+}
+
+/// Sets each directory aside that gives way to another one of its stream. Returns the others.
+fn without_superseded(
+    store: &StoreDirectory,
+    all: Vec<Recovered>,
+    logger: &Logger,
+) -> Vec<Recovered> {
+    let superseded = superseded(all.iter().map(|one| (&*one.directory, &one.restored)));
+    let mut kept = Vec::new();
+    for (place, one) in all.into_iter().enumerate() {
+        if !superseded.contains(&place) {
+            kept.push(one);
+            continue;
+        }
+        let path = store.of(&one.directory);
+        let fate = match set_aside(&path) {
+            Ok(new) => format!("is set aside as {}", new.display()),
+            Err(error) => format!("is not used. It could not be set aside: {error}"),
+        };
+        let text = format!(
+            "Store: {} is a second directory of its stream, and {fate}",
+            path.display()
+        );
+        logger.log(Record::new(Level::Error, text));
+    }
+    kept
+}
+
+/// The stream or the account whose directory could not be listed.
+fn unreadable(store: &StoreDirectory, path: &Path) -> Option<Recovered> {
+    Some(match store.owner_of(path)? {
+        (_, Some(directory)) => offline(store, Arc::new(directory), 0, Outage::Unreadable),
+        (account, None) => Recovered {
+            directory: Arc::new(StreamDirectory {
+                account,
+                stream: String::new(),
+                number: 0,
+            }),
+            restored: Restored::Unlisted,
+        },
+    })
+}
+
+/// A stream that cannot be used. `bytes` is the length of its files.
+fn offline(
+    store: &StoreDirectory,
+    directory: Arc<StreamDirectory>,
+    bytes: u64,
+    outage: Outage,
+) -> Recovered {
+    let unopened = Unopened {
+        entry: last_known(store, &directory),
+        bytes,
+        outage,
+    };
+    Recovered {
+        directory,
+        restored: Restored::Offline(Box::new(unopened)),
+    }
+}
+
+fn read_checkpoint(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Checkpoint> {
+    let bytes = fs::read(store.of(directory).join(CHECKPOINT)).ok()?;
+    Checkpoint::from_bytes(&bytes, directory.number)
+}
+
+/// The configuration that a stream had at its last checkpoint.
+fn last_known(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Entry> {
+    Entry::read(&read_checkpoint(store, directory)?.states())
+}
+
+/// A stream that is as its checkpoint says, and that can stay unread.
+fn unread(store: &StoreDirectory, found: &Found) -> Option<Recovered> {
+    let directory = &found.directory;
+    let checkpoint = read_checkpoint(store, directory)?;
+    let length: u64 = found.files.iter().map(|(_, length)| length).sum();
+    if checkpoint.files != found.files || length > UNREAD_BYTES_MAX {
+        return None;
+    }
+    let resting = Resting::read(&checkpoint.state, &checkpoint.states())?;
+    Some(Recovered {
+        directory: Arc::new(directory.clone()),
+        restored: Restored::Unread(checkpoint, Box::new(resting)),
+    })
+}
+
+/// Writes the checkpoint of a stream that was read.
+fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -> io::Result<()> {
+    let files = find_files(directory.clone(), path)?.files;
+    let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
+    let bytes = checkpoint.to_bytes(directory.number);
+    let file = path.join(CHECKPOINT);
+    if fs::read(&file).is_ok_and(|written| written == bytes) {
+        return Ok(());
+    }
+    // If a crash tears it, its checksum is wrong.
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(file)?.write_all(&bytes)
+}
+
+/// Opens one stream.
+fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Recovered {
+    let directory = Arc::new(found.directory);
+    let path = store.of(&directory);
+    let log = |level, text: &str| {
+        let text = format!("Store: {}: {text}", path.display());
+        logger.log(Record::new(level, text));
+    };
+    let bytes = found.files.iter().map(|(_, length)| length).sum();
+    // An attempt that has failed may have changed the files.
+    let first = Opening::new(Arc::clone(&directory), found.files, 1, seed);
+    let later = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
+    let opened = std::iter::once(first)
+        .chain(later)
+        .find_map(|opening| read(store, opening, log));
+    let Some(opened) = opened else {
+        return offline(store, directory, bytes, Outage::Unreadable);
+    };
+    tell(&opened, log);
+    let is_damaged = !found.others.is_empty() || opened.report != Report::default();
+    if Entry::read(&opened.states).is_none() {
+        // The home removes a stream that was never finished, so nothing may speak against that.
+        let is_unfinished = opened.states.is_empty()
+            && opened.log.state().last == 0
+            && !is_damaged
+            && find_files((*directory).clone(), &path).is_ok_and(|now| now.others.is_empty())
+            && last_known(store, &directory).is_none();
+        if !is_unfinished {
+            return offline(store, directory, bytes, Outage::LostConfig);
+        }
+        log(
+            Level::Warn,
+            "its creation was not finished, and it is removed",
+        );
+    } else if !is_damaged {
+        // Without a checkpoint, the next start reads the files again.
+        let _ = write_checkpoint(&directory, &path, &opened);
+    }
+    Recovered {
+        directory,
+        restored: Restored::Read(opened),
+    }
+}
+
+/// Does the work of an opening. `None` if some of it fails.
+fn read(
+    store: &StoreDirectory,
+    mut opening: Opening,
+    log: impl Fn(Level, &str),
+) -> Option<Box<Opened>> {
+    loop {
+        let mut orders = Vec::new();
+        opening.take_orders(&mut orders);
+        let mut linked = Vec::new();
+        for order in orders {
+            let is_last = !order.is_linked;
+            linked.push(order);
+            if is_last {
+                let orders = std::mem::take(&mut linked);
+                let report = |_: &Path, error: io::Error| log(Level::Error, &error.to_string());
+                for (ticket, result) in work::perform(store, Syncs::ByCaller, orders, report) {
+                    opening.completed(ticket, result);
+                }
+            }
+        }
+        match opening.step() {
+            Step::More | Step::Waiting => {}
+            Step::Failed(_) => return None,
+            Step::Done(opened) => return Some(opened),
+        }
+    }
+}
+
+/// Logs what is damaged.
+fn tell(opened: &Opened, log: impl Fn(Level, &str)) {
+    let report = &opened.report;
+    for range in &report.lost {
+        let (first, last) = (range.start(), range.end());
+        log(
+            Level::Error,
+            &format!("messages {first} to {last} are damaged and lost"),
+        );
+    }
+    for (file, bytes) in &report.damaged {
+        let text = format!("{} has {bytes} damaged bytes", file.name());
+        log(Level::Error, &text);
+    }
+    for file in &report.quarantined {
+        let text = format!(
+            "{} is no part of the stream, and was renamed to *.damaged",
+            file.name()
+        );
+        log(Level::Warn, &text);
+    }
+}

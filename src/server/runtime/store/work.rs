@@ -1,0 +1,257 @@
+//! Does file orders, and waits for each. *On threads that may wait.*
+
+use super::directory::{StoreDirectory, segments_in};
+use super::reserve::{Reserve, is_lack_of_space};
+use super::unsynced::Unsynced;
+use bytes::Bytes;
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use trunkline_jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
+
+/// When written data goes to stable storage.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Syncs<'a> {
+    /// Before the order is done.
+    AtOnce,
+    /// The data is noted for a later sync. Names are synced at once: there are few.
+    Later(&'a Unsynced),
+    /// The caller syncs the whole file system afterwards.
+    ByCaller,
+}
+
+/// Does linked orders one after the other. If one fails, the later ones fail without being tried,
+/// and `report` gets the error once.
+pub(super) fn perform(
+    store: &StoreDirectory,
+    syncs: Syncs<'_>,
+    orders: Vec<FileOrder>,
+    report: impl FnOnce(&Path, io::Error),
+) -> Vec<(Ticket, FileResult)> {
+    perform_with_reserve(store, syncs, None, orders, report)
+}
+
+/// The same. An order that finds the disk full gets the space of the reserve.
+pub(super) fn perform_with_reserve(
+    store: &StoreDirectory,
+    syncs: Syncs<'_>,
+    reserve: Option<&Reserve>,
+    orders: Vec<FileOrder>,
+    report: impl FnOnce(&Path, io::Error),
+) -> Vec<(Ticket, FileResult)> {
+    let Some(first) = orders.first() else {
+        return Vec::new();
+    };
+    let mut chain = Chain {
+        store,
+        syncs,
+        reserve,
+        stream: store.of(&first.directory),
+        open: None,
+    };
+    let mut report = Some(report);
+    let mut failed = None;
+    let mut perform = |order: FileOrder| {
+        if let Some(error) = failed {
+            return Err(error);
+        }
+        chain.perform(order.file, &order.work).map_err(|error| {
+            let what = meaning(&error);
+            failed = Some(what);
+            if let Some(report) = report.take() {
+                match order.work {
+                    Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                    _ => report(&chain.path(order.file), error),
+                }
+            }
+            what
+        })
+    };
+    let results = orders
+        .into_iter()
+        .map(|order| (order.ticket, perform(order)));
+    results.collect()
+}
+
+fn meaning(error: &io::Error) -> FileError {
+    match error.kind() {
+        // The last one: a limit of the process on the size of its files.
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
+            FileError::Full
+        }
+        _ => FileError::Failed,
+    }
+}
+
+/// Orders of one stream that belong together.
+struct Chain<'a> {
+    store: &'a StoreDirectory,
+    syncs: Syncs<'a>,
+    reserve: Option<&'a Reserve>,
+    stream: PathBuf,
+    /// The last file that was used. A write and its sync need the same descriptor: then the sync
+    /// fails also if the sync of another chain has met the error first.
+    open: Option<(FileNumber, Access, File)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    /// This works on a file system that has become read-only, too.
+    Read,
+    Write,
+}
+
+impl Chain<'_> {
+    fn path(&self, file: FileNumber) -> PathBuf {
+        self.stream.join(file.name())
+    }
+
+    fn perform(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
+        let result = self.attempt(number, work);
+        if let Some(reserve) = self.reserve
+            && result.as_ref().is_err_and(is_lack_of_space)
+        {
+            reserve.release();
+            // A flush that is repeated may succeed without writing anything.
+            let has_flush = matches!(
+                work,
+                Work::Sync | Work::SyncDirectory | Work::Replace { .. }
+            );
+            if !has_flush {
+                return self.attempt(number, work);
+            }
+        }
+        result
+    }
+
+    fn attempt(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
+        let _change = match (self.syncs, work) {
+            (Syncs::Later(unsynced), Work::Write { .. } | Work::Truncate { .. }) => {
+                Some(unsynced.begin_change())
+            }
+            _ => None,
+        };
+        match *work {
+            Work::Make => self.make(number)?,
+            Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
+            Work::SyncDirectory => {
+                // Those above the stream's may be new, too.
+                for directory in self.store.up_from(&self.stream) {
+                    File::open(directory)?.sync_all()?;
+                }
+            }
+            Work::Allocate { bytes } => {
+                let file = self.file(number, Access::Write)?;
+                match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, u64::from(bytes)) {
+                    // It only makes writes faster. The write may need less space than this.
+                    Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::DQUOT) => {}
+                    result => result?,
+                }
+            }
+            Work::Write { offset, ref pieces } => {
+                let file = self.file(number, Access::Write)?;
+                let mut offset = u64::from(offset);
+                for piece in pieces {
+                    file.write_all_at(piece, offset)?;
+                    offset += piece.len() as u64;
+                }
+            }
+            Work::Sync => match self.syncs {
+                Syncs::AtOnce => self.file(number, Access::Write)?.sync_data()?,
+                Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
+                Syncs::ByCaller => {}
+            },
+            Work::Truncate { bytes } => self
+                .file(number, Access::Write)?
+                .set_len(u64::from(bytes))?,
+            Work::Read { offset, bytes } => {
+                return read(self.file(number, Access::Read)?, offset, bytes);
+            }
+            Work::List => return Ok(FileNumber::listing(&segments_in(&self.stream)?)),
+            Work::Remove => {
+                self.sync_others()?;
+                match fs::remove_file(self.path(number)) {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    result => result?,
+                }
+            }
+            Work::Replace { by } => {
+                self.open = None;
+                self.sync_others()?;
+                let copy = self.path(by);
+                // Always at once: the data in the old file may be on stable storage.
+                File::open(&copy)?.sync_all()?;
+                fs::rename(copy, self.path(number))?;
+            }
+            Work::Quarantine => self.quarantine(number)?,
+            Work::RemoveStream => self.store.remove(&self.stream)?,
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Before a file goes, the others must be on stable storage: they may say the same.
+    fn sync_others(&self) -> io::Result<()> {
+        match self.syncs {
+            Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
+            Syncs::AtOnce | Syncs::ByCaller => Ok(()),
+        }
+    }
+
+    fn make(&mut self, number: FileNumber) -> io::Result<()> {
+        let path = self.path(number);
+        let make = || {
+            let mut options = OpenOptions::new();
+            options.read(true).write(true).create(true).truncate(true);
+            options.mode(0o600).open(&path)
+        };
+        let file = match make() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.store.create(&self.stream)?;
+                make()?
+            }
+            result => result?,
+        };
+        self.open = Some((number, Access::Write, file));
+        Ok(())
+    }
+
+    fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&File> {
+        let is_open = |open: &(FileNumber, Access, File)| (open.0, open.1) == (number, access);
+        if !self.open.as_ref().is_some_and(is_open) {
+            // Descriptors may be scarce.
+            self.open = None;
+            let mut options = OpenOptions::new();
+            options.read(true).write(access == Access::Write);
+            self.open = Some((number, access, options.open(self.path(number))?));
+        }
+        let file = self.open.as_ref().map(|(.., file)| file);
+        file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
+    }
+
+    /// Renames a file that is no segment, and overwrites no earlier one.
+    fn quarantine(&self, number: FileNumber) -> io::Result<()> {
+        let path = self.path(number);
+        let name = |count: u32| path.with_extension(format!("seg.damaged-{count}"));
+        let mut names = (1..).map(name);
+        let free = names.find(|name| !name.exists());
+        free.map_or(Ok(()), |free| fs::rename(&path, free))
+    }
+}
+
+pub(super) fn read(file: &File, offset: u32, bytes: u32) -> io::Result<Bytes> {
+    let mut content = vec![0; bytes as usize];
+    let mut filled = 0;
+    while filled < content.len() {
+        match file.read_at(&mut content[filled..], u64::from(offset) + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    content.truncate(filled);
+    Ok(content.into())
+}

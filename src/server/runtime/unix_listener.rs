@@ -1,0 +1,202 @@
+//! Opens a listening Unix socket, and removes its file. *At start and at the end.*
+//!
+//! - A socket file is replaced only if no server listens on it any more. A file that is no socket
+//!   is never touched.
+//! - No client can connect before the file has its owner and permissions: the socket listens only
+//!   then.
+//! - The end removes only the file that this process has made. A successor may have replaced it.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "start and end may wait for the file system: no shard does"
+)]
+
+use super::listener::while_in_use;
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with,
+};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+use trunkline_configuration::config::system_names::{GROUPS_FILE, number};
+
+/// Connections that may wait to be accepted. The kernel limits it to `somaxconn`.
+const BACKLOG: i32 = 4096;
+
+/// Where to listen, and who may connect.
+#[derive(Clone, Copy, Debug)]
+pub struct UnixAddress<'a> {
+    pub path: &'a Path,
+    pub mode: u32,
+    /// A name or a number. `None`: the group of the process.
+    pub group: Option<&'a str>,
+}
+
+/// The file of a listening socket. Dropping this removes it.
+#[derive(Debug)]
+pub struct SocketFile {
+    path: PathBuf,
+    /// Device and inode.
+    identity: (u64, u64),
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if identity(&self.path).is_ok_and(|found| found == self.identity) {
+            // At the end, there is nothing to do about an error.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Binds to the path and listens.
+///
+/// # Errors
+/// When another server listens there, when there is a file of another kind, or when the file, its
+/// owner or its permissions cannot be set.
+pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
+    let group = address.group.map(group_number).transpose()?;
+    let bound = SocketAddrUnix::new(address.path)?;
+    while_in_use(|| make_room(address.path, &bound))?;
+    let socket = socket()?;
+    bind(&socket, &bound)?;
+    let file = SocketFile {
+        path: address.path.to_owned(),
+        identity: identity(address.path)?,
+    };
+    fs::set_permissions(address.path, Permissions::from_mode(address.mode))?;
+    if group.is_some() {
+        lchown(address.path, None, group)?;
+    }
+    listen(&socket, BACKLOG)?;
+    // Another server that starts at the same moment may have replaced the file before this one
+    // listened.
+    if identity(address.path)? != file.identity {
+        return Err(Errno::ADDRINUSE.into());
+    }
+    Ok((socket, file))
+}
+
+/// Removes the file of a socket without a listener.
+fn make_room(path: &Path, address: &SocketAddrUnix) -> io::Result<()> {
+    let metadata = match fs::symlink_metadata(path) {
+        Ok(metadata) => metadata,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    if !metadata.file_type().is_socket() {
+        let text = "there is a file that is no socket";
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
+    }
+    match connect(&socket()?, address) {
+        Err(Errno::CONNREFUSED) => fs::remove_file(path),
+        // Its server has removed it meanwhile.
+        Err(Errno::NOENT) => Ok(()),
+        // A full queue means that a server listens, too.
+        Ok(()) | Err(Errno::AGAIN) => Err(Errno::ADDRINUSE.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn socket() -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        flags,
+        None,
+    )?)
+}
+
+fn identity(path: &Path) -> io::Result<(u64, u64)> {
+    let metadata = fs::symlink_metadata(path)?;
+    Ok((metadata.dev(), metadata.ino()))
+}
+
+fn group_number(group: &str) -> io::Result<u32> {
+    let listed = fs::read(GROUPS_FILE).unwrap_or_default();
+    number(group, &listed).ok_or_else(|| {
+        let text = format!("{GROUPS_FILE} does not list the group {group}");
+        io::Error::new(io::ErrorKind::NotFound, text)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::{UnixListener, UnixStream};
+
+    fn directory(name: &str) -> PathBuf {
+        let name = format!("trunkline-unix-{name}-{}", std::process::id());
+        let path = std::env::temp_dir().join(name);
+        let _ = fs::remove_dir_all(&path);
+        fs::create_dir_all(&path).unwrap();
+        path
+    }
+
+    fn place(path: &Path) -> UnixAddress<'_> {
+        UnixAddress {
+            path,
+            mode: 0o640,
+            group: None,
+        }
+    }
+
+    #[test]
+    fn the_file_gets_its_permissions_and_is_removed_at_the_end() {
+        let directory = directory("file");
+        let path = directory.join("s");
+        let own = rustix::process::getgid().as_raw().to_string();
+        let place = UnixAddress {
+            group: Some(&own),
+            ..place(&path)
+        };
+        let (_socket, file) = open(place).unwrap();
+        let metadata = fs::symlink_metadata(&path).unwrap();
+        assert!(metadata.file_type().is_socket());
+        assert_eq!(metadata.permissions().mode() & 0o777, 0o640);
+        UnixStream::connect(&path).unwrap();
+        drop(file);
+        assert!(!path.exists());
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn only_a_socket_without_a_listener_is_replaced() {
+        let directory = directory("stale");
+        let path = directory.join("s");
+        let other = UnixListener::bind(&path).unwrap();
+        let error = open(place(&path)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+        drop(other);
+        assert!(path.exists(), "a dead socket's file stays");
+        let (_socket, file) = open(place(&path)).unwrap();
+        UnixStream::connect(&path).unwrap();
+
+        // Now a successor has the path, and keeps it.
+        fs::remove_file(&path).unwrap();
+        let _successor = UnixListener::bind(&path).unwrap();
+        drop(file);
+        UnixStream::connect(&path).unwrap();
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn a_file_that_is_no_socket_is_left_alone() {
+        let directory = directory("mine");
+        let path = directory.join("s");
+        fs::write(&path, "mine").unwrap();
+        assert!(open(place(&path)).is_err());
+        assert_eq!(fs::read_to_string(&path).unwrap(), "mine");
+        let without_group = UnixAddress {
+            group: Some("no such group"),
+            ..place(&path)
+        };
+        let error = open(without_group).unwrap_err();
+        assert!(error.to_string().contains("no such group"), "{error}");
+        fs::remove_dir_all(directory).unwrap();
+    }
+}

@@ -1,0 +1,475 @@
+//! Drives the registry of accounts, in operator mode. *Control path*, on the main thread.
+//!
+//! A change of accounts takes the way of a reload: shard 0 gets the new settings first, then the
+//! others. Changes that come meanwhile wait, and go together.
+//!
+//! Invariants
+//! - The server takes no token that no trusted operator has signed. nats-server stores it.
+//! - A token is in its file before it has an effect, and before the request is answered.
+
+use super::Broker;
+use crate::logger::Logger;
+use crate::lookup::{Fetched, TokenSource};
+use crate::runtime::clock::unix_seconds;
+use crate::runtime::directive::{Directive, WaitingLogin};
+use crate::runtime::files::token_files;
+use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
+use nkeys::KeyPairType;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot::Sender;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::claims::{Body, Token, is_public_key};
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::Resolver;
+use trunkline_routing::auth::CheckResult;
+use trunkline_shards::registry::{Outcome, Registry, check_mappings};
+use trunkline_shards::session::settings::Settings;
+
+/// The registry with its resolver.
+#[derive(Debug)]
+pub(super) struct OperatorMode {
+    registry: Registry<Waiter>,
+    source: Arc<TokenSource>,
+    logger: Logger,
+    /// The second in which a failed fetch was logged last. Any stranger can cause one.
+    warned_at: i64,
+}
+
+/// What goes on when changes of accounts hold on all shards.
+#[derive(Debug)]
+pub(super) enum Waiter {
+    Login(WaitingLogin),
+    Request(Sender<ClaimsAnswer>, ClaimsAnswer),
+    Reload(Vec<ReloadReply>),
+}
+
+/// Where a new token comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// From an operator, who can correct it.
+    Push,
+    /// From another server, on which it holds already. Its revocations must hold here too, so an
+    /// invalid mapping is only left out.
+    Server,
+}
+
+impl Broker<'_> {
+    /// Begins the fetches that the registry wants, and brings its changes to the shards.
+    pub(super) fn advance_accounts(&mut self) {
+        let (Some(mode), Some(lookups)) = (&mut self.operator_mode, &self.lookups) else {
+            return;
+        };
+        let settings = &self.running.settings;
+        let changes = self
+            .reloading
+            .is_none()
+            .then(|| mode.registry().take_changes(&settings.options));
+        mode.write_log();
+        for fetch in mode.registry.take_fetches() {
+            lookups.fetch(&mode.source, fetch);
+        }
+        let Some(changes) = changes else {
+            return;
+        };
+        if changes.are_none() {
+            return self.release(changes.waiters);
+        }
+        match settings.with_accounts(&changes.accounts, &changes.logins) {
+            Ok(next) => self.distribute_settings(next, changes.waiters),
+            // The waiters get no answer, and time out.
+            Err(error) => self.log(Level::Error, error.to_string()),
+        }
+    }
+
+    /// Lets waiters go on, whose changes hold on all shards.
+    pub(super) fn release(&mut self, waiters: Vec<(Waiter, Outcome)>) {
+        for (waiter, outcome) in waiters {
+            match waiter {
+                Waiter::Login(WaitingLogin { shard, connection }) => {
+                    let directive = Directive::Checked(connection, CheckResult::Account(outcome));
+                    self.bells.tell_patiently(shard, directive);
+                }
+                // The request may have timed out.
+                Waiter::Request(reply, answer) => drop(reply.send(answer)),
+                Waiter::Reload(askers) => self.end_reload(askers),
+            }
+        }
+    }
+
+    /// How long until the registry has something to do by itself.
+    pub(super) fn accounts_due_in(&self) -> Option<Duration> {
+        let at = self.operator_mode.as_ref()?.registry.deadline()?;
+        // The time of day may be set meanwhile.
+        let left = at.saturating_sub(unix_seconds()).clamp(0, 60);
+        self.reloading
+            .is_none()
+            .then_some(Duration::from_secs(left.unsigned_abs()))
+    }
+}
+
+/// Fetches what the registry wants on this thread, and puts the accounts into the settings.
+///
+/// # Errors
+/// What is wrong with an account.
+pub(super) fn load_now<W>(
+    registry: &mut Registry<W>,
+    source: &TokenSource,
+    settings: &mut Settings,
+) -> Result<(), String> {
+    let mut fetches = registry.take_fetches();
+    while let Some(fetch) = fetches.pop() {
+        registry.fetched(&fetch, source.read(&fetch.key));
+        fetches.append(&mut registry.take_fetches());
+    }
+    loop {
+        let changes = registry.take_changes(&settings.options);
+        if changes.are_none() {
+            return Ok(());
+        }
+        let next = settings.with_accounts(&changes.accounts, &changes.logins);
+        *settings = next.map_err(|error| error.to_string())?;
+    }
+}
+
+impl OperatorMode {
+    /// Loads the accounts that the server needs from its start: those of the configuration, the
+    /// system account, and those `with_streams`. `None` without operators.
+    ///
+    /// # Errors
+    /// If the resolver cannot be used.
+    pub(super) fn start<'a>(
+        settings: &mut Settings,
+        with_streams: impl Iterator<Item = &'a str>,
+        logger: &Logger,
+    ) -> Result<Option<OperatorMode>, String> {
+        let Some(trust) = settings.options.trust() else {
+            return Ok(None);
+        };
+        let mut mode = OperatorMode {
+            registry: Registry::new(&settings.options),
+            source: Arc::new(TokenSource::new(trust)?),
+            logger: logger.clone(),
+            warned_at: 0,
+        };
+        mode.source.probe()?;
+        mode.preload();
+        let system = settings
+            .accounts
+            .name(settings.accounts.system())
+            .to_owned();
+        mode.registry().load(&system, None);
+        with_streams.for_each(|key| mode.registry.load(key, None));
+        load_now(&mut mode.registry, &mode.source, settings)?;
+        if is_public_key(&system, &KeyPairType::Account) && !mode.registry.keys().contains(&system)
+        {
+            mode.bootstrap(&system);
+            load_now(&mut mode.registry, &mode.source, settings)?;
+        }
+        mode.write_log();
+        Ok(Some(mode))
+    }
+
+    /// The system account has no valid token. If it has none at all, its users may log in to push
+    /// one. A token that cannot be read may have revoked them.
+    fn bootstrap(&mut self, system: &str) {
+        if self.source.lacks(system) {
+            self.registry().stand_in_for(system);
+            self.log(Level::Warn, "Using bootstrapping system account".to_owned());
+        } else if let Err(why) = self.source.read(system) {
+            let text = format!("The system account [{system}] cannot be used: {why:.1000}");
+            self.log(Level::Error, text);
+        }
+    }
+
+    /// Takes over the resolver of a new configuration, and reads its tokens again.
+    pub(super) fn reload(&mut self, source: TokenSource) {
+        self.source = Arc::new(source);
+        self.preload();
+        for key in self.registry.keys() {
+            match self.source.trust.resolver {
+                Resolver::Memory if self.source.read(&key).is_err() => {
+                    self.log(
+                        Level::Info,
+                        format!("Reloaded: deleting account [removed]: {key:?}"),
+                    );
+                    self.registry.remove(&key);
+                }
+                Resolver::Memory | Resolver::Url { .. } => {}
+                Resolver::Full { .. } | Resolver::Cache { .. } => {
+                    if let Ok(token) = self.source.read(&key) {
+                        self.registry.update(token);
+                    }
+                }
+            }
+        }
+        self.registry.renew_all();
+    }
+
+    /// The registry, with the time of now.
+    pub(super) fn registry(&mut self) -> &mut Registry<Waiter> {
+        self.registry.set_now(unix_seconds());
+        &mut self.registry
+    }
+
+    pub(super) fn fetched(
+        &mut self,
+        Fetched {
+            fetch,
+            result,
+            is_new,
+        }: Fetched,
+    ) {
+        let now = unix_seconds();
+        match &result {
+            Ok(token) if is_new && self.registry.awaits(&fetch) => {
+                if let Err(why) = self.source.store(token) {
+                    self.log_unstored(&fetch.key, &why);
+                }
+            }
+            Err(_) if self.registry.has_stand_in(&fetch.key) => {}
+            Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
+                self.log(
+                    Level::Warn,
+                    format!("Account [{}] fetch failed: {why:.1000}", fetch.key),
+                );
+            }
+            _ => {}
+        }
+        self.registry().fetched(&fetch, result);
+    }
+
+    /// Handles a request of the system account.
+    pub(super) fn change(
+        &mut self,
+        ClaimsRequest { change, reply }: ClaimsRequest,
+        options: &Options,
+    ) {
+        let answer = match change {
+            ClaimsChange::Update { account, token } => self.update(account, &token, Origin::Push),
+            ClaimsChange::Merge { account, token } => self.merge(account, &token),
+            ClaimsChange::Delete { token } => self.delete(options, &token),
+        };
+        let level = match answer.error {
+            Some(_) => Level::Error,
+            None => Level::Debug,
+        };
+        self.log(level, answer.line());
+        let key = answer.account.clone();
+        let is_loading = answer.error.is_none() && self.registry.is_in_use(&key);
+        let waiter = Waiter::Request(reply, answer);
+        match is_loading {
+            true => self.registry.load(&key, Some(waiter)),
+            false => self.registry.after_changes(waiter),
+        }
+    }
+
+    /// Loads and stores the tokens of the configuration.
+    fn preload(&mut self) {
+        let source = Arc::clone(&self.source);
+        for key in source.trust.preloads.keys() {
+            match source.preload(key) {
+                Ok(Some(token)) => {
+                    if let Err(why) = source.store(&token) {
+                        self.log_unstored(key, &why);
+                    }
+                    self.registry().update(token);
+                }
+                Ok(None) => {}
+                Err(why) => self.log(
+                    Level::Warn,
+                    format!("Account [{key}] has validation issues: {why}"),
+                ),
+            }
+        }
+    }
+
+    fn log_unstored(&self, key: &str, why: &str) {
+        self.log(
+            Level::Error,
+            format!("The token of account {key} is not stored: {why}"),
+        );
+    }
+
+    fn log(&self, level: Level, text: String) {
+        self.logger.log(Record::new(level, text));
+    }
+
+    fn write_log(&mut self) {
+        for record in self.registry.take_log() {
+            self.logger.log(record);
+        }
+    }
+
+    fn update(&mut self, named: Option<String>, token: &[u8], origin: Origin) -> ClaimsAnswer {
+        let source = Arc::clone(&self.source);
+        let directory = source.trust.resolver.directory();
+        let answer = |account: &str, message: &str, error: Option<String>| ClaimsAnswer {
+            account: account.to_owned(),
+            message: message.to_owned(),
+            error,
+        };
+        let (failed, invalid, skipped, done) = match source.trust.resolver {
+            Resolver::Cache { .. } => (
+                "jwt update cache resulted in error",
+                "jwt update cache validation failed",
+                "jwt update cache skipped",
+                "jwt updated cache",
+            ),
+            _ => (
+                "jwt update resulted in error",
+                "jwt validation failed",
+                "jwt update skipped",
+                "jwt updated",
+            ),
+        };
+        let unknown = named
+            .as_deref()
+            .filter(|_| directory.is_none())
+            .unwrap_or("n/a")
+            .to_owned();
+        if token.is_empty() && directory.is_none() {
+            let why = "request body is empty".to_owned();
+            return answer(&unknown, "jwt update error", Some(why));
+        }
+        let text = String::from_utf8_lossy(token);
+        let claims = match Token::account(&text) {
+            Ok(claims) => claims,
+            Err(error) => return answer(&unknown, failed, Some(error.to_string())),
+        };
+        let key = claims.base.subject.clone();
+        if named.as_ref().is_some_and(|named| *named != key) {
+            let why = "subject does not match jwt content".to_owned();
+            return answer(&named.unwrap_or_default(), failed, Some(why));
+        }
+        let issues = claims.issues(0);
+        if issues.has_errors() {
+            return match directory {
+                Some(_) => {
+                    let why = format!("validation errors: [{issues}]");
+                    answer(&key, invalid, Some(why))
+                }
+                None => answer(&key, failed, Some("account validation failed".to_owned())),
+            };
+        }
+        if origin == Origin::Push
+            && let Err(why) = check_mappings(&claims.claims)
+        {
+            let message = directory.map_or(failed, |_| invalid);
+            return answer(&key, message, Some(why));
+        }
+        let is_in_use = self.registry.is_in_use(&key);
+        if !is_in_use && !source.keeps(&key) {
+            return answer(&key, skipped, None);
+        }
+        let Ok(token) = source.trust.verify(&key, &text) else {
+            return answer(&key, failed, Some("account validation failed".to_owned()));
+        };
+        if let Err(why) = source.store(&token) {
+            return answer(&key, failed, Some(why));
+        }
+        match is_in_use {
+            true => self.registry().update(token),
+            false => self.registry.forget_miss(&key),
+        }
+        answer(&key, done, None)
+    }
+
+    fn merge(&mut self, account: String, token: &str) -> ClaimsAnswer {
+        match self.source.trust.verify(&account, token) {
+            Ok(verified) if self.source.is_newer(&verified) => {
+                self.update(Some(account), token.as_bytes(), Origin::Server)
+            }
+            verified => ClaimsAnswer {
+                message: "jwt of another server skipped".to_owned(),
+                error: verified.err(),
+                account,
+            },
+        }
+    }
+
+    fn delete(&mut self, options: &Options, token: &[u8]) -> ClaimsAnswer {
+        let token = Token::decode(&String::from_utf8_lossy(token));
+        let subject = token
+            .as_ref()
+            .map_or("", |token| token.base.subject.as_str())
+            .to_owned();
+        let deleted = token
+            .map_err(|error| error.to_string())
+            .and_then(|token| accounts_to_delete(options, &token));
+        let accounts = match deleted {
+            Ok(accounts) => accounts,
+            Err(why) => {
+                return ClaimsAnswer {
+                    message: format!("delete accounts request by {subject} failed"),
+                    error: Some(why),
+                    ..ClaimsAnswer::default()
+                };
+            }
+        };
+        let directory = self.source.trust.resolver.directory();
+        let (mut count, mut failures) = (0, Vec::new());
+        for account in accounts {
+            let removed = directory.map(|directory| token_files::remove(directory, &account));
+            match removed.unwrap_or(Ok(())) {
+                Ok(()) => {
+                    self.registry.remove(&account);
+                    count += 1;
+                }
+                Err(why) => failures.push(why),
+            }
+        }
+        match failures.len() {
+            0 => ClaimsAnswer {
+                message: format!("deleted {count} accounts"),
+                ..ClaimsAnswer::default()
+            },
+            failed => ClaimsAnswer {
+                message: format!("deleted {count} accounts, failed for {failed}"),
+                error: Some(failures.join("\n")),
+                ..ClaimsAnswer::default()
+            },
+        }
+    }
+}
+
+/// The accounts in the token of an operator who wants to delete them.
+fn accounts_to_delete(options: &Options, token: &Token) -> Result<Vec<String>, String> {
+    let refused = |why: &str| Err(why.to_owned());
+    let trust = options.trust().ok_or("not trusted")?;
+    let may_delete = trust
+        .resolver
+        .directory()
+        .is_some_and(|one| one.deletion.is_some());
+    if !may_delete {
+        return refused("delete must be enabled in server config");
+    }
+    if token.base.subject != token.base.issuer {
+        return refused("not self signed");
+    }
+    if trust.signer(&token.base.issuer).is_none() {
+        return refused("not trusted");
+    }
+    let listed = match &token.body {
+        Body::Other(fields) => fields
+            .get("accounts")
+            .and_then(|accounts| accounts.as_array()),
+        _ => None,
+    };
+    let system = options.accounts.get(options.system_account.index());
+    let system = system.map_or("", |account| account.name.as_str());
+    let mut accounts = Vec::new();
+    for account in listed.ok_or("malformed request")? {
+        match account.as_str() {
+            Some(key) if !is_public_key(key, &KeyPairType::Account) => {
+                return refused("malformed request");
+            }
+            Some(key) if key == system => {
+                return refused("not allowed to delete system account");
+            }
+            Some(key) => accounts.push(key.to_owned()),
+            None => return refused("malformed request"),
+        }
+    }
+    Ok(accounts)
+}

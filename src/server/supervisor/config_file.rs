@@ -1,0 +1,47 @@
+//! Reads configuration files and the environment for `config`, which does no I/O.
+//!
+//! *Control path*, on the main thread, where it may block.
+
+use crate::runtime::files::regular_file;
+use std::io::{Error, Read};
+use std::path::Path;
+use trunkline_configuration::base::go_text::go_error;
+use trunkline_configuration::config::language::{FILES_BYTES_MAX, Fault, Surroundings};
+
+/// The process's own files and environment.
+#[derive(Debug)]
+pub struct ProcessSurroundings;
+
+impl Surroundings for ProcessSurroundings {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        let failed = |what: &str, error: &Error| format!("{what} {path}: {}", go_error(error));
+        let file = regular_file::open(Path::new(path)).map_err(|error| failed("open", &error))?;
+        let mut bytes = Vec::new();
+        // One byte more than allowed shows that the file is too long.
+        let most = FILES_BYTES_MAX as u64 + 1;
+        file.take(most)
+            .read_to_end(&mut bytes)
+            .map_err(|error| failed("read", &error))?;
+        Ok(bytes)
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        // `std` would panic on these names, and the environment cannot contain them.
+        if name.is_empty() || name.contains(['=', '\0']) {
+            return None;
+        }
+        std::env::var(name).ok()
+    }
+}
+
+/// All faults of a file as one text.
+pub fn lines(faults: &[Fault]) -> String {
+    let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
+    faults.join("\n")
+}
+
+/// All faults of a file for the log, where a text is one line.
+pub fn one_line(faults: &[Fault]) -> String {
+    let faults: Vec<String> = faults.iter().map(Fault::headline).collect();
+    faults.join("; ")
+}

@@ -1,0 +1,73 @@
+//! The progress of lame duck mode.
+//!
+//! Invariant: the shards enter lame duck mode after shard 0 has accepted the last connection. A
+//! shard without clients reports that it is deserted, and no client may reach it afterwards.
+
+use trunkline_configuration::base::ids::{ShardId, ShardSet};
+
+#[derive(Debug, Default)]
+pub(super) enum LameDuck {
+    #[default]
+    Serving,
+    /// Shard 0 closes the listening sockets.
+    ClosingDoors,
+    /// The shards close their clients; those in `deserted` have none left.
+    Leaving { deserted: ShardSet },
+}
+
+impl LameDuck {
+    pub(super) fn has_begun(&self) -> bool {
+        !matches!(self, LameDuck::Serving)
+    }
+
+    /// Shard 0 was told to accept no more connections.
+    pub(super) fn begin(&mut self) {
+        *self = LameDuck::ClosingDoors;
+    }
+
+    /// Shard 0 has handed out its last connection. Returns whether the shards must enter lame duck
+    /// mode now.
+    pub(super) fn doors_closed(&mut self) -> bool {
+        let is_next = matches!(self, LameDuck::ClosingDoors);
+        if is_next {
+            let deserted = ShardSet::EMPTY;
+            *self = LameDuck::Leaving { deserted };
+        }
+        is_next
+    }
+
+    /// A shard reports, perhaps again, that it has no clients. Returns whether all `shards` have
+    /// reported it.
+    pub(super) fn deserted(
+        &mut self,
+        shard: ShardId,
+        mut shards: impl Iterator<Item = ShardId>,
+    ) -> bool {
+        let LameDuck::Leaving { deserted } = self else {
+            return false;
+        };
+        deserted.insert(shard);
+        shards.all(|shard| deserted.contains(shard))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_enter_lame_duck_mode_once_and_after_the_last_accept() {
+        let shards = || [ShardId(0), ShardId(1)].into_iter();
+        let mut duck = LameDuck::default();
+        assert!(!duck.has_begun() && !duck.doors_closed());
+        duck.begin();
+        assert!(duck.has_begun());
+        assert!(!duck.deserted(ShardId(1), shards()));
+        assert!(duck.doors_closed());
+        assert!(!duck.doors_closed());
+        // Shard 1 may have adopted a client since its first report.
+        assert!(!duck.deserted(ShardId(0), shards()));
+        assert!(!duck.deserted(ShardId(0), shards()));
+        assert!(duck.deserted(ShardId(1), shards()));
+    }
+}

@@ -1,0 +1,357 @@
+//! The listeners for clients. *At start and on reload.*
+//!
+//! `listeners` is the list. A new listener is one more entry there: the log, the ports file, the
+//! acceptor, reloads and lame duck mode all work over the list.
+
+use super::process_files::{PortsList, urls};
+use crate::runtime::acceptor::{ListenerKind, ListeningSocket, ListeningSockets};
+use crate::runtime::files::tls_files;
+use crate::runtime::listener;
+use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
+use std::fmt;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use trunkline_configuration::base::go_text::go_error;
+use trunkline_configuration::config::listening_host;
+use trunkline_configuration::config::{Options, Tls, host_port};
+use trunkline_configuration::model::ConnectionType;
+use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
+use trunkline_protocols::wire::tls::{Acceptor, Connector};
+use trunkline_protocols::wire::websocket;
+
+/// Lists in the ports file.
+const CLIENTS: &str = "nats";
+const WEBSOCKET: &str = "websocket";
+const GATEWAY: &str = "http_gateway";
+
+/// The `tls` blocks of the options, ready for handshakes.
+#[derive(Debug, Default)]
+pub(super) struct TlsBlocks {
+    /// For the client port and the monitoring port.
+    pub(super) clients: Option<Arc<Acceptor>>,
+    websocket: Option<Arc<Acceptor>>,
+    gateway: Option<Arc<Acceptor>>,
+    pub(super) cluster: Option<Arc<Connector>>,
+}
+
+impl TlsBlocks {
+    /// Reads the files that the blocks name.
+    ///
+    /// # Errors
+    /// The first fault, with the name of its file or option.
+    pub(super) fn load(options: &Options, warn: impl Fn(String)) -> Result<TlsBlocks, String> {
+        let load = |tls: &Tls| {
+            let (loaded, warnings) = tls_files::load(tls)?;
+            warnings.into_iter().for_each(&warn);
+            Ok::<_, String>(loaded)
+        };
+        let of = |kind| options.tls_of(kind).map(load).transpose();
+        let cluster = options.cluster.as_ref().and_then(|cluster| {
+            let tls = cluster.tls.as_ref()?;
+            Some(load(tls).and_then(|own| tls_files::connector(tls, own, &cluster.routes)))
+        });
+        Ok(TlsBlocks {
+            cluster: cluster.transpose()?.map(Arc::new),
+            clients: of(ConnectionType::Standard)?,
+            websocket: of(ConnectionType::Websocket)?,
+            gateway: of(ConnectionType::Http)?,
+        })
+    }
+}
+
+/// What the options say about one listener.
+struct Listener<'a> {
+    address: ListenerAddress<'a>,
+    /// The stages that its connections pass before their sessions begin.
+    policy: ListenerPolicy,
+    /// The log says this right before the address.
+    announcement: String,
+    /// Its list in the ports file, and the scheme of the URLs there.
+    ports: (&'static str, &'static str),
+}
+
+enum ListenerAddress<'a> {
+    Port { host: &'a str, port: u16 },
+    UnixSocket(UnixAddress<'a>),
+}
+
+/// Every listener that the options ask for, those with a file last.
+///
+/// A connection names its listener by the position in this list. The list stays the same while the
+/// server runs, because a reload refuses other addresses.
+fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
+    let port = options.listens_on_tcp.then(|| Listener {
+        address: ListenerAddress::Port {
+            host: &options.host,
+            port: options.port,
+        },
+        policy: ListenerPolicy {
+            proxy_protocol: options.proxy_protocol,
+            allow_non_tls: options.allow_non_tls,
+            tls: tls.clients.clone(),
+            ..ListenerPolicy::default()
+        },
+        announcement: "Listening for client connections on ".to_owned(),
+        ports: (
+            CLIENTS,
+            if options.requires_tls() {
+                "tls"
+            } else {
+                "nats"
+            },
+        ),
+    });
+    let unix_socket = options.unix_socket.as_ref().map(|path| Listener {
+        address: ListenerAddress::UnixSocket(UnixAddress {
+            path,
+            mode: options.unix_socket_mode,
+            group: options.unix_socket_group.as_deref(),
+        }),
+        policy: ListenerPolicy::default(),
+        announcement: "Listening for client connections on ".to_owned(),
+        ports: ("unix", "unix"),
+    });
+    let websocket = options.websocket.as_ref().map(|websocket| Listener {
+        address: ListenerAddress::Port {
+            host: listening_host(&websocket.host),
+            port: websocket.port.unwrap_or_default(),
+        },
+        policy: ListenerPolicy {
+            tls: tls.websocket.clone(),
+            websocket: Some(Arc::new(websocket::Policy {
+                options: websocket.clone(),
+                payload_max: options.max_payload as usize,
+            })),
+            ..ListenerPolicy::default()
+        },
+        announcement: format!(
+            "Listening for websocket clients on {}://",
+            websocket.scheme()
+        ),
+        ports: (WEBSOCKET, websocket.scheme()),
+    });
+    let gateway = options.http_gateway.as_ref().map(|gateway| {
+        let scheme = if gateway.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        Listener {
+            address: ListenerAddress::Port {
+                host: &gateway.host,
+                port: gateway.port,
+            },
+            policy: ListenerPolicy {
+                tls: tls.gateway.clone(),
+                gateway: Some(Arc::new(gateway.clone())),
+                ..ListenerPolicy::default()
+            },
+            announcement: format!("Listening for HTTP clients on {scheme}://"),
+            ports: (GATEWAY, scheme),
+        }
+    });
+    port.into_iter()
+        .chain(websocket)
+        .chain(gateway)
+        .chain(unix_socket)
+        .collect()
+}
+
+/// The policies of all listeners.
+pub(super) fn policies(options: &Options, tls: &TlsBlocks) -> ListenerPolicies {
+    let listeners = listeners(options, tls).into_iter();
+    listeners
+        .map(|listener| Arc::new(listener.policy))
+        .collect()
+}
+
+/// Takes the sockets on which the thread for HTTP accepts.
+pub(super) fn take_relayed(
+    all: &mut ListeningSockets,
+    policies: &ListenerPolicies,
+) -> Vec<(ListenerId, OwnedFd)> {
+    let numbered = (0..)
+        .map(ListenerId)
+        .zip(&mut all.sockets)
+        .zip(policies.iter());
+    let relayed = numbered.filter(|(_, policy)| policy.is_relayed());
+    relayed
+        .filter_map(|((id, one), _)| Some((id, one.socket.take()?)))
+        .collect()
+}
+
+/// The listeners that are open, in the order of [`listeners`].
+#[derive(Debug)]
+pub(super) struct OpenListeners(Vec<OpenListener>);
+
+#[derive(Debug)]
+struct OpenListener {
+    /// The name of its list in the ports file.
+    name: &'static str,
+    /// The address as the log shows it.
+    shown: String,
+    /// `None` for a Unix socket.
+    address: Option<SocketAddr>,
+    /// The file of a Unix socket, until it is removed.
+    file: Option<SocketFile>,
+}
+
+impl OpenListeners {
+    /// Opens all listeners. Calls `before_files` when all host names are resolved, and before there
+    /// is a file to remove.
+    ///
+    /// # Errors
+    /// nats-server's text for the log.
+    pub(super) fn open(
+        options: &Options,
+        before_files: impl Fn(),
+    ) -> Result<(ListeningSockets, OpenListeners), String> {
+        let (mut sockets, mut opened) = (Vec::new(), Vec::new());
+        for listener in listeners(options, &TlsBlocks::default()) {
+            let name = listener.ports.0;
+            let (socket, one) = match listener.address {
+                ListenerAddress::Port { host, port } => open_port(name, host, port)?,
+                ListenerAddress::UnixSocket(address) => {
+                    before_files();
+                    open_unix_socket(name, address)?
+                }
+            };
+            sockets.push(socket);
+            opened.push(one);
+        }
+        before_files();
+        let listening_sockets = ListeningSockets {
+            sockets,
+            connections_max: options.max_connections,
+        };
+        Ok((listening_sockets, OpenListeners(opened)))
+    }
+
+    /// The address of the client port, if there is one.
+    pub(super) fn client_address(&self) -> Option<SocketAddr> {
+        self.address_of(CLIENTS)
+    }
+
+    /// The address of the WebSocket port, if there is one.
+    pub(super) fn websocket_address(&self) -> Option<SocketAddr> {
+        self.address_of(WEBSOCKET)
+    }
+
+    fn address_of(&self, name: &str) -> Option<SocketAddr> {
+        let mut named = self.0.iter().filter(|opened| opened.name == name);
+        named.find_map(|opened| opened.address)
+    }
+
+    /// What the log says about them.
+    pub(super) fn announcements(&self, options: &Options) -> Vec<String> {
+        self.described(options)
+            .map(|(listener, opened)| format!("{}{}", listener.announcement, opened.shown))
+            .collect()
+    }
+
+    /// Each of them with what the options say about it.
+    fn described<'a>(
+        &'a self,
+        options: &'a Options,
+    ) -> impl Iterator<Item = (Listener<'a>, &'a OpenListener)> {
+        let listeners = listeners(options, &TlsBlocks::default());
+        listeners.into_iter().zip(&self.0)
+    }
+
+    /// The lists of the ports file, in nats-server's order: the monitoring port is the second,
+    /// and the route port the third.
+    pub(super) fn ports_lists(
+        &self,
+        options: &Options,
+        monitor: Option<(&str, SocketAddr)>,
+        routes: Option<SocketAddr>,
+    ) -> Vec<PortsList> {
+        let monitoring = monitor.map(urls).unwrap_or_default();
+        let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
+        let has_tls = options
+            .cluster
+            .as_ref()
+            .is_some_and(|one| one.tls.is_some());
+        let scheme = if has_tls { "tls" } else { "nats" };
+        lists.extend(routes.map(|address| ("cluster", urls((scheme, address)))));
+        for (listener, opened) in self.described(options) {
+            let (name, scheme) = listener.ports;
+            let urls = match opened.address {
+                Some(address) => urls((scheme, address)),
+                None => vec![opened.shown.clone()],
+            };
+            match lists.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, list)) => list.extend(urls),
+                None => lists.push((name, urls)),
+            }
+        }
+        lists
+    }
+
+    /// Removes the files of Unix sockets: a successor may want the names.
+    pub(super) fn remove_files(&mut self) {
+        self.0.iter_mut().for_each(|opened| opened.file = None);
+    }
+}
+
+fn open_port(
+    name: &'static str,
+    host: &str,
+    port: u16,
+) -> Result<(ListeningSocket, OpenListener), String> {
+    let (socket, address) = listener::open(host, port).map_err(|error| {
+        let wanted = host_port(host, port);
+        let why = match go_error(&error) {
+            lookup if lookup.starts_with("lookup ") => format!("listen tcp: {lookup}"),
+            why => format!("listen tcp {wanted}: bind: {why}"),
+        };
+        match name {
+            WEBSOCKET => format!("Unable to listen for websocket connections: {why}"),
+            _ => format!("Error listening on port: {wanted}, {why:?}"),
+        }
+    })?;
+    let socket = ListeningSocket {
+        socket: Some(socket),
+        kind: ListenerKind::Port,
+    };
+    let opened = OpenListener {
+        name,
+        shown: host_port(listening_host(host), address.port()),
+        address: Some(address),
+        file: None,
+    };
+    Ok((socket, opened))
+}
+
+fn open_unix_socket(
+    name: &'static str,
+    address: UnixAddress<'_>,
+) -> Result<(ListeningSocket, OpenListener), String> {
+    let (socket, file) = unix_listener::open(address).map_err(|error| {
+        let path = address.path.display();
+        let why = format!("listen unix {path}: bind: {}", go_error(&error));
+        format!("Error listening on Unix socket: {path}, {why:?}")
+    })?;
+    let socket = ListeningSocket {
+        socket: Some(socket),
+        kind: ListenerKind::UnixSocket,
+    };
+    let opened = OpenListener {
+        name,
+        shown: ShownSocket(address.path).to_string(),
+        address: None,
+        file: Some(file),
+    };
+    Ok((socket, opened))
+}
+
+/// A Unix socket as the log, `INFO` and the ports file show it.
+pub(super) struct ShownSocket<'a>(pub(super) &'a Path);
+
+impl fmt::Display for ShownSocket<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "unix:{}", self.0.display())
+    }
+}

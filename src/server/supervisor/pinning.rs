@@ -1,0 +1,305 @@
+//! Decides whether the shards are pinned to their cores or moved by the scheduler. *Control path*,
+//! on the main thread, once a second.
+//!
+//! A pinned shard waits for other threads on its core, even if another core is free. The main
+//! thread measures how long the shards wait. If other programs are the cause, it unpins all shards,
+//! and pins them again after a time without such waits.
+//!
+//! Invariants
+//! - Clients cannot cause a change. Processor time of other threads in this process does not count
+//!   as crowding: they write the log, compare passwords and make pages.
+//! - A check reads one small file for each shard. If there are no such files, nothing changes.
+
+use crate::runtime::machine::cores::{self, Scheduled, ThreadId};
+use crate::runtime::machine::usage;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// What `/varz` reports while the shards are not pinned.
+pub(super) const CROWDED: &str = "Other programs keep the shards waiting for their cores";
+
+/// Pins and unpins the shards' threads.
+#[derive(Debug)]
+pub(super) struct Pinning {
+    shards: Vec<ThreadId>,
+    policy: Policy,
+    seen: Option<Seen>,
+    look_at: Now,
+}
+
+/// Processor time that was used up to a point in time.
+#[derive(Clone, Debug)]
+struct Seen {
+    at: Now,
+    process: Duration,
+    shards: Vec<Scheduled>,
+}
+
+/// A change for the shards' threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Move {
+    /// The scheduler may run them on any core.
+    Unpin,
+    /// Each runs on one core only.
+    Pin,
+}
+
+impl Pinning {
+    /// For threads that are pinned.
+    pub(super) fn new(shards: Vec<ThreadId>, now: Now) -> Pinning {
+        Pinning {
+            shards,
+            policy: Policy::default(),
+            seen: None,
+            look_at: now,
+        }
+    }
+
+    /// The time until the next check.
+    pub(super) fn wait(&self, now: Now) -> Duration {
+        self.look_at.since(now)
+    }
+
+    /// Checks how long the shards have waited since the last time, and pins or unpins them if that
+    /// is better.
+    pub(super) fn look(&mut self, now: Now) -> Option<Move> {
+        self.look_at = now.after(LOOK_EVERY);
+        let shards = self.shards.iter().map(|shard| shard.scheduled());
+        let seen = Seen {
+            at: now,
+            process: usage::processor_time(),
+            shards: shards.collect::<Option<_>>()?,
+        };
+        let before = self.seen.replace(seen.clone())?;
+        let is_pinned = self.policy.is_pinned();
+        let order = self.policy.update(now, seen.crowding(&before, is_pinned))?;
+        match order {
+            Move::Unpin => self.shards.iter().for_each(|shard| {
+                // This fails only if the thread has ended, and then the process ends too.
+                let _ = shard.unpin();
+            }),
+            Move::Pin => {
+                let Some(cores) = cores::where_they_are(&self.shards) else {
+                    // The process may use fewer cores than at the start.
+                    self.policy.postpone(now);
+                    return None;
+                };
+                for (shard, core) in self.shards.iter().zip(cores) {
+                    // If the core has just been taken away, the thread stays unpinned.
+                    let _ = shard.pin(core);
+                }
+            }
+        }
+        Some(order)
+    }
+}
+
+impl Seen {
+    /// The share of its busy time that a shard has waited for other programs, from 0 to 1. Of all
+    /// shards, the largest share.
+    fn crowding(&self, before: &Seen, is_pinned: bool) -> f64 {
+        let span = self.at.since(before.at);
+        let process = self.process.saturating_sub(before.process);
+        let shards = self.shards.iter().zip(&before.shards);
+        let lately: Vec<Scheduled> = shards.map(|(now, then)| now.since(*then)).collect();
+        let ran: Duration = lately.iter().map(|shard| shard.ran).sum();
+        let shares = lately.iter().map(|shard| {
+            // Time that threads of this process may have used on the shard's core. That includes
+            // other shards only while none is pinned.
+            let others = if is_pinned { ran } else { shard.ran };
+            let own = process.saturating_sub(others);
+            let slices = u32::try_from(shard.slices).unwrap_or(u32::MAX);
+            let waited = shard.waited.saturating_sub(own + slices * WAKING_TAKES);
+            let wanted = (waited + shard.ran).max(span / QUIET);
+            waited.div_duration_f64(wanted)
+        });
+        shares.fold(0.0, f64::max)
+    }
+}
+
+/// Each wake-up takes this long, even on an idle machine.
+const WAKING_TAKES: Duration = Duration::from_micros(20);
+/// An idle shard also waits for other programs now and then. So a shard counts as busy for at least
+/// this fraction of the time (one in `QUIET`).
+const QUIET: u32 = 50;
+
+/// When to unpin and pin: unpin at once if other programs are in the way, pin after a calm time.
+/// That time doubles if they are in the way again soon. So beside programs that always compute, the
+/// shards are rarely pinned.
+#[derive(Debug, Default)]
+struct Policy {
+    state: State,
+    /// The calm time before the shards are pinned again.
+    calm_for: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    Pinned {
+        since: Now,
+    },
+    /// The scheduler moves the shards.
+    Unpinned {
+        crowded_at: Now,
+    },
+}
+
+impl Default for State {
+    fn default() -> State {
+        State::Pinned { since: Now::ZERO }
+    }
+}
+
+/// Other programs are in the way from the first value on, and no longer below the second. Between
+/// the two nothing changes.
+const CROWDING_HIGH: f64 = 0.2;
+const CROWDING_LOW: f64 = 0.1;
+const CALM_FOR_MIN: Duration = Duration::from_secs(30);
+const CALM_FOR_MAX: Duration = Duration::from_secs(3600);
+
+impl Policy {
+    fn is_pinned(&self) -> bool {
+        matches!(self.state, State::Pinned { .. })
+    }
+
+    /// Takes a new measurement. Returns the change that it calls for.
+    fn update(&mut self, now: Now, crowding: f64) -> Option<Move> {
+        match self.state {
+            State::Pinned { since } if crowding >= CROWDING_HIGH => {
+                self.calm_for = if now.since(since) < self.calm_for {
+                    (self.calm_for * 2).min(CALM_FOR_MAX)
+                } else {
+                    CALM_FOR_MIN
+                };
+                self.state = State::Unpinned { crowded_at: now };
+                Some(Move::Unpin)
+            }
+            State::Unpinned { .. } if crowding >= CROWDING_LOW => {
+                self.postpone(now);
+                None
+            }
+            State::Unpinned { crowded_at } if now.since(crowded_at) >= self.calm_for => {
+                self.state = State::Pinned { since: now };
+                Some(Move::Pin)
+            }
+            State::Pinned { .. } | State::Unpinned { .. } => None,
+        }
+    }
+
+    /// Starts the calm time anew.
+    fn postpone(&mut self, now: Now) {
+        self.state = State::Unpinned { crowded_at: now };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two shards over one second: the milliseconds that each ran and waited, and how often it got
+    /// a core. `helpers` is the time of other threads in this process.
+    fn crowding(is_pinned: bool, shards: [(u64, u64, u64); 2], helpers: u64) -> f64 {
+        let second = Duration::from_secs(1);
+        let before = Seen {
+            at: Now::ZERO.after(second),
+            process: Duration::from_secs(9),
+            shards: vec![Scheduled::default(); 2],
+        };
+        let ran = shards.iter().map(|(ran, _, _)| ran).sum::<u64>() + helpers;
+        let shards = shards.map(|(ran, waited, slices)| Scheduled {
+            ran: Duration::from_millis(ran),
+            waited: Duration::from_millis(waited),
+            slices,
+        });
+        let seen = Seen {
+            at: before.at.after(second),
+            process: before.process + Duration::from_millis(ran),
+            shards: shards.to_vec(),
+        };
+        seen.crowding(&before, is_pinned)
+    }
+
+    #[test]
+    fn a_program_on_one_core_is_noticed() {
+        for is_pinned in [true, false] {
+            let busy = crowding(is_pinned, [(500, 500, 400), (0, 0, 0)], 0);
+            assert!(busy >= CROWDING_HIGH, "{busy}");
+            // A hundred messages that wait for two milliseconds each.
+            let quiet = crowding(is_pinned, [(0, 0, 0), (5, 200, 100)], 5);
+            assert!(quiet >= CROWDING_HIGH, "{quiet}");
+        }
+    }
+
+    #[test]
+    fn threads_of_the_broker_do_not_count_as_crowding() {
+        // Workers compare passwords all the time on the core of a shard.
+        let logins = crowding(true, [(500, 500, 400), (900, 100, 100)], 600);
+        assert!(logins < CROWDING_LOW, "{logins}");
+        // Both shards are on the same core.
+        let together = crowding(false, [(500, 500, 400), (500, 500, 400)], 0);
+        assert!(together < CROWDING_LOW, "{together}");
+        // Pinned shards are on different cores.
+        let apart = crowding(true, [(500, 500, 400), (500, 500, 400)], 0);
+        assert!(apart >= CROWDING_HIGH, "{apart}");
+    }
+
+    #[test]
+    fn wake_ups_and_idle_shards_do_not_count_as_crowding() {
+        let calm = crowding(true, [(100, 100, 10_000), (1000, 10, 5)], 0);
+        assert!(calm < CROWDING_LOW, "{calm}");
+        let idle = crowding(true, [(0, 1, 1), (0, 0, 0)], 0);
+        assert!(idle < CROWDING_LOW, "{idle}");
+    }
+
+    /// The changes in this many seconds, if other programs compute in some of them and disturb
+    /// pinned shards only.
+    fn moves(seconds: u64, is_crowded: impl Fn(u64) -> bool) -> Vec<(u64, Move)> {
+        let mut policy = Policy::default();
+        let mut moves = Vec::new();
+        for second in 0..seconds {
+            let now = Now::ZERO.after(Duration::from_secs(second));
+            let is_in_the_way = policy.is_pinned() && is_crowded(second);
+            let said = policy.update(now, f64::from(is_in_the_way));
+            moves.extend(said.map(|what| (second, what)));
+        }
+        moves
+    }
+
+    #[test]
+    fn shards_are_pinned_again_after_a_calm_time() {
+        assert_eq!(moves(10_000, |_| false), []);
+        let once = moves(10_000, |second| second == 100);
+        assert_eq!(once, [(100, Move::Unpin), (130, Move::Pin)]);
+        let seldom = moves(10_000, |second| second % 5_000 == 100);
+        assert_eq!(seldom.len(), 4);
+        assert_eq!(seldom[3], (5_130, Move::Pin), "it counts anew");
+    }
+
+    #[test]
+    fn beside_busy_programs_shards_are_rarely_pinned() {
+        let day = 24 * 3600;
+        let moves = moves(day, |_| true);
+        let pins = moves.iter().filter(|(_, what)| *what == Move::Pin);
+        // 30, 60, 120 seconds and so on, then once an hour.
+        let pins: Vec<u64> = pins.map(|(second, _)| *second).collect();
+        assert_eq!(pins[..3], [30, 91, 212]);
+        assert!((24..40).contains(&pins.len()), "{pins:?}");
+    }
+
+    #[test]
+    fn shards_stay_unpinned_while_they_wait() {
+        let mut policy = Policy::default();
+        let at = |second| Now::ZERO.after(Duration::from_secs(second));
+        assert_eq!(policy.update(at(0), CROWDING_HIGH), Some(Move::Unpin));
+        for second in 1..1_000 {
+            assert_eq!(policy.update(at(second), CROWDING_LOW), None);
+        }
+        policy.postpone(at(1_010));
+        assert_eq!(policy.update(at(1_039), 0.0), None);
+        assert_eq!(policy.update(at(1_040), 0.0), Some(Move::Pin));
+        let nearly = CROWDING_HIGH - 0.01;
+        assert_eq!(policy.update(at(1_041), nearly), None, "hysteresis");
+    }
+}

@@ -1,0 +1,67 @@
+//! Settings of the whole process: descriptor limit, behaviour on panic, randomness. *Start-up.*
+
+use crate::logger::Logger;
+use rustix::io::fcntl_dupfd_cloexec;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::os::fd::RawFd;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_routing::auth::NonceKey;
+
+/// Descriptors for which there is room from the start: the default of `max_connections`. They take
+/// half a MiB of the kernel's memory.
+const DESCRIPTORS: RawFd = 1 << 16;
+
+/// Raises the limit of open files to the allowed maximum: every connection needs one. Go programs
+/// do the same at their start.
+pub(super) fn raise_descriptor_limit(logger: &Logger) {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    if setrlimit(Resource::Nofile, raised).is_err() {
+        let text = "The limit of open files could not be raised; see `ulimit -n`";
+        logger.log(Record::new(Level::Warn, text));
+    }
+}
+
+/// Has the kernel make room for the descriptors of many connections now. Otherwise it doubles its
+/// table when a connection comes, and the shard that accepts waits 10 to 30 ms each time.
+pub(super) fn enlarge_descriptor_table() {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let count = RawFd::try_from(limit).map_or(DESCRIPTORS, |limit| limit.min(DESCRIPTORS));
+    // The table stays when the descriptor is closed. If this fails, it grows later.
+    drop(fcntl_dupfd_cloexec(std::io::stderr(), count - 1));
+}
+
+/// Makes a panic end the process, in debug builds too (promise 8 of docs/architecture.md).
+pub(super) fn abort_on_panic() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        default(info);
+        std::process::abort();
+    }));
+}
+
+/// The key that nonces are made from.
+pub(super) fn nonce_key() -> Result<NonceKey, String> {
+    random().map(NonceKey::new)
+}
+
+/// A generator of secrets for one thread.
+pub(super) fn secrets() -> Result<Secrets, String> {
+    random().map(Secrets::from_key)
+}
+
+/// Random bytes from the kernel.
+fn random() -> Result<[u8; 32], String> {
+    let mut random = [0; 32];
+    // The kernel returns so few bytes at once, or an error.
+    match getrandom(&mut random, GetRandomFlags::empty()) {
+        Ok(len) if len == random.len() => Ok(random),
+        Ok(_) => Err("The kernel gave too few random bytes".to_owned()),
+        Err(error) => Err(format!("The kernel gave no random bytes: {error}")),
+    }
+}

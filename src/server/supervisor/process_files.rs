@@ -1,0 +1,330 @@
+//! The pid file and the ports file, by which other programs find a running server.
+//!
+//! *Control path.* Each file appears complete or not at all: it is written under another name and
+//! then renamed. As in nats-server, the pid file stays when the server exits, and the ports file is
+//! removed.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "start, exit and --signal may wait for the file system: no shard runs here"
+)]
+
+use serde::{Serialize, Serializer};
+use std::ffi::OsString;
+use std::fmt;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use trunkline_configuration::base::go_text::go_error;
+use trunkline_configuration::config::Identity;
+
+/// Writes the pid of this process to `path`: digits without a line end, readable by the owner only.
+///
+/// # Errors
+/// `Could not write pidfile: …`. nats-server logs this as fatal and exits with 1.
+pub fn write_pid_file(path: &Path) -> Result<(), ProcessFileError> {
+    let pid = std::process::id().to_string();
+    write_whole(path, pid.as_bytes(), PID_FILE_MODE)
+        .map_err(|error| ProcessFileError::new("Could not write pidfile: open", path, &error))
+}
+
+/// A written ports file. [`PortsFile::remove`] removes it; dropping it does not. A killed server
+/// leaves it behind too, so other programs cannot rely on its absence.
+#[derive(Debug)]
+pub struct PortsFile {
+    path: PathBuf,
+}
+
+impl PortsFile {
+    /// Writes `<program>_<pid>.ports` into `directory`, with the URLs at which clients reach the
+    /// server, in lists. As in nats-server, it has the first list even if that is empty.
+    ///
+    /// # Errors
+    /// `Error writing ports file (…): …`. nats-server logs this as an error and goes on.
+    pub fn write(
+        directory: &Path,
+        identity: &Identity,
+        lists: &[PortsList],
+    ) -> Result<PortsFile, ProcessFileError> {
+        let name = format!("{}_{}.ports", identity.program, std::process::id());
+        let path = directory.join(name);
+        let written = serde_json::to_vec(&Ports(lists))
+            .map_err(io::Error::from)
+            .and_then(|json| write_whole(&path, &json, PORTS_FILE_MODE));
+        match written {
+            Ok(()) => Ok(PortsFile { path }),
+            Err(error) => {
+                let what = format!("Error writing ports file ({}): open", path.display());
+                Err(ProcessFileError::new(&what, &path, &error))
+            }
+        }
+    }
+
+    /// Removes the file.
+    ///
+    /// # Errors
+    /// `Error cleaning up ports file …`, for the log.
+    pub fn remove(self) -> Result<(), ProcessFileError> {
+        fs::remove_file(&self.path).map_err(|error| {
+            let what = format!(
+                "Error cleaning up ports file {}: remove",
+                self.path.display()
+            );
+            ProcessFileError::new(&what, &self.path, &error)
+        })
+    }
+}
+
+/// The addresses of all interfaces in their order, IPv4 before IPv6. Empty if they cannot be
+/// listed.
+///
+/// A wildcard address is replaced by these, here and in `connect_urls` of `INFO`.
+pub fn interface_addresses() -> Vec<IpAddr> {
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.sort_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
+    interfaces.iter().map(if_addrs::Interface::ip).collect()
+}
+
+/// Why one of the files could not be written or removed. The text is nats-server's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProcessFileError(String);
+
+impl ProcessFileError {
+    fn new(what: &str, path: &Path, error: &io::Error) -> ProcessFileError {
+        ProcessFileError(format!("{what} {}: {}", path.display(), go_error(error)))
+    }
+}
+
+impl fmt::Display for ProcessFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ProcessFileError {}
+
+/// The name of a list in the ports file, and its URLs.
+pub type PortsList = (&'static str, Vec<String>);
+
+/// The content of the ports file: an object with one field for each list.
+struct Ports<'a>(&'a [PortsList]);
+
+impl Serialize for Ports<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (first, others) = self.0.split_at(self.0.len().min(1));
+        let others = others.iter().filter(|(_, urls)| !urls.is_empty());
+        serializer.collect_map(first.iter().chain(others).map(|(name, urls)| (name, urls)))
+    }
+}
+
+/// The URLs of a port: one for each interface, if it listens on all.
+pub(super) fn urls((scheme, listening): (&str, SocketAddr)) -> Vec<String> {
+    let url = |address| format!("{scheme}://{address}");
+    addresses(listening).map(url).collect()
+}
+
+/// The addresses of a listener. One that listens on all addresses has those of all interfaces.
+pub(super) fn addresses(listening: SocketAddr) -> impl Iterator<Item = SocketAddr> {
+    let ips = if listening.ip().is_unspecified() {
+        interface_addresses()
+    } else {
+        vec![listening.ip()]
+    };
+    let with_port = move |ip: IpAddr| SocketAddr::new(ip.to_canonical(), listening.port());
+    ips.into_iter().map(with_port)
+}
+
+/// Replaces the file at `path` by `bytes` in one step. A pipe, a link or a device is not replaced
+/// but written to.
+///
+/// In a folder that others may write to, such as `/tmp`, a link could point to any file of this
+/// process's user. So a link is followed only if that user or root owns it.
+fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let replaceable = match fs::symlink_metadata(path) {
+        Ok(metadata) if metadata.is_symlink() && !is_ours(&metadata) => {
+            return Err(io::Error::from_raw_os_error(libc::ELOOP));
+        }
+        Ok(metadata) => metadata.is_file(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+        Err(error) => return Err(error),
+    };
+    if !replaceable {
+        let mut file = OpenOptions::new()
+            .write(true)
+            .truncate(true)
+            .create(true)
+            .mode(mode)
+            // A pipe without a reader is then an error. Otherwise it would block the start.
+            .custom_flags(libc::O_NONBLOCK)
+            .open(path)?;
+        return file.write_all(bytes);
+    }
+    let mut temporary = OsString::from(path);
+    temporary.push(format!(".{}.tmp", std::process::id()));
+    let written = create_new(Path::new(&temporary), mode)
+        .and_then(|mut file| file.write_all(bytes))
+        .and_then(|()| fs::rename(&temporary, path));
+    if written.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    written
+}
+
+/// Whether it belongs to this process's user or to root.
+fn is_ours(metadata: &fs::Metadata) -> bool {
+    [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
+}
+
+/// Creates a file. Another process can guess its name and put something there, such as a link to
+/// one of our files. That is removed and never opened, and so is a file that an earlier process
+/// with the same pid has left.
+fn create_new(path: &Path, mode: u32) -> io::Result<fs::File> {
+    let create = || {
+        OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .custom_flags(libc::O_NOFOLLOW)
+            .open(path)
+    };
+    match create() {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            fs::remove_file(path)?;
+            create()
+        }
+        created => created,
+    }
+}
+
+/// As in nats-server.
+const PID_FILE_MODE: u32 = 0o600;
+/// Readable by all users, so that their tools find the server.
+const PORTS_FILE_MODE: u32 = 0o644;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    fn directory(name: &str) -> PathBuf {
+        let path = std::env::temp_dir().join(format!("trunkline-{name}-{}", std::process::id()));
+        let _ = fs::remove_dir_all(&path);
+        fs::create_dir_all(&path).unwrap();
+        path
+    }
+
+    #[test]
+    fn the_pid_file_holds_digits_only() {
+        let directory = directory("pid");
+        let path = directory.join("server.pid");
+        fs::write(&path, "an older and much longer content").unwrap();
+        write_pid_file(&path).unwrap();
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            std::process::id().to_string()
+        );
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+        let link = directory.join("link.pid");
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        write_pid_file(&link).unwrap();
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn a_planted_link_is_not_followed() {
+        let directory = directory("planted");
+        let victim = directory.join("victim");
+        fs::write(&victim, "precious").unwrap();
+        let path = directory.join("server.pid");
+        let mut temporary = path.clone().into_os_string();
+        temporary.push(format!(".{}.tmp", std::process::id()));
+        for target in [&*victim, &*directory.join("not-there")] {
+            std::os::unix::fs::symlink(target, &temporary).unwrap();
+            write_pid_file(&path).unwrap();
+        }
+        assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
+        assert!(fs::symlink_metadata(&path).unwrap().is_file());
+        assert!(!directory.join("not-there").exists());
+        // Another user has put a link in the place of the pid file.
+        let link = directory.join("link.pid");
+        std::os::unix::fs::symlink(&victim, &link).unwrap();
+        let is_root = rustix::process::geteuid().is_root();
+        if is_root && std::os::unix::fs::lchown(&link, Some(65_533), None).is_ok() {
+            let refused = write_pid_file(&link).unwrap_err().to_string();
+            assert!(
+                refused.contains("too many levels of symbolic links"),
+                "{refused}"
+            );
+            assert_eq!(fs::read_to_string(&victim).unwrap(), "precious");
+        }
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn a_pipe_without_a_reader_does_not_block_the_start() {
+        let directory = directory("pipe");
+        let path = directory.join("server.pid");
+        let made = std::process::Command::new("mkfifo").arg(&path).status();
+        assert!(made.is_ok_and(|status| status.success()));
+        assert!(write_pid_file(&path).is_err());
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn errors_of_the_pid_file_have_nats_servers_text() {
+        let error = write_pid_file(Path::new("/nonexistent/x.pid")).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "Could not write pidfile: open /nonexistent/x.pid: no such file or directory"
+        );
+    }
+
+    #[test]
+    fn the_ports_file_lists_urls_and_goes_away() {
+        let directory = directory("ports");
+        let identity = Identity {
+            program: "nats-server".to_owned(),
+        };
+        let lists = [
+            ("nats", urls(("nats", ([127, 0, 0, 1], 4222).into()))),
+            ("monitoring", urls(("http", ([127, 0, 0, 1], 8222).into()))),
+        ];
+        PortsFile::write(&directory, &identity, &lists).unwrap();
+        let path = directory.join(format!("nats-server_{}.ports", std::process::id()));
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            r#"{"nats":["nats://127.0.0.1:4222"],"monitoring":["http://127.0.0.1:8222"]}"#
+        );
+        let lists = [
+            ("nats", Vec::new()),
+            ("monitoring", Vec::new()),
+            ("unix", vec!["unix:/run/t.sock".to_owned()]),
+        ];
+        let file = PortsFile::write(&directory, &identity, &lists).unwrap();
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            r#"{"nats":[],"unix":["unix:/run/t.sock"]}"#
+        );
+        file.remove().unwrap();
+        assert!(!path.exists());
+        fs::remove_dir_all(directory).unwrap();
+    }
+
+    #[test]
+    fn a_wildcard_means_every_interface() {
+        let urls_of = |address| urls(("nats", address));
+        let urls = urls_of(([0, 0, 0, 0], 4222).into());
+        assert_eq!(
+            urls.first().map(String::as_str),
+            Some("nats://127.0.0.1:4222")
+        );
+        assert_eq!(urls_of("[::1]:9".parse().unwrap()), ["nats://[::1]:9"]);
+    }
+}

@@ -1,0 +1,361 @@
+//! Reloads the configuration file while the server runs. *Control path*, on the main thread.
+//!
+//! 1. First comes everything that can fail: reading, comparing, compiling accounts, opening the
+//!    log, loading certificates. A reload that fails here has changed nothing, and reports the
+//!    reason.
+//! 2. Then the main thread changes what it owns: files and the log.
+//! 3. Shard 0 gets the new settings, and tells the other shards to close clients if there are too
+//!    many. When it has finished, the other shards get the settings. When the last shard has
+//!    finished, the log says so.
+//!
+//! Invariants
+//! - There is one reload at a time. All requests that come meanwhile cause one more reload
+//!   afterwards.
+//! - Flags win over the file, as at the start.
+//! - If the kernel has chosen the port, a reload keeps it.
+
+use super::accounts::Waiter;
+use super::config_file::{self, ProcessSurroundings};
+use super::listening::{self, TlsBlocks};
+use super::process_files::{self, PortsFile};
+use super::{Broker, server_info, store_limits};
+use crate::logger::{LogChange, Logger};
+use crate::lookup::TokenSource;
+use crate::runtime::directive::{Directive, Reload};
+use crate::system::ReloadReply;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::language::Fault;
+use trunkline_configuration::config::reload::changes;
+use trunkline_configuration::config::{FileRequest, Identity, Jetstream, Options};
+use trunkline_protocols::wire::listener::ListenerPolicies;
+use trunkline_protocols::wire::tls::Acceptor;
+use trunkline_routing::auth::NonceKey;
+use trunkline_shards::registry::Outcome;
+use trunkline_shards::session::settings::Settings;
+
+/// How the server runs, and where its configuration comes from.
+#[derive(Debug)]
+pub(super) struct Running {
+    /// `None` if the server runs without a configuration file.
+    pub(super) request: Option<FileRequest>,
+    pub(super) identity: Identity,
+    pub(super) address: Option<SocketAddr>,
+    /// The scheme and the address of the monitoring port.
+    pub(super) monitored: Option<(&'static str, SocketAddr)>,
+    /// Makes the nonces. It stays the same until the process ends.
+    pub(super) key: NonceKey,
+    /// JetStream as it was at the start. A reload can turn it off and on, but not open another
+    /// store.
+    pub(super) store: Option<Jetstream>,
+    pub(super) settings: Arc<Settings>,
+    pub(super) listener_policies: ListenerPolicies,
+    /// The certificates of the monitoring port.
+    pub(super) tls: Option<Arc<Acceptor>>,
+}
+
+/// A reload that has not reached all shards.
+#[derive(Debug)]
+pub(super) struct Reloading {
+    reload: Reload,
+    /// The number of shards that have not finished.
+    waiting: usize,
+    /// Another reload was requested meanwhile.
+    again: bool,
+    /// Requests that wait for the outcome of this reload, and of the next one.
+    askers: Vec<ReloadReply>,
+    askers_of_next: Vec<ReloadReply>,
+    /// Only the tokens of accounts or the cluster have changed, and these wait for that.
+    waiters: Option<Vec<(Waiter, Outcome)>>,
+}
+
+/// A configuration that is ready to take effect.
+struct Prepared {
+    reload: Reload,
+    tls: TlsBlocks,
+    log: Option<LogChange>,
+    resolver: Option<TokenSource>,
+    /// The changes, as lines for the log.
+    lines: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Broker<'_> {
+    /// Reads the file again, and applies what has changed.
+    pub(super) fn reload(&mut self, asker: Option<ReloadReply>) {
+        self.reload_for(asker.into_iter().collect());
+    }
+
+    /// The same, for several requests that wait for the outcome.
+    fn reload_for(&mut self, askers: Vec<ReloadReply>) {
+        if let Some(reloading) = &mut self.reloading {
+            reloading.again = true;
+            reloading.askers_of_next.extend(askers);
+            return;
+        }
+        self.service_manager.reloading();
+        match self.prepare() {
+            Ok(prepared) => self.take_over(prepared, askers),
+            Err(why) => {
+                let text = format!("Failed to reload server configuration: {why}");
+                self.log(Level::Error, text);
+                self.service_manager.reload_refused();
+                answer(askers, &Err(why));
+            }
+        }
+    }
+
+    /// A shard has finished the reload.
+    pub(super) fn hear_reloaded(&mut self, shard: ShardId) {
+        let Some(reloading) = &mut self.reloading else {
+            return;
+        };
+        reloading.waiting -= 1;
+        if reloading.waiting > 0 {
+            if shard == ShardId(0) {
+                let reload = reloading.reload.clone();
+                let others = self.shards().skip(1);
+                self.send(others, || Directive::Reload(Box::new(reload.clone())));
+            }
+            return;
+        }
+        let is_asked_again = reloading.again;
+        let askers = std::mem::take(&mut reloading.askers);
+        let askers_of_next = std::mem::take(&mut reloading.askers_of_next);
+        let waiters = reloading.waiters.take();
+        self.reloading = None;
+        if let Some(waiters) = waiters {
+            if let Some(monitor) = &self.monitor {
+                let settings = &self.running.settings;
+                monitor.tell_accounts(Arc::clone(&settings.accounts), settings.info.clone());
+            }
+            self.release(waiters);
+        } else {
+            self.tell_monitor();
+            self.reload_cluster();
+            match &mut self.operator_mode {
+                // The accounts of the new configuration follow.
+                Some(mode) => mode.registry().after_changes(Waiter::Reload(askers)),
+                None => self.end_reload(askers),
+            }
+            self.advance_accounts();
+        }
+        if is_asked_again {
+            self.reload_for(askers_of_next);
+        }
+    }
+
+    /// The configuration holds on all shards.
+    pub(super) fn end_reload(&mut self, askers: Vec<ReloadReply>) {
+        let file = self.running.settings.options.config_file.as_ref();
+        let digest = file.map(|file| format!("({})", file.digest));
+        let digest = digest.unwrap_or_default();
+        self.info(format!("Reloaded server configuration {digest}"));
+        answer(askers, &Ok(()));
+        self.service_manager.ready();
+    }
+
+    /// Shows the new configuration on the monitor's pages. It holds on all shards now.
+    fn tell_monitor(&self) {
+        let Some(monitor) = &self.monitor else {
+            return;
+        };
+        let settings = &self.running.settings;
+        let options = Arc::clone(&settings.options);
+        let info = settings.info.clone();
+        let accounts = Arc::clone(&settings.accounts);
+        let tls = self.running.tls.clone();
+        if let Err(why) = monitor.reload(options, info, accounts, tls) {
+            self.log(
+                Level::Error,
+                format!("Monitoring keeps its certificate: {why}"),
+            );
+        }
+    }
+
+    /// Does everything that can fail, and changes nothing.
+    fn prepare(&self) -> Result<Prepared, String> {
+        let Running {
+            request,
+            address,
+            key,
+            store,
+            settings,
+            ..
+        } = &self.running;
+        let old = &settings.options;
+        let no_file = "can only reload config when a file is provided using -c or --config";
+        let request = request.as_ref().ok_or(no_file)?;
+        let configured = request.configure_again(&ProcessSurroundings, &old.accounts);
+        let configured = configured.map_err(|faults| config_file::one_line(&faults))?;
+        let mut options = configured.options;
+        if options.port == 0 {
+            options.port = old.port;
+        }
+        store_limits::keep(&mut options, store.as_ref())?;
+        let lines = changes(old, &options)?;
+        let mut info = server_info(&options, &settings.info.server_id, *address);
+        info.websocket.clone_from(&settings.info.websocket);
+        info.topology = Arc::clone(&settings.info.topology);
+        let settings = settings.renewed(&options, info, *key);
+        let settings = settings.map_err(|error| error.to_string())?;
+        let log = if logs_alike(old, &options) {
+            None
+        } else {
+            Some(Logger::prepare(&options).map_err(|error| error.to_string())?)
+        };
+        let tls = TlsBlocks::load(&options, |text| self.log(Level::Warn, text))?;
+        let reload = Reload {
+            settings: Arc::new(settings),
+            listener_policies: listening::policies(&options, &tls),
+            connections_max: options.max_connections,
+        };
+        let warnings = configured.warnings.iter().map(Fault::headline);
+        let notes = options
+            .config_file
+            .iter()
+            .flat_map(|file| file.notes.clone());
+        Ok(Prepared {
+            resolver: options.trust().map(TokenSource::new).transpose()?,
+            reload,
+            tls,
+            log,
+            lines,
+            warnings: warnings.chain(notes).collect(),
+        })
+    }
+
+    fn take_over(&mut self, prepared: Prepared, askers: Vec<ReloadReply>) {
+        let Prepared {
+            resolver,
+            reload,
+            tls,
+            log,
+            lines,
+            warnings,
+        } = prepared;
+        for warning in warnings {
+            self.log(Level::Warn, warning);
+        }
+        let settings = Arc::clone(&reload.settings);
+        let old = std::mem::replace(&mut self.running.settings, settings);
+        self.running.listener_policies = reload.listener_policies.clone();
+        self.running.tls = tls.clients;
+        if let Some(cluster) = &mut self.cluster {
+            cluster.tls = tls.cluster;
+        }
+        if let Some(gateway) = &self.gateway {
+            gateway.reload(reload.listener_policies.clone());
+        }
+        if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
+            mode.reload(resolver);
+        }
+        self.move_files(&old.options);
+        for line in lines {
+            self.info(line);
+        }
+        if let Some(change) = log {
+            self.logger.change(change);
+        }
+        self.distribute(reload, askers, None);
+    }
+
+    /// Hands out settings that have the same configuration as those before.
+    pub(super) fn distribute_settings(&mut self, next: Settings, waiters: Vec<(Waiter, Outcome)>) {
+        self.running.settings = Arc::new(next);
+        let reload = Reload {
+            settings: Arc::clone(&self.running.settings),
+            listener_policies: self.running.listener_policies.clone(),
+            connections_max: self.running.settings.options.max_connections,
+        };
+        self.distribute(reload, Vec::new(), Some(waiters));
+    }
+
+    /// Hands new settings to shard 0. The others get them when it has finished.
+    fn distribute(
+        &mut self,
+        reload: Reload,
+        askers: Vec<ReloadReply>,
+        waiters: Option<Vec<(Waiter, Outcome)>>,
+    ) {
+        self.reloading = Some(Reloading {
+            reload: reload.clone(),
+            waiting: self.shards.len(),
+            again: false,
+            askers,
+            askers_of_next: Vec::new(),
+            waiters,
+        });
+        let first = std::iter::once(ShardId(0));
+        self.send(first, || Directive::Reload(Box::new(reload.clone())));
+    }
+
+    /// Writes the pid file and the ports file to their new places. The old pid file stays, as in
+    /// nats-server.
+    fn move_files(&mut self, old: &Options) {
+        let options = &self.running.settings.options;
+        if let Some(path) = options
+            .pid_file
+            .as_ref()
+            .filter(|path| old.pid_file.as_ref() != Some(path))
+            && let Err(error) = process_files::write_pid_file(path)
+        {
+            // nats-server's text comes first, then Go's name for the error.
+            let text = error.to_string();
+            let why = text.strip_prefix("Could not write pidfile: ");
+            let text = format!("Failed to write pidfile: {}", why.unwrap_or(&text));
+            self.log(Level::Error, text);
+        }
+        if options.ports_file_dir == old.ports_file_dir {
+            return;
+        }
+        if let Some(file) = self.ports_file.take()
+            && let Err(error) = file.remove()
+        {
+            self.log(Level::Error, error.to_string());
+        }
+        self.write_ports_file();
+    }
+
+    /// Writes the ports file, if the options name a folder for it.
+    pub(super) fn write_ports_file(&mut self) {
+        let Running {
+            identity,
+            monitored,
+            settings,
+            ..
+        } = &self.running;
+        let options = &settings.options;
+        let Some(folder) = &options.ports_file_dir else {
+            return;
+        };
+        let routes = self.cluster.as_ref().map(|cluster| cluster.address);
+        let lists = self.listeners.ports_lists(options, *monitored, routes);
+        match PortsFile::write(folder, identity, &lists) {
+            Ok(file) => self.ports_file = Some(file),
+            Err(error) => self.log(Level::Error, error.to_string()),
+        }
+    }
+}
+
+fn answer(askers: Vec<ReloadReply>, outcome: &Result<(), String>) {
+    for asker in askers {
+        // The request may have timed out.
+        let _ = asker.send(outcome.clone());
+    }
+}
+
+/// Whether both options have the same log.
+fn logs_alike(old: &Options, new: &Options) -> bool {
+    let of = |options: &Options| {
+        (
+            (options.log_file.clone(), options.log_format),
+            (options.syslog, options.remote_syslog.clone()),
+            (options.logtime, options.logtime_utc),
+            (options.debug, options.trace),
+        )
+    };
+    of(old) == of(new)
+}

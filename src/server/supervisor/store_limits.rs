@@ -1,0 +1,136 @@
+//! What the machine has for streams, and what a reload may change about their store. *Control
+//! path.*
+
+use crate::runtime::machine::capacity;
+use crate::runtime::store::directory::is_store;
+use std::path::{Path, PathBuf};
+use trunkline_configuration::config::jetstream::FoundStores;
+use trunkline_configuration::config::{Jetstream, Options};
+use trunkline_configuration::model::{Account, JetstreamLimits};
+
+/// If the machine does not tell its size. These are nats-server's.
+const MEMORY_DEFAULT: u64 = 256 << 20;
+const DISK_DEFAULT: u64 = 1 << 40;
+const CACHE_DEFAULT: u64 = 64 << 20;
+
+/// The cache of files gets this part of the machine's memory.
+const CACHE_PART: u64 = 32;
+/// The indexes may take this part. At their limit messages are refused, so it is large.
+const INDEX_PART: u64 = 2;
+/// Streams and consumers themselves may take this part.
+const ASSETS_PART: u64 = 4;
+
+/// The directory in `store_dir` that has the store.
+const STORE: &str = "jetstream";
+
+/// Finds the store, and what the machine has for JetStream: three quarters of what is free. What its files take
+/// already is added, so that a restart does not lower the limit.
+///
+/// # Errors
+/// nats-server's text, if the limits of the accounts promise more than there is.
+pub(super) fn find(options: &mut Options) -> Result<(), String> {
+    let Some(jetstream) = &mut options.jetstream else {
+        return Ok(());
+    };
+    let share = |bytes: Option<u64>| bytes.map(|bytes| bytes / 4 * 3);
+    let memory = share(capacity::memory_bytes()).unwrap_or(MEMORY_DEFAULT);
+    if let Some(parent) = parent_of_store(jetstream.directory()) {
+        jetstream.store_dir = Some(parent);
+    }
+    let directory = &jetstream.directory().join(STORE);
+    let free = share(capacity::free_disk_bytes(directory)).unwrap_or(DISK_DEFAULT);
+    let disk = free.saturating_add(capacity::used_disk_bytes(directory));
+    let part = |part, default| capacity::memory_bytes().map_or(default, |bytes| bytes / part);
+    jetstream.found = FoundStores {
+        memory,
+        files: disk,
+        cache: part(CACHE_PART, CACHE_DEFAULT),
+        index: part(INDEX_PART, MEMORY_DEFAULT),
+        assets: part(ASSETS_PART, MEMORY_DEFAULT),
+    };
+    check_accounts(jetstream, &options.accounts)
+        .map_err(|why| format!("Can't start JetStream: {why}"))
+}
+
+/// The `store_dir` that is meant, if `directory` is a store itself and has none in it. The log and
+/// `/varz` show the directory of the store, so operators name that one.
+fn parent_of_store(directory: &Path) -> Option<PathBuf> {
+    if !is_store(directory) || is_store(&directory.join(STORE)) {
+        return None;
+    }
+    let directory = std::path::absolute(directory).ok()?;
+    let parent = directory.parent().filter(|_| directory.ends_with(STORE));
+    parent.map(Path::to_owned)
+}
+
+/// What an operator should know about the `store_dir` that is configured.
+pub(super) fn warning(options: &Options) -> Option<String> {
+    let directory = options.jetstream.as_ref()?.directory();
+    let shown = directory.display();
+    match parent_of_store(directory) {
+        Some(parent) => Some(format!(
+            "The store_dir {shown} is a store itself, and is used. Set store_dir to {}",
+            parent.display()
+        )),
+        None => (is_store(directory) && is_store(&directory.join(STORE))).then(|| {
+            format!("The store_dir {shown} is a store itself, whose streams are not used: it has a second store in it")
+        }),
+    }
+}
+
+/// Checks that the server has what the limits of the accounts promise.
+///
+/// # Errors
+/// nats-server's text, with the first account that does not fit, and the numbers.
+fn check_accounts(jetstream: &Jetstream, accounts: &[Account]) -> Result<(), String> {
+    let check = |limit: fn(&JetstreamLimits) -> i64,
+                 max: u64,
+                 [error, key, server_key]: [&str; 3]| {
+        let mut sum = 0_u64;
+        for account in accounts {
+            let own = account.jetstream.as_ref().map_or(0, limit).max(0);
+            sum = sum.saturating_add(own.unsigned_abs());
+            if sum > max {
+                return Err(format!(
+                    "Error enabling jetstream on configured accounts: {error}: account {:?} has a \
+                     {key} of {own} bytes. With it the accounts have {sum} bytes, and the \
+                     server's {server_key} is {max}",
+                    account.name
+                ));
+            }
+        }
+        Ok(())
+    };
+    let error = "insufficient memory resources available (10028)";
+    let texts = [error, "max_memory", "max_memory_store"];
+    check(|limits| limits.max_memory, jetstream.memory_store(), texts)?;
+    let error = "insufficient storage resources available (10047)";
+    let texts = [error, "max_file", "max_file_store"];
+    check(|limits| limits.max_storage, jetstream.file_store(), texts)
+}
+
+/// Gives new options the store that the server has opened at its start. `None`: it has none.
+///
+/// # Errors
+/// nats-server's text, if they need another store, or if a start with their limits would fail.
+pub(super) fn keep(options: &mut Options, opened: Option<&Jetstream>) -> Result<(), String> {
+    match (&mut options.jetstream, opened) {
+        (None, _) => Ok(()),
+        (Some(_), None) => {
+            Err("config reload not supported for JetStream: old=false, new=true".to_owned())
+        }
+        (Some(jetstream), Some(opened)) => {
+            jetstream.found = opened.found;
+            if let Some(parent) = parent_of_store(jetstream.directory()) {
+                jetstream.store_dir = Some(parent);
+            }
+            match (&jetstream.store_dir, &opened.store_dir) {
+                (new, old) if new == old => check_accounts(jetstream, &options.accounts),
+                (None, _) => {
+                    Err("config reload not supported for jetstream storage dir".to_owned())
+                }
+                _ => Err("config reload not supported for jetstream storage directory".to_owned()),
+            }
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Starts the threads of a broker: one for each shard, and those that send messages to the main
+//! thread. *Control path.*
+
+use super::service_manager::ServiceManager;
+use super::watchdog::Ticker;
+use super::{Message, process};
+use crate::logger::Logger;
+use crate::lookup::CALLOUTS_QUEUED_MAX;
+use crate::runtime::acceptor::ListeningSockets;
+use crate::runtime::account_changes::AccountChanges;
+use crate::runtime::balance::Loads;
+use crate::runtime::clock::Clock;
+use crate::runtime::directive::{CalloutJob, Directive, Reports};
+use crate::runtime::doorbell::Doorbells;
+use crate::runtime::environment::Environment;
+use crate::runtime::idle::IdlePolicy;
+use crate::runtime::machine::cores::{self, Unpinned};
+use crate::runtime::password_worker::PasswordWorkers;
+use crate::runtime::store::directory::StoreDirectory;
+use crate::runtime::store::figures::StoreFigures;
+use crate::runtime::store::recovery::{Recovered, recover};
+use crate::runtime::store::workers::StoreWorkers;
+use crate::runtime::thread;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_configuration::base::limits::LANE_PARCELS;
+use trunkline_configuration::base::log::Record;
+use trunkline_configuration::base::sequence::Sequence;
+use trunkline_configuration::config::{Jetstream, Options, Placement};
+use trunkline_protocols::wire::listener::ListenerPolicies;
+use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::mesh;
+use trunkline_shards::session::settings::Settings;
+use trunkline_shards::shard::{Shard, Streams, home_of};
+
+/// The running shards, and the channels to and from them.
+pub(super) struct Spawned {
+    pub(super) bells: Doorbells,
+    pub(super) account_changes: AccountChanges,
+    pub(super) shards: Vec<JoinHandle<()>>,
+    pub(super) ticker: Option<Ticker>,
+    pub(super) callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+    pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+    /// Numbers the events of all shards.
+    pub(super) events: Sequence,
+    /// With JetStream.
+    pub(super) store: Option<Arc<StoreFigures>>,
+    /// Why the shards are not pinned to cores; `None` if they are.
+    pub(super) unpinned: Option<String>,
+}
+
+/// Starts all threads.
+///
+/// # Errors
+/// When a part could not be started.
+pub(super) fn spawn(
+    settings: &Arc<Settings>,
+    store: Option<OpenStore>,
+    listener_policies: ListenerPolicies,
+    listening_sockets: ListeningSockets,
+    logger: &Logger,
+    clock: Clock,
+    sender: &Sender<Message>,
+) -> Result<Spawned, String> {
+    let options = &settings.options;
+    let count = cores::shard_count(options.shards);
+    let failed = |what: &str| {
+        let what = what.to_owned();
+        move |error: std::io::Error| format!("{what}: {error}")
+    };
+    let (bells, mailboxes) = Doorbells::new(count).map_err(failed("Could not make doorbells"))?;
+    let ticker = tick(sender.clone()).map_err(failed("Could not start a thread"))?;
+    let reporting = sender.clone();
+    let reports = Reports::new(move |report| {
+        // The main thread reads no more reports when the process is about to exit.
+        let _ = reporting.send(Message::Report(report));
+    });
+    // Before shards are pinned: a new thread inherits the cores of the thread that starts it.
+    let workers = cores::allowed().len() / 2;
+    let passwords =
+        PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
+    let (store, streams) = store
+        .map(|store| store.start(&bells, settings, logger))
+        .transpose()?
+        .unzip();
+    let mut streams = streams.unwrap_or_default();
+    let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
+    let (to_membership, link_news) = unbounded_channel();
+    let figures = store.as_ref().map(StoreWorkers::figures).cloned();
+    let account_changes = AccountChanges::default();
+    let environment = Environment {
+        bells: bells.clone(),
+        passwords,
+        callouts: to_call_out,
+        link_news: to_membership,
+        store,
+        reports,
+        logger: logger.clone(),
+        clock,
+        idle_policy: IdlePolicy {
+            spin: Duration::from_micros(u64::from(options.spin_us)),
+            linger: Duration::from_micros(u64::from(options.linger_us)),
+        },
+        account_changes: account_changes.clone(),
+        listener_policies,
+        loads: (options.placement == Placement::Pack).then(|| Loads::new(count)),
+    };
+    let (cores, unpinned) = match cores::for_shards(count, options.pin) {
+        Ok(cores) => (cores, None),
+        Err(Unpinned { level, why }) => {
+            let text = format!("{why}: the shards are not pinned");
+            logger.log(Record::new(level, text));
+            (Vec::new(), Some(why))
+        }
+    };
+    let events = Sequence::default();
+    let mut listening_sockets = Some(listening_sockets);
+    let mut shards = Vec::new();
+    for (index, (mesh, mailbox)) in mesh::build(count, LANE_PARCELS)
+        .into_iter()
+        .zip(mailboxes)
+        .enumerate()
+    {
+        let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
+        let (id, events) = (mesh.shard(), events.clone());
+        let is_here =
+            |stream: &mut Recovered| home_of(&stream.directory.account, usize::from(count)) == id;
+        let streams: Vec<Recovered> = streams.extract_if(.., is_here).collect();
+        let begin = move || {
+            let mut shard = Shard::new(settings, mesh, secrets);
+            shard.set_wall_clock(clock.wall());
+            shard.set_now(clock.now());
+            shard.number_events(events);
+            for Recovered {
+                directory,
+                restored,
+            } in streams
+            {
+                Streams::of(&mut shard).restore_or_warn(&directory, restored);
+            }
+            shard
+        };
+        let core = cores.get(index).copied();
+        let spawned = thread::spawn(
+            id,
+            begin,
+            core,
+            mailbox,
+            listening_sockets.take(),
+            environment.clone(),
+        );
+        shards.push(spawned.map_err(failed("Could not start a shard"))?);
+    }
+    Ok(Spawned {
+        bells,
+        account_changes,
+        shards,
+        ticker,
+        callouts,
+        link_news,
+        events,
+        store: figures,
+        unpinned,
+    })
+}
+
+/// The store of JetStream with its streams, before any thread works on it.
+pub(super) struct OpenStore {
+    directory: StoreDirectory,
+    streams: Vec<Recovered>,
+    options: Jetstream,
+}
+
+impl OpenStore {
+    /// `None` without JetStream.
+    pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
+        let Some(options) = options.jetstream.clone() else {
+            return Ok(None);
+        };
+        let directory = StoreDirectory::open(options.directory())?;
+        let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
+        Ok(Some(OpenStore {
+            directory,
+            streams,
+            options,
+        }))
+    }
+
+    /// The account of each stream.
+    pub(super) fn accounts(&self) -> impl Iterator<Item = &str> {
+        self.streams
+            .iter()
+            .map(|stream| stream.directory.account.as_str())
+    }
+
+    fn start(
+        self,
+        bells: &Doorbells,
+        settings: &Settings,
+        logger: &Logger,
+    ) -> Result<(StoreWorkers, Vec<Recovered>), String> {
+        let bells = bells.clone();
+        let done = move |shard, works| bells.tell_patiently(shard, Directive::FilesDone(works));
+        let workers = StoreWorkers::start(
+            &Arc::new(self.directory),
+            self.options.sync_interval,
+            Arc::clone(&settings.capacity.disk),
+            logger,
+            done,
+        );
+        let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
+        Ok((workers, self.streams))
+    }
+}
+
+fn tick(to: Sender<Message>) -> std::io::Result<Option<Ticker>> {
+    let interval = ServiceManager::watchdog_interval();
+    let ring = move || to.send(Message::Tick).is_ok();
+    interval.map(|every| Ticker::start(every, ring)).transpose()
+}

@@ -1,0 +1,132 @@
+//! Checks that every shard still runs, for a service manager that restarts a hanging broker.
+//!
+//! *Control path.* Twice within the time limit of the service manager, the main thread asks every
+//! shard for a sign of life. A shard answers between two steps of a turn. That is one directive and
+//! one report per shard, some microseconds in ten seconds.
+//!
+//! Invariant: the service manager gets a sign of life only after every shard has answered since the
+//! last one. If a shard hangs, the main thread asks no further, and the time limit passes. It also
+//! passes if the main thread hangs.
+
+use std::io;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::Duration;
+use trunkline_configuration::base::ids::{ShardId, ShardSet};
+
+/// The shards that were asked and have not answered yet.
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    silent: ShardSet,
+    /// Says when to ask. `None` if the service manager does not watch the broker.
+    _ticker: Option<Ticker>,
+}
+
+impl Watchdog {
+    pub(super) fn new(ticker: Option<Ticker>) -> Watchdog {
+        Watchdog {
+            silent: ShardSet::default(),
+            _ticker: ticker,
+        }
+    }
+
+    /// Whether all shards have answered the last question.
+    pub(super) fn may_ask(&self) -> bool {
+        self.silent.is_empty()
+    }
+
+    pub(super) fn asked(&mut self, shard: ShardId) {
+        self.silent.insert(shard);
+    }
+
+    /// A shard has answered. Returns whether it was the last one.
+    pub(super) fn heard(&mut self, shard: ShardId) -> bool {
+        if !self.silent.contains(shard) {
+            return false;
+        }
+        self.silent.remove(shard);
+        self.silent.is_empty()
+    }
+}
+
+/// Calls a function at an interval, on a thread of its own, until it is dropped. The main thread
+/// itself only waits for messages.
+#[derive(Debug)]
+pub(super) struct Ticker {
+    _end: Sender<()>,
+}
+
+impl Ticker {
+    /// # Errors
+    /// When the thread cannot be started.
+    pub(super) fn start(
+        every: Duration,
+        ring: impl Fn() -> bool + Send + 'static,
+    ) -> io::Result<Ticker> {
+        let (end, ended) = channel();
+        let tick = move || {
+            while ended.recv_timeout(every) == Err(RecvTimeoutError::Timeout) {
+                if !ring() {
+                    break;
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("watchdog".to_owned())
+            .spawn(tick)?;
+        Ok(Ticker { _end: end })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_shards_must_answer() {
+        let mut watchdog = Watchdog::default();
+        for _ in 0..3 {
+            assert!(watchdog.may_ask());
+            for shard in 0..3 {
+                watchdog.asked(ShardId(shard));
+            }
+            assert!(!watchdog.heard(ShardId(2)));
+            assert!(!watchdog.heard(ShardId(2)), "one shard answers for itself");
+            assert!(!watchdog.heard(ShardId(0)));
+            assert!(!watchdog.may_ask());
+            assert!(watchdog.heard(ShardId(1)));
+        }
+    }
+
+    #[test]
+    fn a_hanging_shard_is_missed() {
+        let mut watchdog = Watchdog::default();
+        for shard in 0..4 {
+            watchdog.asked(ShardId(shard));
+        }
+        for _ in 0..100 {
+            for shard in [0, 1, 3] {
+                assert!(!watchdog.heard(ShardId(shard)));
+            }
+            assert!(!watchdog.may_ask());
+        }
+        // It was only slow.
+        assert!(watchdog.heard(ShardId(2)));
+    }
+
+    #[test]
+    fn an_unexpected_answer_is_ignored() {
+        let mut watchdog = Watchdog::default();
+        assert!(!watchdog.heard(ShardId(0)));
+    }
+
+    #[test]
+    fn a_ticker_ends_when_it_is_dropped() {
+        let (ticks, ticked) = channel();
+        let ticker = Ticker::start(Duration::from_millis(1), move || ticks.send(()).is_ok());
+        let ticker = ticker.unwrap();
+        assert!(ticked.recv().is_ok() && ticked.recv().is_ok());
+        drop(ticker);
+        // This ends when the thread has ended.
+        while ticked.recv().is_ok() {}
+    }
+}

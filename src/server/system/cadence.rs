@@ -1,0 +1,88 @@
+//! The times at which the server publishes its statistics: often at first, then every ten seconds
+//! (nats-server `heartbeatStatsz`, `limitStatsz`).
+
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+const FIRST: Duration = Duration::from_millis(250);
+const LAST: Duration = Duration::from_secs(10);
+/// The least time between two of them, apart from those that a request causes.
+const APART_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Cadence {
+    interval: Duration,
+    next_at: Now,
+    published_at: Option<Now>,
+}
+
+impl Cadence {
+    pub(super) fn starting(now: Now) -> Cadence {
+        Cadence {
+            interval: FIRST,
+            next_at: now.after(FIRST),
+            published_at: None,
+        }
+    }
+
+    /// When to call [`Cadence::is_due`] again.
+    pub(super) fn next_at(&self) -> Now {
+        self.next_at
+    }
+
+    /// Whether they have to be published now.
+    pub(super) fn is_due(&mut self, now: Now) -> bool {
+        if now < self.next_at {
+            return false;
+        }
+        self.interval = (self.interval * 2).min(LAST);
+        self.next_at = now.after(self.interval);
+        let apart = self.interval.min(APART_MIN);
+        if let Some(published_at) = self.published_at
+            && now.since(published_at) < apart
+        {
+            self.next_at = published_at.after(apart);
+            return false;
+        }
+        self.published_at = Some(now);
+        true
+    }
+
+    /// A request has caused their publication.
+    pub(super) fn published(&mut self, now: Now) {
+        self.published_at = Some(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_grows_to_ten_seconds() {
+        let mut cadence = Cadence::starting(Now::ZERO);
+        let mut published = Vec::new();
+        while published.len() < 8 {
+            let now = cadence.next_at();
+            if cadence.is_due(now) {
+                published.push(now.since(Now::ZERO).as_millis());
+            }
+        }
+        // These are the times of nats-server.
+        assert_eq!(
+            published,
+            [250, 1_250, 3_250, 7_250, 15_250, 25_250, 35_250, 45_250]
+        );
+    }
+
+    #[test]
+    fn a_requested_publication_replaces_the_next() {
+        let mut cadence = Cadence::starting(Now::ZERO);
+        let at = |ms| Now::ZERO.after(Duration::from_millis(ms));
+        assert!(!cadence.is_due(at(249)));
+        cadence.published(at(200));
+        assert!(!cadence.is_due(at(250)), "too close");
+        assert_eq!(cadence.next_at(), at(700));
+        assert!(cadence.is_due(at(1_200)));
+    }
+}

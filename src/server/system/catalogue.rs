@@ -1,0 +1,342 @@
+//! The services of the system account: their subjects, and the options of their requests.
+//!
+//! Names are nats-server's (`events.go`). A request to any other subject has no responders.
+
+use super::claims::TokenService;
+use super::cluster::{COUNTS_INBOX, INBOX};
+use super::options::{Field, Form, OptionType};
+use crate::monitor::Page;
+use trunkline_protocols::events::{MEASUREMENTS, server_hash};
+
+/// A service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    /// The identity of the server.
+    Id,
+    Statistics,
+    Page(Page),
+    Profile,
+    Reload,
+    Kick,
+    Warn,
+    /// Moves a client to another shard. Only Trunkline has it.
+    Move,
+    /// Why a client may publish or subscribe, or may not. Only Trunkline has it.
+    Explain,
+    OfAccount(OfAccount),
+    /// The statistics of all accounts.
+    AllAccounts,
+    /// The number of an account's subscriptions on a subject.
+    SubscriptionCount,
+    /// The same as plain text.
+    Subscribers,
+    UserInfo,
+    /// Waits until the other servers have the subscriptions of this one. Only Trunkline has it.
+    Flush,
+    /// The JetStream API, which says that the system account has no JetStream.
+    NoJetstream,
+    /// About the tokens of accounts, in operator mode.
+    Tokens(TokenService),
+    /// No request, but a message of another server.
+    Peer(PeerEvent),
+    /// The token of an account that another server has.
+    OfferedToken,
+}
+
+impl Service {
+    /// Whether a message has an effect besides its answer, and so counts without a reply subject.
+    pub(super) fn works_without_reply(self) -> bool {
+        use TokenService::{Delete, Update, UpdateOf};
+        matches!(
+            self,
+            Service::Statistics | Service::Tokens(Update | UpdateOf | Delete)
+        )
+    }
+}
+
+/// What another server of the cluster says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerEvent {
+    /// Its statistics, or the number of an account's clients.
+    Update,
+    /// It is about to stop.
+    Departure,
+    SubscriptionCount,
+    /// Its part of a service's latency. The subscription only asks for these messages: the link
+    /// that brings one gives it to `services`.
+    Measurement,
+}
+
+/// A service about the account in the subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OfAccount {
+    /// A monitoring page, with the account as its argument.
+    Page(Page),
+    Jetstream,
+    Info,
+    Statistics,
+    Connections,
+}
+
+/// All services with their subjects, in the order of their subscriptions.
+pub(super) fn all(server_id: &str, has_jetstream: bool) -> Vec<(String, Service)> {
+    let mut all = vec![("$SYS.REQ.SERVER.PING".to_owned(), Service::Statistics)];
+    for (name, service) in OF_SERVER {
+        for target in [server_id, "PING"] {
+            all.push((format!("$SYS.REQ.SERVER.{target}.{name}"), *service));
+        }
+    }
+    for (name, service) in COMMANDS {
+        all.push((format!("$SYS.REQ.SERVER.{server_id}.{name}"), *service));
+    }
+    for (name, service) in OF_ACCOUNT {
+        let subject = format!("$SYS.REQ.ACCOUNT.*.{name}");
+        all.push((subject, Service::OfAccount(*service)));
+    }
+    let others = OTHERS.iter();
+    all.extend(others.map(|(subject, service)| ((*subject).to_owned(), *service)));
+    if has_jetstream {
+        all.push(("$JS.API.>".to_owned(), Service::NoJetstream));
+    }
+    all
+}
+
+/// What a server with this id and this name hears of the other servers.
+pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, Service)> {
+    let hash = server_hash(name);
+    let all = [
+        ("$SYS.SERVER.*.STATSZ".to_owned(), PeerEvent::Update),
+        ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), PeerEvent::Update),
+        (format!("{COUNTS_INBOX}{id}"), PeerEvent::Update),
+        ("$SYS.SERVER.*.SHUTDOWN".to_owned(), PeerEvent::Departure),
+        ("$SYS.SERVER.*.LAMEDUCK".to_owned(), PeerEvent::Departure),
+        (format!("{INBOX}{hash}.*"), PeerEvent::SubscriptionCount),
+        (format!("{MEASUREMENTS}{hash}"), PeerEvent::Measurement),
+    ];
+    all.into_iter()
+        .map(|(subject, event)| (subject, Service::Peer(event)))
+}
+
+const OF_SERVER: &[(&str, Service)] = &[
+    ("IDZ", Service::Id),
+    ("STATSZ", Service::Statistics),
+    ("VARZ", Service::Page(Page::Varz)),
+    ("SUBSZ", Service::Page(Page::Subsz)),
+    ("CONNZ", Service::Page(Page::Connz)),
+    ("ROUTEZ", Service::Page(Page::Routez)),
+    ("GATEWAYZ", Service::Page(Page::Gatewayz)),
+    ("LEAFZ", Service::Page(Page::Leafz)),
+    ("ACCOUNTZ", Service::Page(Page::Accountz)),
+    ("JSZ", Service::Page(Page::Jsz)),
+    ("HEALTHZ", Service::Page(Page::Healthz)),
+    ("PROFILEZ", Service::Profile),
+    ("EXPVARZ", Service::Page(Page::Expvarz)),
+    ("IPQUEUESZ", Service::Page(Page::Ipqueuesz)),
+    ("RAFTZ", Service::Page(Page::Raftz)),
+];
+
+/// Commands, which go to one server only.
+const COMMANDS: &[(&str, Service)] = &[
+    ("RELOAD", Service::Reload),
+    ("KICK", Service::Kick),
+    ("LDM", Service::Warn),
+    ("MOVE", Service::Move),
+    ("EXPLAIN", Service::Explain),
+];
+
+const OF_ACCOUNT: &[(&str, OfAccount)] = &[
+    ("SUBSZ", OfAccount::Page(Page::Subsz)),
+    ("CONNZ", OfAccount::Page(Page::Connz)),
+    ("LEAFZ", OfAccount::Page(Page::Leafz)),
+    ("JSZ", OfAccount::Jetstream),
+    ("INFO", OfAccount::Info),
+    ("STATZ", OfAccount::Statistics),
+    ("CONNS", OfAccount::Connections),
+];
+
+const OTHERS: &[(&str, Service)] = &[
+    ("$SYS.REQ.ACCOUNT.PING.STATZ", Service::AllAccounts),
+    ("$SYS.REQ.ACCOUNT.NSUBS", Service::SubscriptionCount),
+    ("$SYS.DEBUG.SUBSCRIBERS", Service::Subscribers),
+    ("$SYS.REQ.USER.*.INFO", Service::UserInfo),
+];
+
+/// The options of a request for a monitoring page.
+pub(super) fn form(page: Page) -> Form {
+    match page {
+        Page::Accountz => with(
+            "AccountzEventOptions",
+            &[("account", OptionType::Text, "acc")],
+        ),
+        Page::Connz => with("ConnzEventOptions", CONNECTIONS),
+        Page::Expvarz => with("ExpvarzEventOptions", &[]),
+        Page::Gatewayz => with("GatewayzEventOptions", GATEWAYS),
+        Page::Healthz => with("HealthzEventOptions", HEALTH),
+        Page::Ipqueuesz => with(
+            "IpqueueszEventOptions",
+            &[
+                ("all", OptionType::Switch, "all"),
+                ("filter", OptionType::Text, "queues"),
+            ],
+        ),
+        Page::Jsz => with("JszEventOptions", JETSTREAM),
+        Page::Leafz => with(
+            "LeafzEventOptions",
+            &[
+                ("subscriptions", OptionType::Switch, "subs"),
+                ("account", OptionType::Text, "acc"),
+            ],
+        ),
+        Page::Raftz => with(
+            "RaftzEventOptions",
+            &[
+                ("account", OptionType::Text, "acc"),
+                ("group", OptionType::Text, "group"),
+            ],
+        ),
+        Page::Routez => with("RoutezEventOptions", SUBSCRIPTIONS),
+        Page::Subsz => with("SubszEventOptions", INDEX),
+        Page::Varz => with("VarzEventOptions", &[]),
+    }
+}
+
+const fn with(name: &'static str, fields: &'static [Field]) -> Form {
+    Form { name, fields }
+}
+
+pub(super) const STATISTICS: Form = with("StatszEventOptions", &[]);
+pub(super) const PROFILE: Form = with(
+    "ProfilezEventOptions",
+    &[
+        ("name", OptionType::Text, "name"),
+        ("debug", OptionType::Integer, "debug"),
+        ("duration", OptionType::Span, "duration"),
+    ],
+);
+pub(super) const MOVE: Form = with(
+    "MoveClientReq",
+    &[
+        ("cid", OptionType::Unsigned, "cid"),
+        ("shard", OptionType::Unsigned, "shard"),
+    ],
+);
+pub(super) const EXPLAIN: Form = with(
+    "ExplainClientReq",
+    &[
+        ("cid", OptionType::Unsigned, "cid"),
+        ("publish", OptionType::Text, "publish"),
+        ("subscribe", OptionType::Text, "subscribe"),
+        ("queue", OptionType::Text, "queue"),
+    ],
+);
+pub(super) const FILTER_ONLY: Form = with("EventFilterOptions", &[]);
+pub(super) const ACCOUNT_INFO: Form = with("AccInfoEventOptions", &[]);
+pub(super) const ACCOUNT_STATISTICS: Form = with(
+    "AccountStatzEventOptions",
+    &[
+        ("accounts", OptionType::Texts, "acc"),
+        ("include_unused", OptionType::Switch, "unused"),
+    ],
+);
+
+const SUBSCRIPTIONS: &[Field] = &[
+    ("subscriptions", OptionType::Subscriptions("true"), "subs"),
+    (
+        "subscriptions_detail",
+        OptionType::Subscriptions("detail"),
+        "subs",
+    ),
+];
+
+const CONNECTIONS: &[Field] = &[
+    ("sort", OptionType::Sort, "sort"),
+    ("auth", OptionType::Switch, "auth"),
+    ("subscriptions", OptionType::Subscriptions("true"), "subs"),
+    (
+        "subscriptions_detail",
+        OptionType::Subscriptions("detail"),
+        "subs",
+    ),
+    ("offset", OptionType::Integer, "offset"),
+    ("limit", OptionType::Integer, "limit"),
+    ("cid", OptionType::Unsigned, "cid"),
+    ("mqtt_client", OptionType::Text, "mqtt_client"),
+    ("state", OptionType::State, "state"),
+    ("user", OptionType::Text, "user"),
+    ("acc", OptionType::Text, "acc"),
+    ("filter_subject", OptionType::Text, "filter_subject"),
+];
+
+const GATEWAYS: &[Field] = &[
+    ("name", OptionType::Text, "gw_name"),
+    ("accounts", OptionType::Switch, "accs"),
+    ("account_name", OptionType::Text, "acc_name"),
+    ("subscriptions", OptionType::Subscriptions("true"), "subs"),
+    (
+        "subscriptions_detail",
+        OptionType::Subscriptions("detail"),
+        "subs",
+    ),
+];
+
+const HEALTH: &[Field] = &[
+    ("js-enabled", OptionType::Switch, "js-enabled"),
+    ("js-enabled-only", OptionType::Switch, "js-enabled-only"),
+    ("js-server-only", OptionType::Switch, "js-server-only"),
+    ("js-meta-only", OptionType::Switch, "js-meta-only"),
+    ("account", OptionType::Text, "account"),
+    ("stream", OptionType::Text, "stream"),
+    ("consumer", OptionType::Text, "consumer"),
+    ("details", OptionType::Switch, "details"),
+];
+
+const INDEX: &[Field] = &[
+    ("offset", OptionType::Integer, "offset"),
+    ("limit", OptionType::Integer, "limit"),
+    ("subscriptions", OptionType::Switch, "subs"),
+    ("account", OptionType::Text, "acc"),
+    ("test", OptionType::Text, "test"),
+];
+
+const JETSTREAM: &[Field] = &[
+    ("account", OptionType::Text, "acc"),
+    ("accounts", OptionType::Switch, "accounts"),
+    ("streams", OptionType::Switch, "streams"),
+    ("consumer", OptionType::Switch, "consumers"),
+    ("direct_consumer", OptionType::Switch, "direct-consumers"),
+    ("config", OptionType::Switch, "config"),
+    ("leader_only", OptionType::Switch, "leader-only"),
+    ("offset", OptionType::Integer, "offset"),
+    ("limit", OptionType::Integer, "limit"),
+    ("raft", OptionType::Switch, "raft"),
+    (
+        "stream_leader_only",
+        OptionType::Switch,
+        "stream-leader-only",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashSet;
+
+    #[test]
+    fn every_subject_is_listed_once() {
+        let all = all("NID", true);
+        let subjects: HashSet<&str> = all.iter().map(|(subject, _)| subject.as_str()).collect();
+        assert_eq!(subjects.len(), all.len());
+        for subject in [
+            "$SYS.REQ.SERVER.PING",
+            "$SYS.REQ.SERVER.PING.VARZ",
+            "$SYS.REQ.SERVER.NID.VARZ",
+            "$SYS.REQ.SERVER.NID.KICK",
+            "$SYS.REQ.SERVER.NID.MOVE",
+            "$SYS.REQ.ACCOUNT.*.CONNS",
+            "$SYS.REQ.USER.*.INFO",
+        ] {
+            assert!(subjects.contains(subject), "{subject}");
+        }
+        assert!(!subjects.contains("$SYS.REQ.SERVER.PING.KICK"));
+    }
+}

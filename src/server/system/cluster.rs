@@ -1,0 +1,274 @@
+//! What the system services of a cluster tell each other. Subjects and JSON are nats-server's
+//! (`events.go`).
+//!
+//! Invariant: a message of another server only changes state. The work that follows is done once
+//! for many messages, so a flood of them causes no larger flood.
+
+use super::catalogue::PeerEvent;
+use super::envelope::json;
+use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
+use super::peers::Peers;
+use super::sums::{Sum, Sums};
+use super::{UNAVAILABLE, publish};
+use crate::monitor::MonitorContext;
+use crate::runtime::conversation::{Conversation, ReceivedMessage};
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_routing::account::Accounts;
+
+/// The least time between two greetings of new servers.
+const GREETINGS_APART: Duration = Duration::from_millis(250);
+const SWEEPS_APART: Duration = Duration::from_secs(30);
+/// Clients that are closed before other events are handled.
+pub(super) const CLOSED_AT_ONCE: u32 = 256;
+/// Followed by its id, the subject on which a server wants the numbers of clients.
+pub(super) const COUNTS_INBOX: &str = "$SYS._INBOX_.";
+/// Followed by the hash of its name, the beginning of the other reply subjects of a server.
+pub(super) const INBOX: &str = "$SYS._INBOX.";
+
+/// The other servers, and the work that they have caused.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    peers: Peers,
+    sums: Sums,
+    has_newcomer: bool,
+    greets_from: Now,
+    sweeps_at: Now,
+    /// Accounts whose number of clients other servers want.
+    to_tell: BTreeSet<AccountId>,
+    /// Accounts whose number of clients this server wants.
+    to_ask: BTreeSet<AccountId>,
+    /// Accounts with more clients than their limit allows.
+    crowded: BTreeSet<AccountId>,
+}
+
+/// The events that the other servers are to get now.
+#[derive(Debug)]
+pub(super) struct DueEvents {
+    /// A new server wants the statistics.
+    pub(super) has_newcomer: bool,
+    pub(super) accounts: Vec<AccountId>,
+}
+
+/// What counts of an event with statistics, or with the number of an account's clients.
+#[derive(Deserialize)]
+struct Update {
+    server: Identity,
+    #[serde(default)]
+    acc: String,
+    #[serde(default)]
+    conns: u32,
+}
+
+#[derive(Deserialize)]
+struct Identity {
+    id: String,
+}
+
+impl Cluster {
+    /// Takes in a message of another server. Ignores one that is not valid.
+    pub(super) fn hear(
+        &mut self,
+        event: PeerEvent,
+        message: &ReceivedMessage,
+        context: &MonitorContext,
+        conversation: &mut Conversation,
+    ) {
+        let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
+        match event {
+            PeerEvent::Update => self.hear_update(&message.body, context),
+            PeerEvent::Departure => self.peers.forget_clients(token(2)),
+            PeerEvent::SubscriptionCount => {
+                let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
+                let number = token(3).parse().unwrap_or(0);
+                publish(self.sums.add(number, count).map(answer_of), conversation);
+            }
+            PeerEvent::Measurement => {}
+        }
+        self.apply_counts(context);
+    }
+
+    /// Takes a request for the number of an account's clients, if another server asks. The usual
+    /// event answers it: an answer of its own could arrive after a newer event.
+    pub(super) fn takes_request(
+        &mut self,
+        message: &ReceivedMessage,
+        context: &MonitorContext,
+    ) -> bool {
+        let state = context.server_state();
+        let is_taken = state.options.cluster.is_some() && message.reply.starts_with(COUNTS_INBOX);
+        let name = account_in(&message.subject).filter(|_| is_taken);
+        let account = name.and_then(|name| state.accounts.named(name.as_bytes()));
+        self.to_tell.extend(account);
+        is_taken
+    }
+
+    /// The server has a new state, perhaps with other links or accounts.
+    pub(super) fn refresh(&mut self, before: &MonitorContext, context: &MonitorContext) {
+        let (old, state) = (&before.server_state().accounts, context.server_state());
+        if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
+            self.find_crowded(old, &state.accounts);
+        }
+        if state.options.cluster.is_none() {
+            return;
+        }
+        self.peers.link(&state.mesh.server_ids, context.clock());
+        if !std::sync::Arc::ptr_eq(old, &state.accounts) {
+            for account in state.accounts.changed_since(old).iter().copied() {
+                let name = state.accounts.name(account);
+                if old.named(name.as_bytes()) != Some(account) {
+                    self.peers.forget_account(account);
+                    self.to_ask.insert(account);
+                }
+            }
+        }
+        self.apply_counts(context);
+    }
+
+    /// Notes the accounts whose new tokens allow fewer clients than they have.
+    fn find_crowded(&mut self, old: &Accounts, accounts: &Accounts) {
+        let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(|one| one.surplus() > 0);
+        if accounts.succeeds(old) {
+            let changed = accounts.changed_since(old);
+            self.crowded
+                .extend(changed.iter().copied().filter(is_crowded));
+        } else {
+            self.crowded
+                .extend(accounts.iter().map(|(id, _)| id).filter(is_crowded));
+        }
+    }
+
+    /// Asks the other servers for their part of a count of subscribers. Returns the answer that is
+    /// to be published now, if there is one.
+    pub(super) fn complete(
+        &mut self,
+        mut answer: Publication,
+        context: &MonitorContext,
+        conversation: &mut Conversation,
+    ) -> Option<Publication> {
+        let Some(SubscriberQuery {
+            account,
+            count,
+            body,
+        }) = answer.query.take()
+        else {
+            return Some(answer);
+        };
+        let servers = self.peers.servers_in(account);
+        if servers == 0 {
+            return Some(answer);
+        }
+        match self
+            .sums
+            .begin(&answer.subject, count, servers, context.clock())
+        {
+            Some(number) => {
+                let hash = trunkline_protocols::events::server_hash(
+                    &context.server_state().info.server_name,
+                );
+                let reply = format!("{INBOX}{hash}.{number}");
+                conversation.request_later("$SYS.REQ.ACCOUNT.NSUBS", &reply, b"", &body);
+            }
+            None => conversation.publish_later(&answer.subject, UNAVAILABLE, b""),
+        }
+        None
+    }
+
+    /// When [`Cluster::work`] has something to do.
+    pub(super) fn next_at(&self) -> Now {
+        let lists = [&self.to_tell, &self.to_ask, &self.crowded];
+        if lists.iter().any(|list| !list.is_empty()) {
+            return Now::ZERO;
+        }
+        let greets_at = self.has_newcomer.then_some(self.greets_from);
+        self.sums.next_at().min(greets_at.unwrap_or(Now::NEVER))
+    }
+
+    /// Does what is due, apart from the events that it returns.
+    pub(super) async fn work(
+        &mut self,
+        handler: &RequestHandler,
+        conversation: &mut Conversation,
+    ) -> DueEvents {
+        let context = &*handler.context;
+        let (now, state) = (context.clock(), context.server_state());
+        while let Some(sum) = self.sums.expired(now) {
+            publish(Some(answer_of(sum)), conversation);
+        }
+        // The statistics make this function run every ten seconds.
+        if now >= self.sweeps_at {
+            self.sweeps_at = now.after(SWEEPS_APART);
+            self.peers.sweep(now);
+            self.apply_counts(context);
+        }
+        let greets = self.has_newcomer && now >= self.greets_from;
+        if greets {
+            (self.has_newcomer, self.greets_from) = (false, now.after(GREETINGS_APART));
+            for (id, account) in state.accounts.iter() {
+                self.to_tell.insert(id);
+                if account.limits.connections_max.is_some() {
+                    self.to_ask.insert(id);
+                }
+            }
+        }
+        for account in std::mem::take(&mut self.to_ask) {
+            ask_for_counts(state.accounts.name(account), context, conversation);
+        }
+        if let Some(account) = self.crowded.pop_first() {
+            let closed = context.close_surplus(account, CLOSED_AT_ONCE).await;
+            // There may be more, or a client has moved to another shard meanwhile.
+            if handler.or_log(closed).is_some_and(|closed| closed > 0) {
+                self.crowded.insert(account);
+            }
+        }
+        let has_clients = |id: &AccountId| {
+            let account = state.accounts.get(*id).filter(|_| *id != AccountId::GLOBAL);
+            account.is_some_and(|account| account.connections() > 0)
+        };
+        let to_tell = std::mem::take(&mut self.to_tell).into_iter();
+        DueEvents {
+            has_newcomer: greets,
+            accounts: to_tell.filter(has_clients).collect(),
+        }
+    }
+
+    fn hear_update(&mut self, body: &[u8], context: &MonitorContext) {
+        let state = context.server_state();
+        let update = serde_json::from_slice::<Update>(body).ok();
+        let Some(update) = update.filter(|update| update.server.id != state.info.server_id) else {
+            return;
+        };
+        self.has_newcomer |= self.peers.hear(&update.server.id, context.clock());
+        if let Some(account) = state.accounts.named(update.acc.as_bytes()) {
+            self.peers.count(&update.server.id, account, update.conns);
+        }
+    }
+
+    /// Tells the accounts how many clients they have on other servers.
+    fn apply_counts(&mut self, context: &MonitorContext) {
+        for (id, clients) in self.peers.take_changed() {
+            if let Some(account) = context.server_state().accounts.get(id) {
+                account.set_remote_connections(clients);
+                if account.surplus() > 0 {
+                    self.crowded.insert(id);
+                }
+            }
+        }
+    }
+}
+
+fn ask_for_counts(account: &str, context: &MonitorContext, conversation: &mut Conversation) {
+    // A name with white space cannot be part of a subject.
+    if !account.is_empty() && !account.contains(char::is_whitespace) {
+        let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
+        let reply = format!("{COUNTS_INBOX}{}", context.server_state().info.server_id);
+        conversation.request_later(&subject, &reply, b"", b"");
+    }
+}
+
+fn answer_of(sum: Sum) -> Publication {
+    Publication::plain(&sum.reply, json(&sum.count))
+}

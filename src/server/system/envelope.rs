@@ -1,0 +1,110 @@
+//! The envelope of answers: the server that answers, and the data or an error (nats-server
+//! `ServerAPIResponse`).
+
+use crate::monitor::MonitorContext;
+use serde::Serialize;
+use std::cell::RefCell;
+use std::time::SystemTime;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::base::sequence::Sequence;
+use trunkline_protocols::events::{EventServer, rfc3339};
+
+/// Writes envelopes. Each describes the current state of the server.
+#[derive(Debug)]
+pub(super) struct EnvelopeWriter {
+    sequence: Sequence,
+    names: RefCell<Secrets>,
+}
+
+/// The content of an envelope.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// JSON.
+    Data(Vec<u8>),
+    /// The command was executed.
+    Done,
+    /// The command has failed.
+    Failed(String),
+    /// There is no data, for this reason.
+    NoData(String),
+    /// The request is wrong.
+    BadRequest(String),
+}
+
+#[derive(Serialize)]
+struct Fault<'a> {
+    code: u16,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    description: &'a str,
+}
+
+impl EnvelopeWriter {
+    /// `names` generates the names of events.
+    pub(super) fn new(sequence: Sequence, names: Secrets) -> EnvelopeWriter {
+        EnvelopeWriter {
+            sequence,
+            names: RefCell::new(names),
+        }
+    }
+
+    /// A new name for an event.
+    pub(super) fn event_name(&self) -> String {
+        self.names.borrow_mut().name()
+    }
+
+    /// The current time in the format of events.
+    pub(super) fn time(context: &MonitorContext) -> String {
+        let since_epoch = context.now().duration_since(SystemTime::UNIX_EPOCH);
+        rfc3339(since_epoch.unwrap_or_default())
+    }
+
+    /// The current state of the server at `time`.
+    pub(super) fn stamp<'a>(&self, context: &'a MonitorContext, time: &'a str) -> EventServer<'a> {
+        EventServer::new(
+            &context.server_state().info,
+            self.sequence.next_number(),
+            time,
+        )
+    }
+
+    /// The state of the server as JSON.
+    pub(super) fn server(&self, context: &MonitorContext) -> Vec<u8> {
+        json(&self.stamp(context, &EnvelopeWriter::time(context)))
+    }
+
+    /// A complete answer.
+    pub(super) fn answer(&self, context: &MonitorContext, content: &Content) -> Vec<u8> {
+        let mut fields = vec![("server", self.server(context))];
+        let fault = |code, description| json(&Fault { code, description });
+        match content {
+            Content::Data(data) => fields.push(("data", data.clone())),
+            Content::Done => {}
+            Content::Failed(text) => fields.push(("error", fault(500, text))),
+            Content::NoData(text) => {
+                fields.push(("data", b"null".to_vec()));
+                fields.push(("error", fault(500, text)));
+            }
+            Content::BadRequest(text) => fields.push(("error", fault(400, text))),
+        }
+        object(&fields)
+    }
+}
+
+/// An object whose values are JSON texts.
+pub(super) fn object(fields: &[(&str, Vec<u8>)]) -> Vec<u8> {
+    let mut whole = vec![b'{'];
+    for (index, (name, value)) in fields.iter().enumerate() {
+        if index > 0 {
+            whole.push(b',');
+        }
+        whole.extend_from_slice(format!("\"{name}\":").as_bytes());
+        whole.extend_from_slice(value);
+    }
+    whole.push(b'}');
+    whole
+}
+
+/// Plain data as JSON.
+pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap_or_default()
+}

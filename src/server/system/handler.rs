@@ -1,0 +1,719 @@
+//! Makes the answers of all services.
+//!
+//! Requests without an answer, and the contents of answers, are those of nats-server (`events.go`).
+
+use super::catalogue::{self, OfAccount, Service};
+use super::claims::{self, AskClaims};
+use super::envelope::{Content, EnvelopeWriter, json, object};
+use super::options::{Form, OptionType, Options};
+use super::reload::AskReload;
+use super::token_sync::TOKENS_INBOX;
+use super::user::{UserInfo, nanos_left};
+use crate::monitor::{AccountStat, MonitorContext, Page};
+use crate::runtime::conversation::ReceivedMessage;
+use data_encoding::BASE64;
+use serde::Serialize;
+use std::rc::Rc;
+use tokio::sync::oneshot;
+use trunkline_configuration::base::encoding::{ACCEPT_ENCODING, CONTENT_ENCODING, Encoding};
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ShardId};
+use trunkline_configuration::base::json_errors;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::subject::Pattern;
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
+use trunkline_jetstream::stream::refusal;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_protocols::events::{EventServer, Heading};
+use trunkline_protocols::protocol::headers;
+use trunkline_routing::auth::Operation;
+use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::survey::WantedSubscriptions;
+
+/// Answers requests.
+#[derive(Clone, Debug)]
+pub(super) struct RequestHandler {
+    pub(super) context: Rc<MonitorContext>,
+    pub(super) envelope: Rc<EnvelopeWriter>,
+    services: Rc<[Service]>,
+    reload: Rc<AskReload>,
+    pub(super) claims: Rc<AskClaims>,
+}
+
+/// A message to be published.
+#[derive(Debug)]
+pub(super) struct Publication {
+    pub(super) subject: String,
+    /// Empty: none.
+    pub(super) reply: String,
+    /// Messages without headers that go before this one.
+    pub(super) before: Vec<Vec<u8>>,
+    pub(super) headers: Vec<u8>,
+    pub(super) body: Vec<u8>,
+    /// For a count of subscribers, to which other servers may add theirs.
+    pub(super) query: Option<SubscriberQuery>,
+}
+
+/// A count of an account's subscribers on this server.
+#[derive(Debug)]
+pub(super) struct SubscriberQuery {
+    pub(super) account: AccountId,
+    pub(super) count: u64,
+    /// Of the request that asks other servers for the same.
+    pub(super) body: Vec<u8>,
+}
+
+/// The result of reading a request's body.
+enum Reading {
+    /// The request is for another server.
+    Elsewhere,
+    Wrong(String),
+    Meant(Options),
+}
+
+const ACCOUNT_CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connections";
+
+/// The event about how many clients an account has.
+#[derive(Serialize)]
+struct AccountConnections<'a> {
+    #[serde(flatten)]
+    heading: Heading<'a>,
+    server: EventServer<'a>,
+    #[serde(flatten)]
+    stat: &'a AccountStat<'a>,
+}
+
+impl Publication {
+    pub(super) fn plain(subject: &str, body: Vec<u8>) -> Publication {
+        Publication {
+            subject: subject.to_owned(),
+            reply: String::new(),
+            before: Vec::new(),
+            headers: Vec::new(),
+            body,
+            query: None,
+        }
+    }
+}
+
+impl RequestHandler {
+    pub(super) fn new(
+        context: Rc<MonitorContext>,
+        envelope: EnvelopeWriter,
+        reload: AskReload,
+        claims: AskClaims,
+    ) -> RequestHandler {
+        let all = services(&context);
+        RequestHandler {
+            context,
+            envelope: Rc::new(envelope),
+            services: all.into_iter().map(|(_, service)| service).collect(),
+            reload: Rc::new(reload),
+            claims: Rc::new(claims),
+        }
+    }
+
+    /// The same handler with another context.
+    pub(super) fn with(&self, context: Rc<MonitorContext>) -> RequestHandler {
+        RequestHandler {
+            context,
+            ..self.clone()
+        }
+    }
+
+    /// The subjects to subscribe to.
+    pub(super) fn subjects(&self) -> Vec<String> {
+        let all = services(&self.context);
+        all.into_iter().map(|(subject, _)| subject).collect()
+    }
+
+    /// The service that a request is for.
+    pub(super) fn service(&self, message: &ReceivedMessage) -> Option<Service> {
+        self.services.get(message.subscription).copied()
+    }
+
+    /// Answers a request to a service, if there is an answer.
+    pub(super) async fn answer(
+        &self,
+        service: Service,
+        message: &ReceivedMessage,
+    ) -> Option<Publication> {
+        let body = match service {
+            Service::Id => self.id(),
+            Service::Statistics => return self.statistics(&message.reply, &message.body).await,
+            Service::OfAccount(OfAccount::Connections) => self.connections(message).await?,
+            Service::SubscriptionCount => self.subscription_count(&message.body).await?,
+            Service::Subscribers => return self.subscribers(message).await,
+            Service::UserInfo => self
+                .envelope
+                .answer(&self.context, &self.user_info(message).await),
+            Service::NoJetstream => {
+                if let Some(account) = super::purge::account_in(&message.subject) {
+                    let body = super::purge::answer(self, account, message).await?;
+                    return Some(Publication::plain(&message.reply, body));
+                }
+                let mut call = Call::of(message.subject.as_bytes())?;
+                if call.kind != Kind::AccountInfo {
+                    call.answer = "io.nats.jetstream.api.v1.system_response";
+                }
+                refusal(&call, NOT_ENABLED_FOR_ACCOUNT)
+            }
+            Service::Tokens(service) => return claims::answer(self, service, message).await,
+            _ => return self.answer_in_envelope(service, message).await,
+        };
+        Some(Publication::plain(&message.reply, body))
+    }
+
+    async fn answer_in_envelope(
+        &self,
+        service: Service,
+        message: &ReceivedMessage,
+    ) -> Option<Publication> {
+        if matches!(service, Service::Kick | Service::Warn)
+            && let Err(why) = client_in(&message.body)
+        {
+            self.log_error(&format!("Error unmarshalling kick client request: {why}"));
+            return None;
+        }
+        let content = match self.read(&form_of(service), &message.body) {
+            Reading::Elsewhere => return None,
+            Reading::Wrong(text) => Content::BadRequest(text),
+            Reading::Meant(options) => self.content(service, message, options).await?,
+        };
+        let is_plain = matches!(content, Content::Data(_) | Content::Done);
+        // A reload may have changed the description of the server.
+        let body = self.envelope.answer(&self.context.current(), &content);
+        let encoding = is_plain.then(|| accepted(&message.headers)).flatten();
+        let Some(encoding) = encoding else {
+            return Some(Publication::plain(&message.reply, body));
+        };
+        let (body, used) = encoding.apply(body, usize::MAX);
+        Some(Publication {
+            headers: headers::with(b"", CONTENT_ENCODING, used.name().as_bytes()),
+            ..Publication::plain(&message.reply, body)
+        })
+    }
+
+    fn read(&self, form: &Form, body: &[u8]) -> Reading {
+        let info = &self.context.server_state().info;
+        match form.read(body) {
+            Err(text) => Reading::Wrong(text),
+            Ok(options) => {
+                let filter = &options.filter;
+                match filter.includes(info) {
+                    true => Reading::Meant(options),
+                    false => Reading::Elsewhere,
+                }
+            }
+        }
+    }
+
+    /// The content of an answer; `None` if nats-server does not answer.
+    async fn content(
+        &self,
+        service: Service,
+        message: &ReceivedMessage,
+        mut options: Options,
+    ) -> Option<Content> {
+        Some(match service {
+            Service::Page(page) => self.page(page, &options).await,
+            Service::Profile => profile(options.text("name")),
+            Service::Reload => self.reload().await,
+            Service::Kick => self.kick(&message.body).await,
+            Service::Warn => self.warn(&message.body).await,
+            Service::Explain => self.explain(&options).await,
+            Service::Move => self.move_client(&options).await,
+            Service::AllAccounts => return self.account_statistics(&options, None).await,
+            Service::OfAccount(what) => {
+                let account = account_in(&message.subject)?;
+                match what {
+                    OfAccount::Page(page) => {
+                        let about = vec![account.to_owned()];
+                        options.arguments.insert("acc", about);
+                        if page == Page::Subsz {
+                            options.arguments.insert("subs", vec!["true".to_owned()]);
+                        }
+                        self.page(page, &options).await
+                    }
+                    OfAccount::Jetstream => {
+                        let arguments = &options.arguments;
+                        match self.context.streams_of(account, arguments).await {
+                            Ok(data) => Content::Data(data),
+                            Err(text) => Content::NoData(text),
+                        }
+                    }
+                    OfAccount::Info => match self.context.account_in_full(account).await {
+                        Ok(data) => Content::Data(data),
+                        Err(text) => Content::NoData(text),
+                    },
+                    // This subject is also the one for all accounts.
+                    OfAccount::Statistics if account == "PING" => return None,
+                    OfAccount::Statistics => {
+                        return self.account_statistics(&options, Some(account)).await;
+                    }
+                    OfAccount::Connections => return None,
+                }
+            }
+            Service::Id
+            | Service::Statistics
+            | Service::SubscriptionCount
+            | Service::Subscribers
+            | Service::UserInfo
+            | Service::Flush
+            | Service::NoJetstream
+            | Service::Peer(_)
+            | Service::OfferedToken
+            | Service::Tokens(_) => return None,
+        })
+    }
+
+    async fn page(&self, page: Page, options: &Options) -> Content {
+        match self.context.answer_for(page, &options.arguments).await {
+            Ok(data) => Content::Data(data),
+            Err(text) => Content::NoData(text),
+        }
+    }
+
+    async fn account_statistics(&self, options: &Options, of: Option<&str>) -> Option<Content> {
+        let listed = options.arguments.get("acc").cloned().unwrap_or_default();
+        let names = of.map_or(listed, |name| vec![name.to_owned()]);
+        let with_unused = !options.text("unused").is_empty();
+        match self.context.account_statistics(&names, with_unused).await {
+            Ok(page) => page.map(Content::Data),
+            Err(text) => Some(Content::NoData(text)),
+        }
+    }
+
+    fn id(&self) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Id<'a> {
+            name: &'a str,
+            host: &'a str,
+            id: &'a str,
+        }
+        let info = &self.context.server_state().info;
+        json(&Id {
+            name: &info.server_name,
+            host: &info.host,
+            id: &info.server_id,
+        })
+    }
+
+    /// The statistics of the server, for `subject`.
+    pub(super) async fn statistics(&self, subject: &str, body: &[u8]) -> Option<Publication> {
+        let body = match self.read(&catalogue::STATISTICS, body) {
+            Reading::Elsewhere => return None,
+            Reading::Wrong(text) => self
+                .envelope
+                .answer(&self.context, &Content::BadRequest(text)),
+            Reading::Meant(_) => {
+                let statistics = self.or_log(self.context.statistics().await)?;
+                let server = self.envelope.server(&self.context);
+                object(&[("server", server), ("statsz", statistics)])
+            }
+        };
+        Some(Publication::plain(subject, body))
+    }
+
+    async fn reload(&self) -> Content {
+        let (reply, outcome) = oneshot::channel();
+        (self.reload)(reply);
+        match outcome.await {
+            Ok(Ok(())) => Content::Done,
+            Ok(Err(text)) => Content::Failed(text),
+            Err(_) => Content::Failed("server is not running".to_owned()),
+        }
+    }
+
+    async fn kick(&self, body: &[u8]) -> Content {
+        let client = client_in(body).unwrap_or(NO_CLIENT);
+        match self.context.run_for(client, Command::Kick).await {
+            Ok(Outcome::NoSuchClient) => {
+                Content::Failed("no such client or leafnode id".to_owned())
+            }
+            Ok(_) => Content::Done,
+            Err(text) => Content::Failed(text),
+        }
+    }
+
+    async fn warn(&self, body: &[u8]) -> Content {
+        let client = client_in(body).unwrap_or(NO_CLIENT);
+        match self.context.run_for(client, Command::Warn).await {
+            Ok(Outcome::NoSuchClient) => Content::Failed("no such client id".to_owned()),
+            Ok(Outcome::NotReady) => Content::Failed(
+                "client does not support Lame Duck Mode or is not ready to receive the notification"
+                    .to_owned(),
+            ),
+            Ok(_) => Content::Done,
+            Err(text) => Content::Failed(text),
+        }
+    }
+
+    async fn move_client(&self, options: &Options) -> Content {
+        let number = |name| options.text(name).parse::<u64>();
+        let (Ok(client), Ok(shard)) = (number("cid"), number("shard")) else {
+            return Content::BadRequest("cid and shard are required".to_owned());
+        };
+        // A number that no shard can have is that of none.
+        let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
+        match self.context.move_client(ClientNumber(client), shard).await {
+            Ok(()) => Content::Done,
+            Err(text) => Content::Failed(text),
+        }
+    }
+
+    /// The number of an account's clients, if it has any.
+    async fn connections(&self, message: &ReceivedMessage) -> Option<Vec<u8>> {
+        const REQUEST: Form = Form {
+            name: "accNumConnsReq",
+            fields: &[("acc", OptionType::Text, "acc")],
+        };
+        let name = account_in(&message.subject)?;
+        let options = match REQUEST.read(&message.body) {
+            Ok(options) => options,
+            Err(why) => {
+                self.log_error(&format!(
+                    "Error unmarshalling account connections request message: {why}"
+                ));
+                return None;
+            }
+        };
+        if options.arguments.contains_key("acc") && options.text("acc") != name {
+            self.log_error("Error unmarshalled account does not match subject");
+            return None;
+        }
+        let account = self.account_named(name)?;
+        let figures = self.or_log(self.context.figures_of(&[account]).await)?;
+        let (_, stat) = figures.first()?;
+        (stat.connections() > 0).then(|| self.account_event(stat))
+    }
+
+    /// The event about how many clients an account has.
+    pub(super) fn account_event(&self, stat: &AccountStat<'_>) -> Vec<u8> {
+        let time = EnvelopeWriter::time(&self.context);
+        json(&AccountConnections {
+            heading: Heading {
+                kind: ACCOUNT_CONNECTIONS,
+                id: &self.envelope.event_name(),
+                timestamp: &time,
+            },
+            server: self.envelope.stamp(&self.context, &time),
+            stat,
+        })
+    }
+
+    async fn subscription_count(&self, body: &[u8]) -> Option<Vec<u8>> {
+        const REQUEST: Form = Form {
+            name: "accNumSubsReq",
+            fields: &[
+                ("acc", OptionType::Text, "acc"),
+                ("subject", OptionType::Text, "subject"),
+                ("queue", OptionType::Text, "queue"),
+            ],
+        };
+        if body.is_empty() {
+            self.log_error("request requires a body");
+            return None;
+        }
+        let options = REQUEST.read(body);
+        let queue = |options: &Options| BASE64.decode(options.text("queue").as_bytes());
+        let (options, queue) = match options.map(|options| (queue(&options), options)) {
+            Ok((Ok(queue), options)) => (options, queue),
+            Ok((Err(why), _)) => {
+                self.log_error(&format!(
+                    "Error unmarshalling account nsubs request message: {why}"
+                ));
+                return None;
+            }
+            Err(why) => {
+                self.log_error(&format!(
+                    "Error unmarshalling account nsubs request message: {why}"
+                ));
+                return None;
+            }
+        };
+        let account = self.account_named(options.text("acc"))?;
+        let server_state = self.context.server_state();
+        let has_clients = server_state.accounts.get(account)?.connections() > 0;
+        if !has_clients {
+            return None;
+        }
+        let queue = Some(queue).filter(|queue| !queue.is_empty());
+        let count = self.count(account, options.text("subject"), queue).await?;
+        Some(count.to_string().into_bytes())
+    }
+
+    async fn subscribers(&self, message: &ReceivedMessage) -> Option<Publication> {
+        let requester = requester(&message.headers).ok()?;
+        let name = match (&*requester.service, &*requester.account) {
+            ("", "") => None,
+            ("", account) => Some(account),
+            (service, _) => Some(service),
+        };
+        let account = match name {
+            Some(name) => self.account_named(name)?,
+            None => self.context.server_state().options.system_account,
+        };
+        let text = String::from_utf8_lossy(&message.body);
+        let mut words = text.trim().split(' ');
+        let subject = words.next().unwrap_or_default();
+        let queue = words.next().map(|queue| queue.as_bytes().to_vec());
+        let name = self.context.server_state().accounts.name(account);
+        let mut fields = vec![("acc", json(&name)), ("subject", json(&subject))];
+        fields.extend(
+            queue
+                .iter()
+                .map(|queue| ("queue", json(&BASE64.encode(queue)))),
+        );
+        let body = object(&fields);
+        let count = match queue {
+            // No group has an empty name, but nats-server searches for it.
+            Some(queue) if queue.is_empty() => 0,
+            queue => self.count(account, subject, queue).await? as u64,
+        };
+        Some(Publication {
+            query: Some(SubscriberQuery {
+                account,
+                count,
+                body,
+            }),
+            ..Publication::plain(&message.reply, json(&count))
+        })
+    }
+
+    /// The number of an account's subscriptions that match `subject`. If that is a pattern, the
+    /// number of subscriptions within it.
+    async fn count(
+        &self,
+        account: AccountId,
+        subject: &str,
+        queue: Option<Vec<u8>>,
+    ) -> Option<usize> {
+        let subject: Box<[u8]> = subject.as_bytes().into();
+        let is_literal = Pattern::new(&subject).is_none_or(Pattern::is_literal);
+        let (literal, pattern) = if is_literal {
+            (Some(subject), None)
+        } else {
+            (None, Some(subject))
+        };
+        let wanted = WantedSubscriptions {
+            account: Some(account),
+            subject: literal,
+            within: pattern,
+            queue: queue.map(Into::into),
+            ..WantedSubscriptions::default()
+        };
+        self.or_log(self.context.subscribers(wanted).await)
+    }
+
+    async fn explain(&self, options: &Options) -> Content {
+        let text = |name| options.text(name);
+        let operation = match Operation::new(text("publish"), text("subscribe"), text("queue")) {
+            Ok(operation) => operation,
+            Err(why) => return Content::BadRequest(why),
+        };
+        let client = ClientNumber(text("cid").parse().unwrap_or_default());
+        let command = |client| Command::Explain(client, operation.clone());
+        match self.context.run_for(client, command).await {
+            Ok(Outcome::Explained(explanation)) => Content::Data(json(&explanation)),
+            Ok(_) => Content::Failed("no such client id".to_owned()),
+            Err(text) => Content::Failed(text),
+        }
+    }
+
+    /// Whether a client of another server asks. That server answers what is about its clients. But
+    /// a subscriber to `$SYS.>` lets the request come here, too.
+    pub(super) fn is_from_elsewhere(&self, message: &ReceivedMessage) -> bool {
+        let this_server = &self.context.server_state().info.server_name;
+        requester(&message.headers).is_ok_and(|one| one.id != 0 && one.server != *this_server)
+    }
+
+    async fn user_info(&self, message: &ReceivedMessage) -> Content {
+        let Ok(requester) = requester(&message.headers) else {
+            return Content::BadRequest(String::new());
+        };
+        let permissions = match requester.id {
+            0 => Ok(Outcome::NoSuchClient),
+            id => {
+                self.context
+                    .run_for(ClientNumber(id), Command::Permissions)
+                    .await
+            }
+        };
+        let (permissions, until) = match permissions {
+            Ok(Outcome::Permissions { allowed, until }) => (allowed, until),
+            Ok(_) => (None, None),
+            Err(text) => return Content::Failed(text),
+        };
+        let account = self.context.account_named(&requester.account);
+        let account_name = account.map_or("", |(_, account)| account.tag());
+        Content::Data(json(&UserInfo {
+            user: &requester.user,
+            account: &requester.account,
+            account_name,
+            user_name: &requester.name_tag,
+            permissions: permissions.map(Into::into),
+            expires: until.and_then(|until| nanos_left(until, self.context.now())),
+        }))
+    }
+
+    fn account_named(&self, name: &str) -> Option<AccountId> {
+        self.context.account_named(name).map(|(id, _)| id)
+    }
+
+    /// Returns the result, or logs the error.
+    pub(super) fn or_log<T>(&self, outcome: Result<T, String>) -> Option<T> {
+        outcome.map_err(|why| self.log_error(&why)).ok()
+    }
+
+    pub(super) fn log_error(&self, text: &str) {
+        let record = Record::new(Level::Error, format!("SYSTEM - {text}"));
+        self.context.server_state().logger.log(record);
+    }
+}
+
+fn services(context: &MonitorContext) -> Vec<(String, Service)> {
+    let state = context.server_state();
+    let mut all = catalogue::all(&state.info.server_id, state.options.jetstream.is_some());
+    let of_tokens = claims::services(&state.options.auth);
+    all.extend(of_tokens.map(|(subject, service)| {
+        let service = Service::Tokens(*service);
+        ((*subject).to_owned(), service)
+    }));
+    if state.options.cluster.is_some() {
+        let info = &state.info;
+        all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
+        all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));
+        if state.options.trust().is_some() {
+            all.push((
+                format!("{TOKENS_INBOX}{}", info.server_id),
+                Service::OfferedToken,
+            ));
+        }
+    }
+    all
+}
+
+/// The options that a request to a service may have.
+fn form_of(service: Service) -> Form {
+    match service {
+        Service::Page(page) | Service::OfAccount(OfAccount::Page(page)) => catalogue::form(page),
+        Service::Profile => catalogue::PROFILE,
+        Service::Explain => catalogue::EXPLAIN,
+        Service::Move => catalogue::MOVE,
+        Service::AllAccounts | Service::OfAccount(OfAccount::Statistics) => {
+            catalogue::ACCOUNT_STATISTICS
+        }
+        Service::OfAccount(OfAccount::Info) => catalogue::ACCOUNT_INFO,
+        Service::OfAccount(OfAccount::Jetstream) => catalogue::form(Page::Jsz),
+        _ => catalogue::FILTER_ONLY,
+    }
+}
+
+/// The answer of a server without profiles.
+fn profile(name: &str) -> Content {
+    #[derive(Serialize)]
+    struct Profile {
+        profile: Option<()>,
+        error: String,
+    }
+    let error = match name {
+        "" => "Profile name not specified".to_owned(),
+        name => format!("Profile {name:?} not found"),
+    };
+    Content::Data(json(&Profile {
+        profile: None,
+        error,
+    }))
+}
+
+/// The account in a subject.
+pub(super) fn account_in(subject: &str) -> Option<&str> {
+    let tokens: Vec<&str> = subject.split('.').collect();
+    match tokens[..] {
+        [_, _, _, account, _] => Some(account),
+        _ => None,
+    }
+}
+
+/// The client in a request's body.
+fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
+    const REQUEST: Form = Form {
+        name: "KickClientReq",
+        fields: &[("cid", OptionType::Unsigned, "cid")],
+    };
+    if body.is_empty() {
+        // The error for an empty text.
+        return json_errors::parse(body).map(|_| NO_CLIENT);
+    }
+    let options = REQUEST.read(body)?;
+    Ok(options.text("cid").parse().map_or(NO_CLIENT, ClientNumber))
+}
+
+/// The requester, from the header that the broker adds to requests through an import. Requests from
+/// the system account itself do not have it.
+///
+/// # Errors
+/// When there are other headers only.
+fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
+    if block.is_empty() {
+        return Ok(ClientInfo::default());
+    }
+    let found = headers::iter(block).find(|(name, _)| *name == REQUEST_INFO);
+    let (_, value) = found.ok_or(())?;
+    serde_json::from_slice(value).map_err(|_| ())
+}
+
+/// The encoding that the requester accepts, if it names one.
+fn accepted(block: &[u8]) -> Option<Encoding> {
+    let name = ACCEPT_ENCODING.as_bytes();
+    let (_, value) = headers::iter(block).find(|(known, _)| *known == name)?;
+    let value = String::from_utf8_lossy(value);
+    (!value.is_empty()).then(|| Encoding::accepted(&value))
+}
+
+/// No client has this number.
+const NO_CLIENT: ClientNumber = ClientNumber(0);
+const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_requester_is_read_from_the_headers() {
+        assert_eq!(requester(b""), Ok(ClientInfo::default()));
+        assert_eq!(requester(b"NATS/1.0\r\nA: b\r\n\r\n"), Err(()));
+        assert_eq!(
+            requester(b"NATS/1.0\r\nNats-Request-Info: {\r\n\r\n"),
+            Err(())
+        );
+        let block = b"NATS/1.0\r\nNats-Request-Info: {\"acc\":\"A\",\"id\":7}\r\n\r\n";
+        let info = requester(block).expect("introduced");
+        assert_eq!((info.account.as_str(), info.id), ("A", 7));
+    }
+
+    #[test]
+    fn a_body_names_a_client_by_number() {
+        assert_eq!(client_in(br#"{"cid":5}"#), Ok(ClientNumber(5)));
+        assert_eq!(client_in(b"{}"), Ok(NO_CLIENT));
+        let text = client_in(b"").expect_err("nothing");
+        assert_eq!(text, "unexpected end of JSON input");
+        assert!(client_in(br#"{"cid":"5"}"#).is_err());
+    }
+
+    #[test]
+    fn encodings_are_parsed_like_nats_servers() {
+        let block = |value: &str| format!("NATS/1.0\r\nAccept-Encoding: {value}\r\n\r\n");
+        for (value, encoding) in [
+            ("gzip", Some(Encoding::Gzip)),
+            ("GZIP, deflate", Some(Encoding::Gzip)),
+            ("S2", Some(Encoding::Snappy)),
+            ("deflate", Some(Encoding::Identity)),
+            ("", None),
+        ] {
+            assert_eq!(accepted(block(value).as_bytes()), encoding, "{value}");
+        }
+        assert_eq!(accepted(b"NATS/1.0\r\naccept-encoding: gzip\r\n\r\n"), None);
+    }
+}

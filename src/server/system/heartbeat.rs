@@ -1,0 +1,87 @@
+//! The times at which the number of an account's clients is published again: 30 seconds after the
+//! last time, while it has clients (nats-server `sendAccConnsUpdate`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+
+const INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Heartbeat {
+    /// Accounts whose last event was at another time than `all_published_at`.
+    published_at: BTreeMap<AccountId, Now>,
+    all_published_at: Now,
+}
+
+impl Heartbeat {
+    pub(super) fn starting(now: Now) -> Heartbeat {
+        Heartbeat {
+            published_at: BTreeMap::new(),
+            all_published_at: now,
+        }
+    }
+
+    /// When to call [`Heartbeat::due`] again.
+    pub(super) fn next_at(&self) -> Now {
+        let own = self.published_at.values().min().copied();
+        let earliest = own.map_or(self.all_published_at, |own| own.min(self.all_published_at));
+        earliest.after(INTERVAL)
+    }
+
+    /// The events of these accounts are published now.
+    pub(super) fn published(&mut self, now: Now, accounts: &[AccountId]) {
+        for account in accounts {
+            self.published_at.insert(*account, now);
+        }
+    }
+
+    /// The accounts whose events are due, of those with clients. `$G` has no such events.
+    pub(super) fn due(&mut self, now: Now, in_use: Vec<AccountId>) -> Vec<AccountId> {
+        let is_over = |published_at: Now| now.since(published_at) >= INTERVAL;
+        let all_published_at = self.all_published_at;
+        if is_over(all_published_at) {
+            self.all_published_at = now;
+        }
+        let own_times = &self.published_at;
+        let is_due = |account: &AccountId| {
+            let published_at = own_times.get(account).copied().unwrap_or(all_published_at);
+            *account != AccountId::GLOBAL && is_over(published_at)
+        };
+        let due: Vec<AccountId> = in_use.into_iter().filter(is_due).collect();
+        // Accounts without clients are forgotten. The others are published now.
+        self.published_at
+            .retain(|_, published_at| !is_over(*published_at));
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AccountId = AccountId(2);
+    const B: AccountId = AccountId(3);
+
+    fn at(seconds: u64) -> Now {
+        Now::ZERO.after(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn accounts_with_clients_are_published_again() {
+        let mut heartbeat = Heartbeat::starting(at(0));
+        assert_eq!(heartbeat.next_at(), at(30));
+        heartbeat.published(at(10), &[A]);
+        assert_eq!(heartbeat.due(at(29), vec![A, B]), []);
+        // B has had no event yet, and A's is not due.
+        assert_eq!(heartbeat.due(at(30), vec![AccountId::GLOBAL, A, B]), [B]);
+        heartbeat.published(at(30), &[B]);
+        assert_eq!(heartbeat.next_at(), at(40));
+        assert_eq!(heartbeat.due(at(40), vec![A, B]), [A]);
+        heartbeat.published(at(40), &[A]);
+        assert_eq!(heartbeat.due(at(60), vec![A]), []);
+        assert_eq!(heartbeat.due(at(70), vec![]), []);
+        assert_eq!(heartbeat.next_at(), at(90));
+    }
+}

@@ -1,0 +1,711 @@
+//! The services and events of the server in its system account: `$SYS`. *Control path.*
+//!
+//! The service is a client of the system account inside this process. A pair of sockets connects it
+//! to shard 0, which treats it like other clients (`session::internal_client`). It runs on the
+//! monitor's thread. So subscriptions, imports, queue groups and order work as for all clients, and
+//! the message path has no special case.
+//!
+//! Events about a single client (connect, disconnect, refused login) do not come from here but from
+//! the shard of the client (`session::client::events`).
+//!
+//! Invariants
+//! - Requests are answered with the data of the monitor's pages. They wait in bounded queues
+//!   (`waiting`). The system account has a queue of its own, so other accounts cannot delay an
+//!   operator. A request that finds its queue full is answered with status 503.
+//! - Periodic events are made only if they have subscribers.
+//! - When the server stops, its last events are sent before any client is closed.
+//!
+//! | file | what |
+//! |---|---|
+//! | `catalogue` | the subjects of all services, and the options of their requests |
+//! | `handler` | the answers |
+//! | `claims`, `token_sync` | the services for the tokens of accounts, and their exchange |
+//! | `envelope` | the envelope of all answers |
+//! | `options` | parses the options in a request's body |
+//! | `waiting` | requests that wait for their answer |
+//! | `user` | the answer about a user's own permissions |
+//! | `purge` | deletes all streams of an account |
+//! | `storage` | the advisory about a full disk |
+//! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
+//! | `cadence`, `heartbeat` | the times of periodic events |
+
+mod cadence;
+mod catalogue;
+mod claims;
+mod cluster;
+mod envelope;
+mod handler;
+mod heartbeat;
+mod options;
+mod peers;
+mod purge;
+mod reload;
+mod storage;
+mod sums;
+mod token_sync;
+mod user;
+mod waiting;
+
+use crate::monitor::{AccountStat, CompanionTask, MonitorContext};
+use crate::runtime::account_changes::{AccountChanges, Counted};
+use crate::runtime::conversation::{Conversation, Heard, ReceivedMessage};
+use crate::runtime::doorbell::Doorbells;
+use cadence::Cadence;
+use catalogue::{OfAccount, Service};
+pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
+use cluster::Cluster;
+use envelope::EnvelopeWriter;
+use futures_lite::future::{or, yield_now};
+use handler::{Publication, RequestHandler};
+use heartbeat::Heartbeat;
+pub use reload::{AskReload, ReloadReply};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::rc::Rc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+use token_sync::TokenSync;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::base::sequence::Sequence;
+use waiting::{Request, RequestQueues};
+
+/// How long the supervisor waits for the services to start. The machine may be busy, and their
+/// thread has a low priority.
+const START_WITHIN: Duration = Duration::from_secs(30);
+/// How long the supervisor waits until an event is sent.
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+/// How long a flush waits for the other servers.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+/// How long to wait before connecting again.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Bytes of answers that the shard has not read yet. Above this, no further answers are made.
+const UNWRITTEN_MAX: usize = 8 << 20;
+/// The same for refusals. Above this, refusals are omitted, so that answers do not wait behind
+/// them.
+const UNWRITTEN_REFUSALS_MAX: usize = 256 << 10;
+/// Events that are handled before the monitor's pages get the thread again. During a flood of
+/// requests, the next event is always ready.
+const EVENTS_AT_ONCE: u32 = 32;
+/// How often refused requests are logged.
+const REFUSALS_LOGGED_EVERY: Duration = Duration::from_secs(10);
+/// The headers of a refusal.
+const UNAVAILABLE: &[u8] = b"NATS/1.0 503\r\n\r\n";
+/// Accounts whose events are made together.
+const ACCOUNTS_AT_ONCE: usize = 256;
+
+/// The parts of the server that the services use.
+#[derive(Debug)]
+pub struct Dependencies {
+    pub bells: Doorbells,
+    /// Numbers the events.
+    pub events: Sequence,
+    /// For the names of its events.
+    pub secrets: Secrets,
+    pub account_changes: AccountChanges,
+    pub reload: AskReload,
+    pub claims: AskClaims,
+}
+
+/// The supervisor's end of the services.
+#[derive(Debug)]
+pub struct SystemServices {
+    announcements: mpsc::UnboundedSender<Announcement>,
+    ready: Receiver<()>,
+}
+
+/// The ways in which the server ends, for its last events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    LameDuck,
+    Shutdown,
+}
+
+#[derive(Debug)]
+struct Announcement {
+    departure: Departure,
+    done: SyncSender<()>,
+}
+
+/// Makes the services. They start on the monitor's thread.
+pub fn services(dependencies: Dependencies) -> (SystemServices, CompanionTask) {
+    let (announcements, receiver) = mpsc::unbounded_channel();
+    let (started, ready) = sync_channel(1);
+    let companion: CompanionTask = Box::new(move |context| {
+        let system_service = SystemService::new(context, dependencies);
+        Box::pin(system_service.run(receiver, started))
+    });
+    (
+        SystemServices {
+            announcements,
+            ready,
+        },
+        companion,
+    )
+}
+
+impl SystemServices {
+    /// Waits until the services answer requests. Returns whether they do.
+    pub fn wait_until_ready(&self) -> bool {
+        self.ready.recv_timeout(START_WITHIN).is_ok()
+    }
+
+    /// Publishes an event about the coming end. Returns once it is published and flushed.
+    pub fn announce(&self, departure: Departure) {
+        let (done, told) = sync_channel(1);
+        let announcement = Announcement { departure, done };
+        if self.announcements.send(announcement).is_ok() {
+            let _ = told.recv_timeout(ANNOUNCE_WITHIN);
+        }
+    }
+}
+
+/// The services, on the monitor's thread.
+#[derive(Debug)]
+struct SystemService {
+    handler: Rc<RequestHandler>,
+    bells: Doorbells,
+    account_changes: AccountChanges,
+    cadence: Cadence,
+    heartbeat: Heartbeat,
+    cluster: Cluster,
+    token_sync: TokenSync,
+    waiting: RequestQueues,
+    /// Requests for the next flush.
+    flushes: RequestQueues,
+    /// For each kind of requester: whether an answer is being made.
+    is_busy: [bool; 4],
+    answers: mpsc::UnboundedReceiver<Answer>,
+    answered: mpsc::UnboundedSender<Answer>,
+    /// Events that may go before the next changes of accounts.
+    events_before_changes: u32,
+    refusals: u64,
+    refusals_logged_at: Now,
+}
+
+/// The kinds of requesters. The requests of each are answered one after another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Asker {
+    Operator,
+    Account,
+    /// Of any account. One flush serves all that have come since the last one began.
+    Flush,
+    /// The server itself, which compares its tokens with those of the others.
+    TokenSync,
+}
+
+/// A finished answer, and the kind of its requester.
+type Answer = (Asker, Option<Publication>);
+
+enum Event {
+    Departing(Option<Announcement>),
+    /// A periodic event is due.
+    Due,
+    AccountsChanged,
+    /// The server has a new state.
+    Outdated,
+    DiskFull(Publication),
+    Answered(Answer),
+    Heard(io::Result<Heard>),
+}
+
+impl SystemService {
+    fn new(context: Rc<MonitorContext>, dependencies: Dependencies) -> SystemService {
+        let now = context.clock();
+        let (answered, answers) = mpsc::unbounded_channel();
+        let handler = RequestHandler::new(
+            context,
+            EnvelopeWriter::new(dependencies.events, dependencies.secrets),
+            dependencies.reload,
+            dependencies.claims,
+        );
+        SystemService {
+            handler: Rc::new(handler),
+            bells: dependencies.bells,
+            account_changes: dependencies.account_changes,
+            cadence: Cadence::starting(now),
+            heartbeat: Heartbeat::starting(now),
+            cluster: Cluster::default(),
+            token_sync: TokenSync::default(),
+            waiting: RequestQueues::default(),
+            flushes: RequestQueues::default(),
+            is_busy: [false; 4],
+            answers,
+            answered,
+            events_before_changes: 0,
+            refusals: 0,
+            refusals_logged_at: Now::ZERO,
+        }
+    }
+
+    /// Serves until the supervisor drops [`SystemServices`].
+    async fn run(
+        mut self,
+        mut announcements: mpsc::UnboundedReceiver<Announcement>,
+        started: SyncSender<()>,
+    ) {
+        loop {
+            match self.serve(&mut announcements, &started).await {
+                Ok(()) => return,
+                Err(error) => {
+                    let text =
+                        format!("The system services connect again, after an error: {error}");
+                    self.handler.log_error(&text);
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+    }
+
+    /// Serves on one connection.
+    ///
+    /// # Errors
+    /// When the connection is lost.
+    async fn serve(
+        &mut self,
+        announcements: &mut mpsc::UnboundedReceiver<Announcement>,
+        started: &SyncSender<()>,
+    ) -> io::Result<()> {
+        let mut conversation = self.connect().await?;
+        // The supervisor waits for this at the start only.
+        let _ = started.try_send(());
+        let mut events = 0_u32;
+        loop {
+            let event = self.next_event(announcements, &mut conversation).await;
+            // The answer to a reload request goes before the events that the reload causes.
+            if !self.is_busy[Asker::Operator as usize] {
+                self.refresh(&mut conversation).await?;
+            }
+            match event {
+                Event::Departing(None) => return Ok(()),
+                Event::Departing(Some(announcement)) => {
+                    self.announce(announcement, &mut conversation).await?
+                }
+                Event::Due => self.publish_due_events(&mut conversation).await?,
+                Event::AccountsChanged => {
+                    // In a cluster every login is an event. A storm of them must not keep the
+                    // service from its requests.
+                    let options = &self.handler.context.server_state().options;
+                    if options.cluster.is_some() {
+                        self.events_before_changes = EVENTS_AT_ONCE;
+                    }
+                    let changes = self.account_changes.take();
+                    self.publish_changes(&changes, &mut conversation).await?;
+                }
+                Event::DiskFull(advisory) => publish(Some(advisory), &mut conversation),
+                Event::Answered((asker, publication)) => {
+                    self.is_busy[asker as usize] = false;
+                    let context = &self.handler.context;
+                    let complete = |own| self.cluster.complete(own, context, &mut conversation);
+                    publish(publication.and_then(complete), &mut conversation);
+                }
+                Event::Heard(Ok(Heard::Message(message))) => self.admit(message, &mut conversation),
+                Event::Outdated
+                | Event::Heard(Ok(Heard::Pong | Heard::Written | Heard::Info(_))) => {}
+                Event::Heard(Ok(Heard::Error(text))) => return Err(io::Error::other(text)),
+                Event::Heard(Err(error)) => return Err(error),
+            }
+            if !self.is_busy[Asker::Operator as usize] {
+                self.refresh(&mut conversation).await?;
+            }
+            self.sync_tokens();
+            self.make_answers(&conversation);
+            events = events.wrapping_add(1);
+            if events.is_multiple_of(EVENTS_AT_ONCE) {
+                yield_now().await;
+            }
+        }
+    }
+
+    async fn next_event(
+        &mut self,
+        announcements: &mut mpsc::UnboundedReceiver<Announcement>,
+        conversation: &mut Conversation,
+    ) -> Event {
+        let due_in = self.due_in();
+        let changes_wait = self.events_before_changes > 0;
+        self.events_before_changes = self.events_before_changes.saturating_sub(1);
+        let departing = async { Event::Departing(announcements.recv().await) };
+        let due = async {
+            sleep(due_in).await;
+            Event::Due
+        };
+        let changed = async {
+            self.account_changes.wait().await;
+            Event::AccountsChanged
+        };
+        let answered = async {
+            match self.answers.recv().await {
+                Some(answer) => Event::Answered(answer),
+                // This does not happen: `self` holds a sender.
+                None => std::future::pending().await,
+            }
+        };
+        let outdated = async {
+            let context = &self.handler.context;
+            let options = &context.server_state().options;
+            // New links and new tokens bring work of their own.
+            let is_followed = options.cluster.is_some() || options.trust().is_some();
+            if self.is_busy[Asker::Operator as usize] || !is_followed {
+                std::future::pending::<()>().await;
+            }
+            context.outdated().await;
+            Event::Outdated
+        };
+        let heard = async { Event::Heard(conversation.hear().await) };
+        let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
+        let urgent = or(or(departing, due), or(outdated, full));
+        let usual = or(answered, heard);
+        match changes_wait {
+            true => or(urgent, or(usual, changed)).await,
+            false => or(urgent, or(changed, usual)).await,
+        }
+    }
+
+    /// Takes over the newest state of the server. If its labels have changed, the statistics are
+    /// published, which contain them.
+    async fn refresh(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+        let newest = self.handler.context.current();
+        if Rc::ptr_eq(&newest, &self.handler.context) {
+            return Ok(());
+        }
+        let with_newest = Rc::new(self.handler.with(newest));
+        let before = std::mem::replace(&mut self.handler, with_newest);
+        self.cluster.refresh(&before.context, &self.handler.context);
+        if before.context.server_state().info.labels
+            == self.handler.context.server_state().info.labels
+        {
+            return Ok(());
+        }
+        self.cadence.published(self.handler.context.clock());
+        self.publish_statistics(conversation).await
+    }
+
+    /// Connects to shard 0 and subscribes to all services.
+    async fn connect(&mut self) -> io::Result<Conversation> {
+        let account = self.handler.context.server_state().options.system_account;
+        let mut conversation = Conversation::internal(&self.bells, account).await?;
+        conversation.subscribe(&self.handler.subjects()).await?;
+        self.wait_for_pong(&mut conversation).await?;
+        Ok(conversation)
+    }
+
+    /// Waits until the shard has handled everything that was sent. Requests that arrive meanwhile
+    /// are queued.
+    async fn wait_for_pong(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+        conversation.ping().await?;
+        loop {
+            match conversation.hear().await? {
+                Heard::Pong => return Ok(()),
+                Heard::Message(message) => self.admit(message, conversation),
+                Heard::Written | Heard::Info(_) => {}
+                Heard::Error(text) => return Err(io::Error::other(text)),
+            }
+        }
+    }
+
+    /// Queues a request, or refuses it.
+    fn admit(&mut self, message: ReceivedMessage, conversation: &mut Conversation) {
+        let Some(service) = self.handler.service(&message) else {
+            return;
+        };
+        let context = Rc::clone(&self.handler.context);
+        if let Service::Peer(event) = service {
+            return self.cluster.hear(event, &message, &context, conversation);
+        }
+        if service == Service::OfferedToken {
+            return self.token_sync.offer(&message.body);
+        }
+        let is_about_client = matches!(service, Service::UserInfo | Service::Flush);
+        if is_about_client && self.handler.is_from_elsewhere(&message) {
+            return;
+        }
+        let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
+        if is_for_counts && self.cluster.takes_request(&message, &context)
+            || message.reply.is_empty() && !service.works_without_reply()
+        {
+            return;
+        }
+        let queues = match service {
+            Service::Flush => &mut self.flushes,
+            _ => &mut self.waiting,
+        };
+        if let Err((_, message)) = queues.add((service, message), context.system_account()) {
+            self.refusals += 1;
+            self.log_refusals();
+            if conversation.unwritten() < UNWRITTEN_REFUSALS_MAX && !message.reply.is_empty() {
+                conversation.publish_later(&message.reply, UNAVAILABLE, b"");
+            }
+        }
+    }
+
+    fn log_refusals(&mut self) {
+        let now = self.handler.context.clock();
+        if self.refusals_logged_at > Now::ZERO
+            && now.since(self.refusals_logged_at) < REFUSALS_LOGGED_EVERY
+        {
+            return;
+        }
+        self.refusals_logged_at = now;
+        let count = std::mem::take(&mut self.refusals);
+        let text = format!("{count} requests refused: too many wait for an answer");
+        self.handler.log_error(&text);
+    }
+
+    /// Starts the next answers, unless the shard has not read enough of the earlier ones.
+    fn make_answers(&mut self, conversation: &Conversation) {
+        if conversation.unwritten() >= UNWRITTEN_MAX {
+            return;
+        }
+        if !self.is_busy[Asker::Operator as usize]
+            && let Some(request) = self.waiting.next_of_operators()
+        {
+            self.make_answer(Asker::Operator, request);
+        }
+        if !self.is_busy[Asker::Account as usize]
+            && let Some(request) = self.waiting.next_of_accounts()
+        {
+            self.make_answer(Asker::Account, request);
+        }
+        if !self.is_busy[Asker::Flush as usize] {
+            self.flush();
+        }
+    }
+
+    /// Does the next step of the exchange of tokens, in a task of its own.
+    fn sync_tokens(&mut self) {
+        let is_busy = &mut self.is_busy[Asker::TokenSync as usize];
+        if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
+            *is_busy = true;
+            let (handler, answered) = (Rc::clone(&self.handler), self.answered.clone());
+            // The services may have stopped.
+            spawn_local(async move { answered.send((Asker::TokenSync, step.run(&handler).await)) });
+        }
+    }
+
+    /// Flushes the links for all requests that wait, in a task of its own.
+    fn flush(&mut self) {
+        let next = || {
+            self.flushes
+                .next_of_operators()
+                .or_else(|| self.flushes.next_of_accounts())
+        };
+        let requests: Vec<Request> = std::iter::from_fn(next).collect();
+        if requests.is_empty() {
+            return;
+        }
+        self.is_busy[Asker::Flush as usize] = true;
+        let (context, answered) = (Rc::clone(&self.handler.context), self.answered.clone());
+        spawn_local(async move {
+            let is_flushed = timeout(FLUSH_WITHIN, context.flush_links()).await == Ok(Ok(()));
+            for (_, message) in requests {
+                let mut answer = Publication::plain(&message.reply, Vec::new());
+                if !is_flushed {
+                    answer.headers = UNAVAILABLE.to_vec();
+                }
+                // The services may have stopped.
+                let _ = answered.send((Asker::Flush, Some(answer)));
+            }
+        });
+    }
+
+    /// Makes an answer in a task of its own.
+    fn make_answer(&mut self, asker: Asker, (service, message): Request) {
+        self.is_busy[asker as usize] = true;
+        // A request for statistics without a reply subject makes the server publish them to all
+        // subscribers.
+        let is_for_all = service == Service::Statistics && message.reply.is_empty();
+        let to_all = is_for_all.then(|| self.statistics_subject());
+        if to_all.is_some() {
+            self.cadence.published(self.handler.context.clock());
+        }
+        let (handler, answered) = (Rc::clone(&self.handler), self.answered.clone());
+        spawn_local(async move {
+            let publication = match to_all {
+                Some(subject) => handler.statistics(&subject, &message.body).await,
+                None => handler.answer(service, &message).await,
+            };
+            // A command without a reply subject is done, and has no answer.
+            let publication = publication.filter(|answer| !answer.subject.is_empty());
+            // The services may have stopped.
+            let _ = answered.send((asker, publication));
+        });
+    }
+
+    async fn announce(
+        &mut self,
+        announcement: Announcement,
+        conversation: &mut Conversation,
+    ) -> io::Result<()> {
+        let name = match announcement.departure {
+            Departure::LameDuck => "LAMEDUCK",
+            Departure::Shutdown => "SHUTDOWN",
+        };
+        let subject = self.server_subject(name);
+        let server = self.handler.envelope.server(&self.handler.context);
+        conversation.publish(&subject, b"", &server).await?;
+        self.wait_for_pong(conversation).await?;
+        let _ = announcement.done.send(());
+        Ok(())
+    }
+
+    fn due_in(&self) -> Duration {
+        let now = self.handler.context.clock();
+        let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
+        let syncs_at = match self.is_busy[Asker::TokenSync as usize] {
+            true => Now::NEVER,
+            false => self.token_sync.next_at(),
+        };
+        next_at.min(self.cluster.next_at()).min(syncs_at).since(now)
+    }
+
+    async fn publish_due_events(&mut self, conversation: &mut Conversation) -> io::Result<()> {
+        let now = self.handler.context.clock();
+        let due = self.cluster.work(&self.handler, conversation).await;
+        if due.has_newcomer {
+            self.token_sync.ask_soon();
+        }
+        if self.cadence.is_due(now) || due.has_newcomer {
+            self.publish_statistics(conversation).await?;
+        }
+        for accounts in due.accounts.chunks(ACCOUNTS_AT_ONCE) {
+            self.publish_accounts(accounts, conversation).await?;
+        }
+        if now < self.heartbeat.next_at() {
+            return Ok(());
+        }
+        let accounts = self.handler.context.server_state().accounts.iter();
+        let in_use = accounts.filter(|(_, account)| account.connections() > 0);
+        let in_use: Vec<AccountId> = in_use.map(|(id, _)| id).collect();
+        for accounts in self.heartbeat.due(now, in_use).chunks(ACCOUNTS_AT_ONCE) {
+            self.publish_accounts(accounts, conversation).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the statistics of the server, if they have subscribers.
+    async fn publish_statistics(&self, conversation: &mut Conversation) -> io::Result<()> {
+        let subject = self.statistics_subject();
+        let wanted = self
+            .handler
+            .context
+            .wanted(vec![subject.as_bytes().into()])
+            .await;
+        if self.handler.or_log(wanted) != Some(vec![true]) {
+            return Ok(());
+        }
+        publish(self.handler.statistics(&subject, b"").await, conversation);
+        Ok(())
+    }
+
+    /// Publishes the number of clients of these accounts, if the events have subscribers.
+    async fn publish_accounts(
+        &mut self,
+        accounts: &[AccountId],
+        conversation: &mut Conversation,
+    ) -> io::Result<()> {
+        let context = Rc::clone(&self.handler.context);
+        for (account, stat) in self.figures_wanted(&context, accounts).await {
+            self.publish_account(account, &stat, conversation).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes one event for each change, with the number of clients after it. The other figures
+    /// are the current ones.
+    async fn publish_changes(
+        &mut self,
+        changes: &[Counted],
+        conversation: &mut Conversation,
+    ) -> io::Result<()> {
+        let accounts: BTreeSet<AccountId> = changes.iter().map(|one| one.account).collect();
+        let accounts: Vec<AccountId> = accounts.into_iter().collect();
+        let context = Rc::clone(&self.handler.context);
+        let mut stats = self.figures_wanted(&context, &accounts).await;
+        for Counted { account, clients } in changes {
+            if let Some(stat) = stats.get_mut(account) {
+                stat.count(u64::from(*clients));
+                self.publish_account(*account, stat, conversation).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The statistics of those of these accounts whose events have subscribers.
+    async fn figures_wanted<'s>(
+        &mut self,
+        context: &'s MonitorContext,
+        accounts: &[AccountId],
+    ) -> BTreeMap<AccountId, AccountStat<'s>> {
+        self.heartbeat.published(context.clock(), accounts);
+        let subjects = accounts
+            .iter()
+            .flat_map(|account| self.subjects_of(*account));
+        let subjects = subjects
+            .map(|subject| subject.into_bytes().into())
+            .collect();
+        let wanted = self.handler.or_log(context.wanted(subjects).await);
+        let wanted = wanted.unwrap_or_default();
+        let pairs = accounts.iter().zip(wanted.chunks(2));
+        let wanted = pairs.filter(|(_, wanted)| wanted.contains(&true));
+        let wanted: Vec<AccountId> = wanted.map(|(account, _)| *account).collect();
+        if wanted.is_empty() {
+            return BTreeMap::new();
+        }
+        let figures = self.handler.or_log(context.figures_of(&wanted).await);
+        figures.into_iter().flatten().collect()
+    }
+
+    async fn publish_account(
+        &self,
+        account: AccountId,
+        stat: &AccountStat<'_>,
+        conversation: &mut Conversation,
+    ) -> io::Result<()> {
+        let event = self.handler.account_event(stat);
+        for subject in self.subjects_of(account) {
+            conversation.publish(&subject, b"", &event).await?;
+        }
+        Ok(())
+    }
+
+    /// The old and the new subject of an account's events.
+    fn subjects_of(&self, account: AccountId) -> [String; 2] {
+        let server_state = self.handler.context.server_state();
+        let name = server_state.accounts.name(account);
+        [
+            format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
+            format!("$SYS.ACCOUNT.{name}.SERVER.CONNS"),
+        ]
+    }
+
+    fn statistics_subject(&self) -> String {
+        self.server_subject("STATSZ")
+    }
+
+    fn server_subject(&self, name: &str) -> String {
+        let id = &self.handler.context.server_state().info.server_id;
+        format!("$SYS.SERVER.{id}.{name}")
+    }
+}
+
+fn publish(publication: Option<Publication>, conversation: &mut Conversation) {
+    if let Some(Publication {
+        subject,
+        reply,
+        before,
+        headers,
+        body,
+        ..
+    }) = publication
+    {
+        for body in before {
+            conversation.publish_later(&subject, b"", &body);
+        }
+        conversation.request_later(&subject, &reply, &headers, &body);
+    }
+}

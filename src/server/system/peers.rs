@@ -1,0 +1,216 @@
+//! The other servers, as their events describe them: which there are, and how many clients each has
+//! in each account (nats-server `updateRemoteServer`).
+//!
+//! Invariants
+//! - The counts of a server end when it says that it stops, when its last link ends, or when it has
+//!   been silent for [`SILENCE_MAX`].
+//! - Events of a server whose last link has ended do not count until it has a link again. They may
+//!   have waited in a queue.
+//! - The servers and the counts have limits. Servers with links are known beyond the limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+
+/// Servers without a link that are remembered.
+const SERVERS_MAX: usize = 1024;
+const SERVER_ID_BYTES_MAX: usize = 128;
+/// Pairs of an account and a server with clients in it. Further ones are ignored.
+const COUNTS_MAX: usize = 1 << 18;
+/// nats-server's. A server sends its statistics every ten seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(150);
+
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    /// By server id.
+    servers: BTreeMap<Rc<str>, Peer>,
+    linked: BTreeSet<String>,
+    /// No count is 0.
+    counts: BTreeMap<AccountId, BTreeMap<Rc<str>, u32>>,
+    counts_len: usize,
+    /// Accounts whose counts have changed.
+    changed: BTreeSet<AccountId>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    heard_at: Now,
+    has_left: bool,
+}
+
+impl Peers {
+    /// Notes an event of a server. Returns whether the server is new.
+    pub(super) fn hear(&mut self, server: &str, now: Now) -> bool {
+        if let Some(peer) = self.servers.get_mut(server) {
+            if !peer.has_left {
+                peer.heard_at = now;
+            }
+            return false;
+        }
+        let has_room = self.servers.len() < SERVERS_MAX && server.len() <= SERVER_ID_BYTES_MAX;
+        let is_taken = has_room || self.linked.contains(server);
+        if is_taken {
+            self.add(server, now, false);
+        }
+        is_taken
+    }
+
+    /// Notes how many clients a server has in an account. [`Peers::hear`] comes first.
+    pub(super) fn count(&mut self, server: &str, account: AccountId, clients: u32) {
+        let known = self.servers.get_key_value(server);
+        let Some((server, _)) = known.filter(|(_, peer)| !peer.has_left) else {
+            return;
+        };
+        let counts = self.counts.entry(account).or_default();
+        self.counts_len -= usize::from(counts.remove(server).is_some());
+        if clients > 0 && self.counts_len < COUNTS_MAX {
+            counts.insert(Rc::clone(server), clients);
+            self.counts_len += 1;
+        }
+        if counts.is_empty() {
+            self.counts.remove(&account);
+        }
+        self.changed.insert(account);
+    }
+
+    /// Forgets the clients of a server.
+    pub(super) fn forget_clients(&mut self, server: &str) {
+        if !self.servers.contains_key(server) {
+            return;
+        }
+        self.counts.retain(|account, counts| {
+            if counts.remove(server).is_some() {
+                self.counts_len -= 1;
+                self.changed.insert(*account);
+            }
+            !counts.is_empty()
+        });
+    }
+
+    /// Forgets an account, whose number now belongs to another one.
+    pub(super) fn forget_account(&mut self, account: AccountId) {
+        let counts = self.counts.remove(&account);
+        self.counts_len -= counts.map_or(0, |counts| counts.len());
+        self.changed.insert(account);
+    }
+
+    /// These are the servers that have links now.
+    pub(super) fn link(&mut self, linked: &BTreeSet<String>, now: Now) {
+        let before = std::mem::replace(&mut self.linked, linked.clone());
+        for server in before.difference(linked) {
+            self.forget_clients(server);
+            self.servers.remove(server.as_str());
+            if self.servers.len() < SERVERS_MAX {
+                self.add(server, now, true);
+            }
+        }
+        self.servers
+            .retain(|server, peer| !peer.has_left || !linked.contains(&**server));
+    }
+
+    /// Forgets the servers that have been silent for too long.
+    pub(super) fn sweep(&mut self, now: Now) {
+        let all = self.servers.iter();
+        let silent = all.filter(|(_, peer)| now.since(peer.heard_at) >= SILENCE_MAX);
+        for server in silent.map(|(id, _)| Rc::clone(id)).collect::<Vec<_>>() {
+            self.forget_clients(&server);
+            self.servers.remove(&server);
+        }
+    }
+
+    /// How many servers have clients in an account.
+    pub(super) fn servers_in(&self, account: AccountId) -> usize {
+        self.counts.get(&account).map_or(0, BTreeMap::len)
+    }
+
+    /// The accounts whose counts have changed, each with its clients on all other servers.
+    pub(super) fn take_changed(&mut self) -> Vec<(AccountId, u32)> {
+        let changed = std::mem::take(&mut self.changed);
+        let sum = |account| {
+            let counts = self.counts.get(&account).into_iter().flatten();
+            let sum = counts.fold(0, |sum: u32, (_, count)| sum.saturating_add(*count));
+            (account, sum)
+        };
+        changed.into_iter().map(sum).collect()
+    }
+
+    fn add(&mut self, server: &str, heard_at: Now, has_left: bool) {
+        let peer = Peer { heard_at, has_left };
+        self.servers.insert(server.into(), peer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AccountId = AccountId(2);
+
+    fn with_counts(counts: &[(&str, u32)]) -> Peers {
+        let mut peers = Peers::default();
+        for (server, clients) in counts {
+            peers.hear(server, Now::ZERO);
+            peers.count(server, A, *clients);
+        }
+        peers
+    }
+
+    fn only(server: &str) -> BTreeSet<String> {
+        BTreeSet::from([server.to_owned()])
+    }
+
+    #[test]
+    fn the_last_counts_are_summed() {
+        let mut peers = with_counts(&[("x", 5), ("y", 1), ("x", 2), ("z", 4), ("z", 0)]);
+        assert_eq!(peers.take_changed(), [(A, 3)]);
+        assert_eq!(peers.servers_in(A), 2);
+        peers.count("z", A, u32::MAX);
+        assert_eq!(peers.take_changed(), [(A, u32::MAX)]);
+    }
+
+    #[test]
+    fn a_silent_server_is_forgotten() {
+        let mut peers = with_counts(&[("x", 2), ("y", 1)]);
+        assert!(!peers.hear("y", Now::ZERO.after(Duration::from_secs(1))));
+        peers.sweep(Now::ZERO.after(SILENCE_MAX));
+        assert_eq!(peers.take_changed(), [(A, 1)]);
+        assert!(peers.hear("x", Now::ZERO.after(SILENCE_MAX)));
+    }
+
+    #[test]
+    fn late_events_of_a_server_that_has_left_do_not_count() {
+        let mut peers = with_counts(&[("x", 2)]);
+        peers.link(&only("x"), Now::ZERO);
+        peers.link(&BTreeSet::new(), Now::ZERO);
+        assert!(!peers.hear("x", Now::ZERO));
+        peers.count("x", A, 1);
+        assert_eq!(peers.take_changed(), [(A, 0)]);
+        peers.link(&only("x"), Now::ZERO);
+        assert!(peers.hear("x", Now::ZERO));
+    }
+
+    #[test]
+    fn servers_without_links_are_limited() {
+        let mut peers = Peers::default();
+        assert!(!peers.hear(&"x".repeat(SERVER_ID_BYTES_MAX + 1), Now::ZERO));
+        let taken = (0..2 * SERVERS_MAX).filter(|id| peers.hear(&id.to_string(), Now::ZERO));
+        assert_eq!(taken.count(), SERVERS_MAX);
+        peers.link(&only("x"), Now::ZERO);
+        assert!(peers.hear("x", Now::ZERO));
+    }
+
+    #[test]
+    fn counts_are_limited() {
+        let mut peers = with_counts(&[("y", 0)]);
+        let max = u32::try_from(COUNTS_MAX).expect("a small number");
+        (0..max).for_each(|account| peers.count("y", AccountId(account), 1));
+        peers.hear("x", Now::ZERO);
+        peers.count("x", A, 1);
+        assert_eq!(peers.servers_in(A), 1);
+        peers.forget_account(AccountId(7));
+        peers.count("x", A, 1);
+        assert_eq!(peers.servers_in(A), 2);
+    }
+}

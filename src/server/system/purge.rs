@@ -1,0 +1,73 @@
+//! `$JS.API.ACCOUNT.PURGE.<account>`: the system account deletes all streams of an account.
+//!
+//! The account need not exist any more. The answer comes when no restart brings a stream back.
+
+use super::handler::RequestHandler;
+use crate::runtime::conversation::ReceivedMessage;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_jetstream::api;
+use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
+use trunkline_jetstream::home::Purging;
+use trunkline_jetstream::json::is_default;
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
+
+const ANSWER: &str = "io.nats.jetstream.api.v1.account_purge_response";
+
+/// How long to wait for the disk between two steps.
+const PAUSE: Duration = Duration::from_millis(2);
+/// The other requests of operators wait meanwhile, so a purge has an end.
+const PURGE_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Default, Serialize)]
+struct Purged {
+    #[serde(skip_serializing_if = "is_default")]
+    initiated: bool,
+}
+
+/// The account that a subject wants purged, if it is such a request.
+pub(super) fn account_in(subject: &str) -> Option<&str> {
+    let account = subject.strip_prefix("$JS.API.ACCOUNT.PURGE.")?;
+    (!account.contains('.')).then_some(account)
+}
+
+/// Purges an account. A client of another account, which imports the request, gets no answer.
+pub(super) async fn answer(
+    handler: &RequestHandler,
+    account: &str,
+    message: &ReceivedMessage,
+) -> Option<Vec<u8>> {
+    let server_state = handler.context.server_state();
+    let system = server_state.accounts.name(server_state.accounts.system());
+    for (name, value) in headers::iter(&message.headers) {
+        if name == REQUEST_INFO.as_bytes() {
+            let client = serde_json::from_slice::<ClientInfo>(value).ok();
+            client.filter(|client| client.account == system)?;
+        }
+    }
+    let text = format!("Purge request for account {account:?}");
+    server_state.logger.log(Record::new(Level::Info, text));
+    let late = |_| Err(STREAM_DELETE.with("not all streams are deleted yet: ask again"));
+    let purged = timeout(PURGE_WITHIN, purge(handler, account)).await;
+    Some(api::answer(ANSWER, purged.unwrap_or_else(late)))
+}
+
+async fn purge(handler: &RequestHandler, account: &str) -> Result<Purged, ApiError> {
+    if account.contains(['/', '\\']) {
+        return Err(STREAM_GENERAL.with("account name can not contain path separators"));
+    }
+    let account: Arc<str> = account.into();
+    loop {
+        let purging = handler.context.purge_some(Arc::clone(&account)).await;
+        match purging.map_err(|why| STREAM_GENERAL.with(why))? {
+            Purging::Done => return Ok(Purged { initiated: true }),
+            Purging::More => {}
+            Purging::Waiting => sleep(PAUSE).await,
+            Purging::Failed => return Err(STREAM_DELETE.with("some files could not be removed")),
+        }
+    }
+}

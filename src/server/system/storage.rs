@@ -1,0 +1,43 @@
+//! The advisory that the disk of the streams is full (nats-server `JSServerOutOfSpaceAdvisory`).
+
+use super::envelope::{EnvelopeWriter, json};
+use super::handler::{Publication, RequestHandler};
+use serde::Serialize;
+use trunkline_protocols::events::Heading;
+
+const SUBJECT: &str = "$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE";
+
+#[derive(Serialize)]
+struct OutOfStorage<'a> {
+    #[serde(flatten)]
+    heading: Heading<'a>,
+    server: &'a str,
+    server_id: &'a str,
+    stream: &'a str,
+    cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+}
+
+/// Waits until the disk becomes full, and returns the advisory. Without JetStream it waits for
+/// ever.
+pub(super) async fn advisory(handler: &RequestHandler) -> Publication {
+    let state = handler.context.server_state();
+    let Some(store) = &state.store else {
+        return std::future::pending().await;
+    };
+    let directory = store.faults.full_disk().await;
+    let advisory = OutOfStorage {
+        heading: Heading {
+            kind: "io.nats.jetstream.advisory.v1.server_out_of_space",
+            id: &handler.envelope.event_name(),
+            timestamp: &EnvelopeWriter::time(&handler.context),
+        },
+        server: &state.info.server_name,
+        server_id: &state.info.server_id,
+        stream: &directory.stream,
+        cluster: &state.info.topology.cluster,
+        domain: &state.info.domain,
+    };
+    Publication::plain(SUBJECT, json(&advisory))
+}

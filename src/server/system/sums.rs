@@ -1,0 +1,104 @@
+//! Counts of subscribers that wait for the counts of other servers (nats-server
+//! `debugSubscribers`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+/// After this time a sum is sent without the counts that are missing.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+/// Bytes of the sums that wait. Further requests are refused.
+const BYTES_MAX: usize = 1 << 20;
+/// Bytes that a sum counts beside its reply subject.
+const SUM_BYTES: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Sums {
+    /// By their numbers, so the oldest is first.
+    waiting: BTreeMap<u64, Sum>,
+    bytes: usize,
+    begun: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Sum {
+    pub(super) reply: String,
+    pub(super) count: u64,
+    servers_left: usize,
+    ends_at: Now,
+}
+
+impl Sums {
+    /// Begins to wait for so many servers. Returns the number of the sum, or `None` at the limit.
+    pub(super) fn begin(
+        &mut self,
+        reply: &str,
+        count: u64,
+        servers: usize,
+        now: Now,
+    ) -> Option<u64> {
+        let bytes = self.bytes + SUM_BYTES + reply.len();
+        if bytes > BYTES_MAX {
+            return None;
+        }
+        let sum = Sum {
+            reply: reply.to_owned(),
+            count,
+            servers_left: servers,
+            ends_at: now.after(WAIT_MAX),
+        };
+        self.bytes = bytes;
+        self.begun += 1;
+        self.waiting.insert(self.begun, sum);
+        Some(self.begun)
+    }
+
+    /// Adds the count of a server. Returns the sum if that was the last one.
+    pub(super) fn add(&mut self, number: u64, count: u32) -> Option<Sum> {
+        let sum = self.waiting.get_mut(&number)?;
+        sum.count += u64::from(count);
+        sum.servers_left = sum.servers_left.saturating_sub(1);
+        (sum.servers_left == 0).then(|| self.remove(number))?
+    }
+
+    /// When [`Sums::expired`] has one.
+    pub(super) fn next_at(&self) -> Now {
+        let oldest = self.waiting.values().next();
+        oldest.map_or(Now::NEVER, |sum| sum.ends_at)
+    }
+
+    /// Removes a sum whose time is over.
+    pub(super) fn expired(&mut self, now: Now) -> Option<Sum> {
+        let number = *self.waiting.keys().next()?;
+        (self.next_at() <= now).then(|| self.remove(number))?
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Sum> {
+        let sum = self.waiting.remove(&number)?;
+        self.bytes -= SUM_BYTES + sum.reply.len();
+        Some(sum)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_ends_with_its_last_count_or_with_its_time() {
+        let mut sums = Sums::default();
+        let [one, other] = [1, 10].map(|count| sums.begin("r", count, 2, Now::ZERO).expect("room"));
+        assert!(sums.add(one, 2).is_none() && sums.add(other, 20).is_none());
+        assert_eq!(sums.add(one, 4).expect("complete").count, 7);
+        assert!(sums.add(one, 1).is_none() && sums.expired(Now::ZERO).is_none());
+        assert_eq!(sums.expired(sums.next_at()).expect("over").count, 30);
+        assert_eq!((sums.next_at(), sums.bytes), (Now::NEVER, 0));
+    }
+
+    #[test]
+    fn waiting_sums_are_limited() {
+        let mut sums = Sums::default();
+        let begun = (0..10_000).filter_map(|_| sums.begin("r", 0, 1, Now::ZERO));
+        assert_eq!(begun.count(), BYTES_MAX / (SUM_BYTES + 1));
+    }
+}

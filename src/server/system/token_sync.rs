@@ -1,0 +1,139 @@
+//! The full resolvers of a cluster exchange their tokens, so a server that has missed a push
+//! catches up. The exchange is nats-server's (`DirAccResolver`).
+//!
+//! A server sends the hash of its directory when it meets a new server, and after each `interval`.
+//! Each server with another hash answers with all its tokens.
+//!
+//! Invariants
+//! - A token is stored only if a trusted operator has signed it, and if it is newer.
+//! - The tokens that wait are limited in bytes. Further ones come again in the next round.
+
+use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
+use super::handler::{Publication, RequestHandler};
+use crate::runtime::files::token_files;
+use nkeys::KeyPairType;
+use std::collections::BTreeSet;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::claims::is_public_key;
+use trunkline_configuration::model::{Resolver, TokenDirectory};
+
+/// Followed by its id, the subject on which a server wants the tokens of the others.
+pub(super) const TOKENS_INBOX: &str = "$SYS._INBOX_TOKENS.";
+const OFFERED_BYTES_MAX: usize = 32 << 20;
+/// What a waiting token takes beside its text.
+const OFFER_BYTES: usize = 128;
+
+#[derive(Debug, Default)]
+pub(super) struct TokenSync {
+    asks_at: Now,
+    /// Accounts and their tokens. Most servers offer the same ones.
+    offered: BTreeSet<(String, String)>,
+    offered_bytes: usize,
+}
+
+/// Work that reads the directory.
+#[derive(Debug)]
+pub(super) enum Step {
+    Ask,
+    Merge(BTreeSet<(String, String)>),
+}
+
+impl TokenSync {
+    /// When [`TokenSync::next_step`] has one.
+    pub(super) fn next_at(&self) -> Now {
+        match self.offered.is_empty() {
+            true => self.asks_at,
+            false => Now::ZERO,
+        }
+    }
+
+    /// There is a new server, which may have newer tokens.
+    pub(super) fn ask_soon(&mut self) {
+        self.asks_at = Now::ZERO;
+    }
+
+    /// Takes in one message of an answer. Ignores one that is not valid.
+    pub(super) fn offer(&mut self, body: &[u8]) {
+        let bytes = self.offered_bytes + body.len() + OFFER_BYTES;
+        let parts = str::from_utf8(body)
+            .ok()
+            .and_then(|text| text.split_once('|'));
+        if let Some((account, token)) = parts
+            && bytes <= OFFERED_BYTES_MAX
+            && is_public_key(account, &KeyPairType::Account)
+            && self.offered.insert((account.to_owned(), token.to_owned()))
+        {
+            self.offered_bytes = bytes;
+        }
+    }
+
+    pub(super) fn next_step(&mut self, handler: &RequestHandler) -> Option<Step> {
+        let (now, options) = (
+            handler.context.clock(),
+            &handler.context.server_state().options,
+        );
+        if now < self.next_at() {
+            return None;
+        }
+        let offered = std::mem::take(&mut self.offered);
+        self.offered_bytes = 0;
+        let trust = options.trust().filter(|_| options.cluster.is_some());
+        let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
+            self.asks_at = Now::NEVER;
+            return None;
+        };
+        if !offered.is_empty() {
+            return Some(Step::Merge(offered));
+        }
+        self.asks_at = now.after(*interval);
+        Some(Step::Ask)
+    }
+}
+
+impl Step {
+    /// Returns the request to the other servers, if there is one.
+    pub(super) async fn run(self, handler: &RequestHandler) -> Option<Publication> {
+        let Step::Merge(mut offered) = self else {
+            let hash = in_directory(handler, hash_of).await?;
+            let id = &handler.context.server_state().info.server_id;
+            return Some(Publication {
+                reply: format!("{TOKENS_INBOX}{id}"),
+                ..Publication::plain(PACK, hash.to_vec())
+            });
+        };
+        // Only tokens that differ cost the supervisor a signature.
+        let differing = move |directory: &TokenDirectory| {
+            offered.retain(|(key, token)| token_files::read(directory, key).as_ref() != Ok(token));
+            Ok(offered)
+        };
+        for (account, token) in in_directory(handler, differing).await? {
+            ask_supervisor(handler, ClaimsChange::Merge { account, token }).await?;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offers_are_valid_and_limited() {
+        let (mut sync, key) = (
+            TokenSync::default(),
+            nkeys::KeyPair::new_account().public_key(),
+        );
+        for wrong in ["", "token", "../a|token", &key] {
+            sync.offer(wrong.as_bytes());
+        }
+        assert!(sync.offered.is_empty());
+        let length = OFFERED_BYTES_MAX / 4 - OFFER_BYTES - key.len() - 1;
+        for letter in ["a", "a", "b", "c", "d", "e"] {
+            sync.offer(format!("{key}|{}", letter.repeat(length)).as_bytes());
+        }
+        assert_eq!(
+            (sync.offered.len(), sync.offered_bytes),
+            (4, OFFERED_BYTES_MAX)
+        );
+    }
+}

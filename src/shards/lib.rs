@@ -1,0 +1,15 @@
+//! A shard: the state machine of one core, with its sessions. It does no I/O, so the simulator runs
+//! the same code as the kernel does.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//!
+//! | module | what is in it |
+//! |---|---|
+//! | [`session`] | protocol state of one peer, one file per role |
+//! | [`shard`] | the state machine of one core, sans-IO |
+//! | [`registry`] | operator mode: which accounts are loaded, and what their tokens make of them |
+#![forbid(unsafe_code)]
+
+pub mod registry;
+pub mod session;
+pub mod shard;

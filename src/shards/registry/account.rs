@@ -1,0 +1,379 @@
+//! Makes an account of what its token claims.
+//!
+//! - An account gets the same values as one of a configuration file, and passes the same checks.
+//! - As in nats-server, what is invalid in an account is left out, and the rest of it holds.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::claims::{self, Activation, Kind, ResponseType, Signed, Token};
+use trunkline_configuration::config::crossings::{Crossings, Imports, Resolved, Wanted};
+use trunkline_configuration::config::{Jetstream, Options, shown, subjects};
+use trunkline_configuration::model::{
+    Account, AccountLimits, Destination, Export, ExportKind, ImportKind, JetstreamLimits, Mapping,
+    MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency,
+    TrustedAccount,
+};
+use trunkline_configuration::subject::{self, Mappings};
+use trunkline_routing::account::importable_system_services;
+
+/// Makes one account. The others stay as they are.
+pub(super) struct Maker<'a> {
+    pub(super) id: AccountId,
+    pub(super) token: &'a Arc<TrustedAccount>,
+    /// All accounts by number, and their numbers by public nkey.
+    pub(super) accounts: &'a mut [Account],
+    pub(super) ids: &'a HashMap<String, AccountId>,
+    pub(super) crossings: &'a mut Crossings,
+    pub(super) promised: &'a mut super::promised::Promised,
+    /// In seconds since the Unix epoch.
+    pub(super) now: i64,
+}
+
+/// Seconds after which the server looks again for an exporter that it has not found.
+const RETRY_SECONDS: i64 = 30;
+
+impl Maker<'_> {
+    /// Makes the account with its exports, and without imports.
+    pub(super) fn without_imports(&mut self, options: &Options) {
+        let had = self.account().jetstream;
+        self.accounts[self.id.index()] = self.own();
+        if self.id == options.system_account && self.account().jetstream.take().is_some() {
+            self.omit(
+                "JetStream",
+                "Not allowed to enable JetStream on the system account",
+            );
+        }
+        let wanted = self.account().jetstream;
+        if let Err(why) = self
+            .promised
+            .change(had, wanted, options.jetstream.as_ref())
+        {
+            self.account().jetstream = had;
+            self.omit("JetStream limits", &why);
+        }
+        self.add_mappings();
+        if self.account().jetstream.is_some() {
+            let of_domain = options
+                .jetstream
+                .iter()
+                .flat_map(Jetstream::mappings_of_domain);
+            self.account().mappings.extend(of_domain);
+        }
+        self.crossings.renew_effort();
+        self.add_exports();
+        if self.id == options.system_account && !options.no_system_account {
+            self.add_system_exports();
+        }
+    }
+
+    /// Adds the imports. Returns when they may have another outcome.
+    pub(super) fn add_imports(&mut self, imports: &mut Imports) -> Option<i64> {
+        self.crossings.renew_effort();
+        let (mut resolved, mut refused, mut times) = (Vec::new(), Vec::new(), Vec::new());
+        for import in &self.token.claims.claims.imports {
+            match self.import(import, &mut times) {
+                Ok(one) => resolved.push((import, one)),
+                Err(why) => refused.push((import, why)),
+            }
+        }
+        refused.extend(imports.replace(self.accounts, self.id, resolved));
+        for (import, why) in refused {
+            let kind = import.kind.map(|kind| kind.to_string()).unwrap_or_default();
+            let (subject, from) = (shown(&import.subject), &import.account);
+            self.omit(&format!("{kind} import {subject} from [{from}]"), &why);
+        }
+        times.into_iter().filter(|time| *time > self.now).min()
+    }
+
+    fn account(&mut self) -> &mut Account {
+        &mut self.accounts[self.id.index()]
+    }
+
+    fn omit(&mut self, what: &str, why: &str) {
+        let line = format!(
+            "Error adding {what} to account [{:.200}]: {why}",
+            self.token.label()
+        );
+        self.account().omissions.push(line);
+    }
+
+    /// The account without mappings, exports and imports.
+    fn own(&self) -> Account {
+        let Signed { base, claims } = &self.token.claims;
+        let limits = &claims.limits;
+        let defaults = &claims.default_permissions;
+        let trace = claims.trace.as_ref();
+        let trace = trace.filter(|trace| subjects::is_literal(&trace.dest));
+        Account {
+            name: base.subject.clone(),
+            name_tag: base.name.clone(),
+            nkey: Some(base.subject.clone()),
+            limits: AccountLimits {
+                connections_max: limit(limits.conn),
+                subscriptions_max: limit(limits.subs),
+                payload_max: limit(limits.payload),
+                leafnodes_max: limit(limits.leaf),
+            },
+            jetstream: jetstream(limits),
+            token: Some(Arc::clone(self.token)),
+            default_permissions: Permissions::claimed(
+                &defaults.publish,
+                &defaults.subscribe,
+                defaults.responses,
+            ),
+            message_trace: trace.map(|trace| MessageTrace {
+                destination: trace.dest.clone(),
+                sampling: match trace.sampling {
+                    0 => 100,
+                    sampling => u8::try_from(sampling).unwrap_or(100),
+                },
+            }),
+            ..Account::default()
+        }
+    }
+
+    fn add_mappings(&mut self) {
+        for mapping in mappings(&self.token.claims.claims) {
+            match check_mapping(&mapping) {
+                Ok(()) => self.account().mappings.push(mapping),
+                Err(why) => self.omit(&format!("subject mapping {}", shown(&mapping.source)), &why),
+            }
+        }
+    }
+
+    fn add_exports(&mut self) {
+        for claimed in &self.token.claims.claims.exports {
+            let Some(kind) = export_kind(claimed) else {
+                continue;
+            };
+            let export = Export {
+                subject: claimed.subject.clone(),
+                // Activation tokens are checked with each import. So a new importer does not change
+                // the exporter.
+                accounts: None,
+                account_token_position: claimed.account_token_position,
+                kind,
+                allow_trace: claimed.allow_trace,
+            };
+            let added = match subjects::is_pattern(&claimed.subject) {
+                true => self.crossings.add_export(self.accounts, self.id, export),
+                false => Err(format!("{} is no subject", shown(&claimed.subject))),
+            };
+            if let Err(why) = added {
+                self.omit("export", &why);
+            }
+        }
+    }
+
+    /// Lets other accounts import the services that the system account has without its token saying
+    /// so. An export of the token that covers one of them decides instead.
+    fn add_system_exports(&mut self) {
+        let kind = ImportKind::Service {
+            to: None,
+            share: false,
+        };
+        for export in importable_system_services() {
+            let wanted = Wanted {
+                importer: self.id,
+                exporter: self.id,
+                subject: &export.subject,
+                prefix: None,
+                kind: &kind,
+                allow_trace: false,
+            };
+            if self.crossings.deciding(&wanted) == Ok(None)
+                && let Err(why) = self.crossings.add_export(self.accounts, self.id, export)
+            {
+                self.omit("export", &why);
+            }
+        }
+    }
+
+    /// Checks an import. Adds the times at which the outcome may change to `times`.
+    fn import(
+        &mut self,
+        import: &claims::Import,
+        times: &mut Vec<i64>,
+    ) -> Result<Resolved, String> {
+        let from = self.ids.get(&import.account);
+        let found = from.and_then(|id| Some((*id, self.accounts[id.index()].token.clone()?)));
+        let Some((from, exporter)) = found else {
+            times.push(self.now.saturating_add(RETRY_SECONDS));
+            return Err("the account is not known".to_owned());
+        };
+        let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let local = text(&import.local_subject);
+        let (kind, prefix) = match import.kind {
+            Some(Kind::Stream) => {
+                let prefix = text(&import.to).filter(|_| local.is_none());
+                (ImportKind::Stream { to: local }, prefix)
+            }
+            Some(Kind::Service) => {
+                let kind = ImportKind::Service {
+                    to: local.or_else(|| Some(import.subject.clone())),
+                    share: import.share,
+                };
+                (kind, None)
+            }
+            None => return Err("it is neither a stream nor a service".to_owned()),
+        };
+        let wanted = Wanted {
+            importer: self.id,
+            exporter: from,
+            subject: import.exported_subject(),
+            prefix: prefix.as_deref(),
+            kind: &kind,
+            allow_trace: import.allow_trace,
+        };
+        if let Some(place) = self.crossings.deciding(&wanted)? {
+            let export = &self.accounts[from.index()].exports[place];
+            let exports = &exporter.claims.claims.exports;
+            let mut claimed = exports
+                .iter()
+                .filter(|one| one.kind == import.kind && needs_token(one));
+            if let Some(claimed) = claimed.find(|claimed| claimed.subject == export.subject) {
+                self.check_activation(import, &exporter, claimed, times)?;
+            }
+        }
+        self.crossings.resolve(self.accounts, &wanted)
+    }
+
+    /// Checks the token that the exporting account has given to the importing one. That it fits the
+    /// import was checked with the claims of the importing account.
+    fn check_activation(
+        &self,
+        import: &claims::Import,
+        exporter: &TrustedAccount,
+        export: &claims::Export,
+        times: &mut Vec<i64>,
+    ) -> Result<(), String> {
+        if import.token.is_empty() {
+            return Err("it needs an activation token".to_owned());
+        }
+        let token = Token::activation(&import.token).map_err(|error| error.to_string())?;
+        let is_known = token.exporter() == exporter.claims.base.subject
+            && (token.claims.issuer_account.is_empty() || exporter.knows(&token.base.issuer));
+        if !is_known {
+            return Err("the exporting account has not signed the activation token".to_owned());
+        }
+        times.extend([token.base.not_before, token.base.expires.saturating_add(1)]);
+        let issues = token.issues(self.now);
+        if issues.are_blocking() {
+            return Err(format!("activation token: {issues}"));
+        }
+        if is_revoked(export, &token) {
+            return Err("the activation token is revoked".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// As in nats-server, an export that wants the name of the importing account in the subject wants
+/// no token.
+fn needs_token(export: &claims::Export) -> bool {
+    export.token_req && export.account_token_position == 0
+}
+
+fn is_revoked(export: &claims::Export, token: &Signed<Activation>) -> bool {
+    let mut revoked_at = ["*", token.base.subject.as_str()]
+        .into_iter()
+        .filter_map(|key| export.revocations.get(key));
+    revoked_at.any(|revoked_at| *revoked_at >= token.base.issued_at)
+}
+
+fn export_kind(export: &claims::Export) -> Option<ExportKind> {
+    if export.kind? == Kind::Stream {
+        return Some(ExportKind::Stream);
+    }
+    let threshold = u64::try_from(export.response_threshold).unwrap_or(0);
+    let latency = export.service_latency.as_ref();
+    Some(ExportKind::Service {
+        responses: match export.responses()? {
+            ResponseType::Singleton => ResponseKind::Singleton,
+            ResponseType::Stream => ResponseKind::Stream,
+            ResponseType::Chunked => ResponseKind::Chunked,
+        },
+        response_threshold: match threshold {
+            0 => RESPONSE_THRESHOLD,
+            nanos => Duration::from_nanos(nanos),
+        },
+        latency: latency.map(|latency| ServiceLatency {
+            sampling: match u8::try_from(latency.sampling) {
+                Ok(percent @ 1..) => Sampling::Percent(percent),
+                _ => Sampling::Headers,
+            },
+            subject: latency.results.clone(),
+        }),
+    })
+}
+
+/// `None` for unlimited.
+fn limit(claimed: i64) -> Option<u32> {
+    match claimed {
+        -1 => None,
+        limit => Some(u32::try_from(limit.clamp(0, i32::MAX.into())).unwrap_or(0)),
+    }
+}
+
+/// `None` if the account may not use JetStream. Of tiered limits, those for one replica count,
+/// because streams of a single server have one.
+fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
+    if !limits.has_jetstream() {
+        return None;
+    }
+    let is_tier = !limits.tiered_limits.is_empty();
+    let limits = match is_tier {
+        true => limits.tiered_limits.get(JetstreamLimits::TIER)?,
+        false => &limits.jetstream,
+    };
+    let unless_zero = |limit: i64| if limit > 0 { limit } else { -1 };
+    Some(JetstreamLimits {
+        max_memory: limits.mem_storage,
+        max_storage: limits.disk_storage,
+        max_streams: limits.streams,
+        max_consumers: limits.consumer,
+        max_ack_pending: unless_zero(limits.max_ack_pending),
+        memory_max_stream_bytes: unless_zero(limits.mem_max_stream_bytes),
+        storage_max_stream_bytes: unless_zero(limits.disk_max_stream_bytes),
+        max_bytes_required: limits.max_bytes_required,
+        is_tier,
+    })
+}
+
+fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {
+    account.mappings.iter().map(|(source, destinations)| {
+        let destinations = destinations.iter().map(|to| Destination {
+            subject: to.subject.clone(),
+            weight: to.weight(),
+            cluster: (!to.cluster.is_empty()).then(|| to.cluster.clone()),
+        });
+        Mapping {
+            source: source.clone(),
+            destinations: destinations.collect(),
+        }
+    })
+}
+
+/// Checks that an account would get all mappings of its token.
+///
+/// # Errors
+/// The first mapping that would be left out, with the reason.
+pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
+    mappings(account).try_for_each(|mapping| {
+        check_mapping(&mapping).map_err(|why| format!("mapping {}: {why}", shown(&mapping.source)))
+    })
+}
+
+/// The check that `account` makes again when it compiles the mapping.
+fn check_mapping(mapping: &Mapping) -> Result<(), String> {
+    let destinations = mapping.destinations.iter().map(|to| subject::Destination {
+        subject: &to.subject,
+        weight: to.weight,
+        cluster: to.cluster.as_deref(),
+    });
+    let destinations: Vec<_> = destinations.collect();
+    let added = Mappings::default().add(&mapping.source, &destinations, None);
+    added.map_err(|error| error.to_string())
+}

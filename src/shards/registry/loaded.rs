@@ -1,0 +1,208 @@
+//! The accounts that are in memory.
+//!
+//! A new token makes its own account again. It makes the accounts that import from it again only if
+//! exports or signing keys have changed.
+
+use super::account::Maker;
+use super::promised::Promised;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::config::crossings::{Crossings, Imports};
+use trunkline_configuration::model::{Account, TrustedAccount};
+
+#[derive(Debug)]
+pub(super) struct Loaded {
+    /// By number. An account keeps its number as long as the process lives.
+    accounts: Vec<Account>,
+    ids: HashMap<String, AccountId>,
+    /// The accounts that want to import from an account, which need not be loaded.
+    importers: HashMap<String, BTreeSet<AccountId>>,
+    crossings: Crossings,
+    imports: Imports,
+    promised: Promised,
+    /// Accounts to make again, each as the shards have it.
+    outdated: BTreeMap<AccountId, Account>,
+    /// When imports may have another outcome: by time, and by account.
+    timers: BTreeSet<(i64, AccountId)>,
+    timer_of: BTreeMap<AccountId, i64>,
+}
+
+impl Loaded {
+    pub(super) fn new(options: &Options) -> Loaded {
+        let names = options.accounts.iter().map(|account| account.name.clone());
+        Loaded {
+            accounts: options.accounts.clone(),
+            ids: names.zip((0..).map(AccountId)).collect(),
+            importers: HashMap::new(),
+            crossings: Crossings::new(!options.no_system_account),
+            imports: Imports::default(),
+            promised: Promised::default(),
+            outdated: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            timer_of: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn token(&self, key: &str) -> Option<&Arc<TrustedAccount>> {
+        self.accounts[self.ids.get(key)?.index()].token.as_ref()
+    }
+
+    pub(super) fn keys(&self) -> Vec<String> {
+        let loaded = self
+            .accounts
+            .iter()
+            .filter(|account| account.token.is_some());
+        loaded.map(|account| account.name.clone()).collect()
+    }
+
+    pub(super) fn has_importers(&self, key: &str) -> bool {
+        self.importers.contains_key(key)
+    }
+
+    /// Gives an account a token, or removes the account. Returns `false` if no number is left.
+    pub(super) fn set(&mut self, key: &str, token: Option<Arc<TrustedAccount>>) -> bool {
+        let before = self.token(key).cloned();
+        if before == token {
+            return true;
+        }
+        let Some(id) = self.number(key) else {
+            return false;
+        };
+        self.outdate(id);
+        if before.as_deref().map(offers) != token.as_deref().map(offers) {
+            for importer in self.importers.get(key).cloned().unwrap_or_default() {
+                self.outdate(importer);
+            }
+        }
+        for exporter in before.iter().flat_map(|before| before.exporters()) {
+            let importers = self.importers.get_mut(exporter);
+            if importers.is_some_and(|all| all.remove(&id) && all.is_empty()) {
+                self.importers.remove(exporter);
+            }
+        }
+        for exporter in token.iter().flat_map(|token| token.exporters()) {
+            self.importers
+                .entry(exporter.to_owned())
+                .or_default()
+                .insert(id);
+        }
+        self.accounts[id.index()].token = token;
+        true
+    }
+
+    /// Has an account made again of the token that it has.
+    pub(super) fn renew(&mut self, key: &str) {
+        if let Some(id) = self.ids.get(key) {
+            self.outdate(*id);
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<i64> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// The accounts whose imports may have another outcome now.
+    pub(super) fn due(&self, now: i64) -> Vec<String> {
+        let due = self.timers.range(..=(now, AccountId::MAX));
+        due.map(|(_, id)| self.accounts[id.index()].name.clone())
+            .collect()
+    }
+
+    /// Makes the outdated accounts. Returns those that have changed, as they were and as they are.
+    pub(super) fn make(
+        &mut self,
+        options: &Options,
+        now: i64,
+    ) -> Vec<(AccountId, Account, Account)> {
+        let outdated = std::mem::take(&mut self.outdated);
+        // All exports come before any import, so the order of the accounts does not matter.
+        for id in outdated.keys().copied() {
+            self.forget(id);
+            let account = &mut self.accounts[id.index()];
+            match account.token.clone() {
+                Some(token) => self.maker(id, &token, now).0.without_imports(options),
+                None => {
+                    // Less always fits.
+                    let _ = self.promised.change(account.jetstream, None, None);
+                    *account = former(&account.name);
+                }
+            }
+        }
+        for id in outdated.keys().copied() {
+            let Some(token) = self.accounts[id.index()].token.clone() else {
+                continue;
+            };
+            let (mut maker, imports) = self.maker(id, &token, now);
+            if let Some(at) = maker.add_imports(imports) {
+                self.timers.insert((at, id));
+                self.timer_of.insert(id, at);
+            }
+        }
+        let changed = outdated
+            .into_iter()
+            .filter(|(id, was)| self.accounts[id.index()] != *was);
+        changed
+            .map(|(id, was)| (id, was, self.accounts[id.index()].clone()))
+            .collect()
+    }
+
+    fn maker<'a>(
+        &'a mut self,
+        id: AccountId,
+        token: &'a Arc<TrustedAccount>,
+        now: i64,
+    ) -> (Maker<'a>, &'a mut Imports) {
+        let maker = Maker {
+            id,
+            token,
+            accounts: &mut self.accounts,
+            ids: &self.ids,
+            crossings: &mut self.crossings,
+            promised: &mut self.promised,
+            now,
+        };
+        (maker, &mut self.imports)
+    }
+
+    /// Forgets the exports, the imports and the timer of an account.
+    fn forget(&mut self, id: AccountId) {
+        self.crossings.forget(id);
+        self.imports
+            .replace::<()>(&mut self.accounts, id, Vec::new());
+        if let Some(at) = self.timer_of.remove(&id) {
+            self.timers.remove(&(at, id));
+        }
+    }
+
+    fn outdate(&mut self, id: AccountId) {
+        self.outdated
+            .entry(id)
+            .or_insert_with(|| self.accounts[id.index()].clone());
+    }
+
+    fn number(&mut self, key: &str) -> Option<AccountId> {
+        if let Some(id) = self.ids.get(key) {
+            return Some(*id);
+        }
+        let id = AccountId::at(self.accounts.len())?;
+        self.ids.insert(key.to_owned(), id);
+        self.accounts.push(former(key));
+        Some(id)
+    }
+}
+
+/// The part of a token that decides about the imports of other accounts.
+fn offers(token: &TrustedAccount) -> impl PartialEq {
+    let claims = &token.claims.claims;
+    (&claims.exports, &claims.signing_keys, token.is_strict)
+}
+
+fn former(key: &str) -> Account {
+    Account {
+        name: key.to_owned(),
+        is_former: true,
+        ..Account::default()
+    }
+}

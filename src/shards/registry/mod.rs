@@ -1,0 +1,397 @@
+//! Operator mode: which accounts the server has in memory, and which it is fetching.
+//!
+//! *Control path.* Sans-IO: the supervisor fetches what [`Registry::take_fetches`] names, and
+//! brings [`Registry::take_changes`] to the shards, one after the other. Times are seconds since
+//! the Unix epoch.
+//!
+//! Invariants
+//! - An account costs nothing until a client, a stream or an import needs it. Then it stays.
+//! - An account is loaded together with all accounts that it imports from, directly or not. So its
+//!   first client has all imports.
+//! - No client gets into an account before all shards have that account.
+//! - A fetch that has begun before an update or a deletion does not undo it.
+//! - Any stranger can name an account. So loads and waiters have limits, and an account that was
+//!   not found is not fetched again in the same second.
+//!
+//! | file | what |
+//! |---|---|
+//! | `loaded` | the accounts in memory, and which of them a new token changes |
+//! | `account` | makes one account of its token |
+
+mod account;
+mod loaded;
+mod promised;
+
+#[cfg(test)]
+#[allow(dead_code, reason = "other tests use the rest")]
+#[path = "../../../tests/support/tokens.rs"]
+mod minted;
+#[cfg(test)]
+mod tests;
+
+pub use account::check_mappings;
+use loaded::Loaded;
+use nkeys::KeyPairType;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::claims::is_public_key;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::{Account, TrustedAccount};
+
+/// Accounts that clients may wait for at the same time, and clients that may wait.
+const LOADS_MAX: usize = 16_384;
+const WAITERS_MAX: usize = 65_536;
+
+/// All accounts. A `W` stands for a login or a request that waits for them.
+#[derive(Debug)]
+pub struct Registry<W> {
+    loaded: Loaded,
+    /// By the account that is wanted.
+    loads: BTreeMap<String, Load<W>>,
+    waiter_count: usize,
+    /// Fetches under way: the ticket of each, and the loads that wait for it.
+    fetching: BTreeMap<String, (u64, Vec<String>)>,
+    fetches: Vec<Fetch>,
+    tickets: u64,
+    /// Tokens whose loads wait for other tokens.
+    arrived: BTreeMap<String, Arc<TrustedAccount>>,
+    /// Accounts that were not found in this second, each with the reason.
+    misses: BTreeMap<String, String>,
+    now: i64,
+    /// The account that has a stand-in for its token, and when the resolver is asked again.
+    stand_in: Option<(String, i64)>,
+    /// Waiters for the next changes.
+    ready: Vec<(W, Outcome)>,
+    /// What has waited until all shards have the new accounts of the last changes.
+    held_back: Changes<W>,
+    /// What was left out of each account, until it is logged.
+    unreported: BTreeMap<String, Vec<String>>,
+    log: Vec<Record>,
+}
+
+/// Whether an account is there, or why not.
+pub type Outcome = Result<(), String>;
+
+/// A token to fetch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    /// A valid public account nkey, so it can be part of a path or a URL.
+    pub key: String,
+    ticket: u64,
+}
+
+/// One step for all shards.
+#[derive(Debug)]
+pub struct Changes<W> {
+    /// New, changed and removed accounts.
+    pub accounts: Vec<(AccountId, Account)>,
+    /// The accounts whose tokens decide about logins in another way from now on.
+    pub logins: Vec<AccountId>,
+    /// They go on when all shards have made this step.
+    pub waiters: Vec<(W, Outcome)>,
+}
+
+/// An account on its way, with those that it imports from.
+#[derive(Debug)]
+struct Load<W> {
+    keys: BTreeSet<String>,
+    fetches: usize,
+    waiters: Vec<W>,
+}
+
+impl<W> Registry<W> {
+    pub fn new(options: &Options) -> Registry<W> {
+        Registry {
+            loaded: Loaded::new(options),
+            loads: BTreeMap::new(),
+            waiter_count: 0,
+            fetching: BTreeMap::new(),
+            fetches: Vec::new(),
+            tickets: 0,
+            arrived: BTreeMap::new(),
+            misses: BTreeMap::new(),
+            now: 0,
+            stand_in: None,
+            ready: Vec::new(),
+            held_back: Changes::default(),
+            unreported: BTreeMap::new(),
+            log: Vec::new(),
+        }
+    }
+
+    /// Sets the time for everything that follows.
+    pub fn set_now(&mut self, now: i64) {
+        if std::mem::replace(&mut self.now, now) != now {
+            self.misses.clear();
+        }
+    }
+
+    /// When [`Registry::take_changes`] has something to do by itself.
+    pub fn deadline(&self) -> Option<i64> {
+        let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
+        self.loaded.deadline().into_iter().chain(asks_at).min()
+    }
+
+    /// Lets the system account work without a token. The resolver is asked for it every second.
+    pub fn stand_in_for(&mut self, key: &str) {
+        self.loaded.set(key, Some(TrustedAccount::stand_in(key)));
+        self.stand_in = Some((key.to_owned(), self.now.saturating_add(1)));
+    }
+
+    pub fn has_stand_in(&self, key: &str) -> bool {
+        self.loaded.token(key).is_some_and(|one| one.is_stand_in())
+    }
+
+    /// The public nkeys of the accounts in memory.
+    pub fn keys(&self) -> Vec<String> {
+        self.loaded.keys()
+    }
+
+    /// Whether a new token of this account would have an effect now.
+    pub fn is_in_use(&self, key: &str) -> bool {
+        self.loaded.token(key).is_some()
+            || self.loaded.has_importers(key)
+            || self.loads.values().any(|load| load.keys.contains(key))
+    }
+
+    /// Loads an account for a client, unless too many wait.
+    pub fn want(&mut self, key: &str, waiter: W) {
+        if self.loads.len() >= LOADS_MAX || self.waiter_count >= WAITERS_MAX {
+            let why = "too many logins wait for their accounts".to_owned();
+            return self.ready.push((waiter, Err(why)));
+        }
+        self.load(key, Some(waiter));
+    }
+
+    /// Loads an account, and the exporters that it lacks.
+    pub fn load(&mut self, key: &str, waiter: Option<W>) {
+        let is_new = !self.loads.contains_key(key);
+        let load = self.loads.entry(key.to_owned()).or_insert_with(|| Load {
+            keys: BTreeSet::new(),
+            fetches: 0,
+            waiters: Vec::new(),
+        });
+        self.waiter_count += usize::from(waiter.is_some());
+        load.waiters.extend(waiter);
+        if is_new {
+            self.explore(key, vec![key.to_owned()]);
+        }
+    }
+
+    /// Lets a waiter go on when all changes so far hold on all shards.
+    pub fn after_changes(&mut self, waiter: W) {
+        self.ready.push((waiter, Ok(())));
+    }
+
+    /// Replaces the token of an account at once, or adds the account. Its new exporters follow.
+    pub fn update(&mut self, token: Arc<TrustedAccount>) {
+        let key = token.key().to_owned();
+        let exporters = exporters(&token);
+        if self.loaded.token(&key).is_some() {
+            self.loaded.set(&key, Some(Arc::clone(&token)));
+        }
+        self.arrive(&key, Ok(token));
+        self.load(&key, None);
+        self.explore(&key, exporters);
+    }
+
+    /// The resolver has a token for an account that is not in use.
+    pub fn forget_miss(&mut self, key: &str) {
+        self.misses.remove(key);
+    }
+
+    pub fn remove(&mut self, key: &str) {
+        self.loaded.set(key, None);
+        self.arrive(key, Err("account missing".to_owned()));
+    }
+
+    /// Makes all accounts again, because the options have changed.
+    pub fn renew_all(&mut self) {
+        for key in self.loaded.keys() {
+            self.loaded.renew(&key);
+        }
+    }
+
+    pub fn take_fetches(&mut self) -> Vec<Fetch> {
+        std::mem::take(&mut self.fetches)
+    }
+
+    /// Whether the result of a fetch still counts.
+    pub fn awaits(&self, fetch: &Fetch) -> bool {
+        self.fetching
+            .get(&fetch.key)
+            .is_some_and(|(ticket, _)| *ticket == fetch.ticket)
+    }
+
+    /// A fetch has ended. A token must be that of the account that was asked for.
+    pub fn fetched(&mut self, fetch: &Fetch, result: Result<Arc<TrustedAccount>, String>) {
+        if self.awaits(fetch) {
+            self.arrive(&fetch.key, result);
+        }
+    }
+
+    /// The next step. All shards must have made the one before.
+    pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
+        self.replace_stand_in();
+        for key in self.loaded.due(self.now) {
+            self.loaded.renew(&key);
+            self.load(&key, None);
+        }
+        let mut changes = std::mem::take(&mut self.held_back);
+        for (id, before, account) in self.loaded.make(options, self.now) {
+            if account.omissions != before.omissions {
+                self.unreported
+                    .insert(account.name.clone(), account.omissions.clone());
+            }
+            match before.token {
+                Some(_) => changes.logins.push(id),
+                None => self.held_back.logins.push(id),
+            }
+            changes.accounts.push((id, account));
+        }
+        self.report_omissions();
+        match self.held_back.logins.is_empty() {
+            true => changes.waiters.append(&mut self.ready),
+            false => self.held_back.waiters.append(&mut self.ready),
+        }
+        changes
+    }
+
+    pub fn take_log(&mut self) -> Vec<Record> {
+        std::mem::take(&mut self.log)
+    }
+
+    /// Logs what was left out of accounts. That waits for an account's exporters that are being
+    /// fetched, because its imports are missing only until then.
+    fn report_omissions(&mut self) {
+        self.unreported.retain(|key, lines| {
+            let is_loading = self.loads.contains_key(key);
+            if !is_loading {
+                self.log
+                    .extend(lines.drain(..).map(|line| Record::new(Level::Error, line)));
+            }
+            is_loading
+        });
+    }
+
+    fn replace_stand_in(&mut self) {
+        let Some((key, mut asks_at)) = self.stand_in.take() else {
+            return;
+        };
+        if !self.has_stand_in(&key) {
+            let text = "System account fetched and updated".to_owned();
+            return self.log.push(Record::new(Level::Info, text));
+        }
+        if asks_at <= self.now {
+            asks_at = self.now.saturating_add(1);
+            self.load(&key, None);
+        }
+        self.stand_in = Some((key, asks_at));
+    }
+
+    /// Notes what is known about an account, and goes on with the loads that wait for it.
+    fn arrive(&mut self, key: &str, result: Result<Arc<TrustedAccount>, String>) {
+        let next = result.as_deref().map(exporters).unwrap_or_default();
+        self.misses.remove(key);
+        self.arrived.remove(key);
+        let miss = match result {
+            Ok(token) => {
+                let has_expired = token.claims.base.has_expired(self.now);
+                self.arrived.insert(key.to_owned(), token);
+                has_expired.then(|| "account expired".to_owned())
+            }
+            Err(why) => Some(why),
+        };
+        self.misses.extend(miss.map(|why| (key.to_owned(), why)));
+        let (_, waiting) = self.fetching.remove(key).unwrap_or_default();
+        for wanted in waiting {
+            if let Some(load) = self.loads.get_mut(&wanted) {
+                load.fetches -= 1;
+            }
+            self.explore(&wanted, next.clone());
+        }
+    }
+
+    /// Adds accounts to the load of `wanted`, and ends the load if no fetch is left.
+    fn explore(&mut self, wanted: &str, mut keys: Vec<String>) {
+        let Some(mut load) = self.loads.remove(wanted) else {
+            return;
+        };
+        while let Some(key) = keys.pop() {
+            if !is_public_key(&key, &KeyPairType::Account) || !load.keys.insert(key.clone()) {
+                continue;
+            }
+            match (self.arrived.get(&key), self.loaded.token(&key)) {
+                (Some(token), _) => keys.extend(exporters(token)),
+                (None, Some(_)) if key != wanted => {}
+                (None, Some(token))
+                    if !token.claims.base.has_expired(self.now) && !token.is_stand_in() =>
+                {
+                    keys.extend(exporters(token))
+                }
+                _ if self.misses.contains_key(&key) => {}
+                _ => {
+                    load.fetches += 1;
+                    self.fetch(key, wanted);
+                }
+            }
+        }
+        if load.fetches == 0 {
+            return self.finish(wanted, load);
+        }
+        self.loads.insert(wanted.to_owned(), load);
+    }
+
+    fn fetch(&mut self, key: String, wanted: &str) {
+        let (_, waiting) = self.fetching.entry(key.clone()).or_insert_with(|| {
+            self.tickets += 1;
+            self.fetches.push(Fetch {
+                key,
+                ticket: self.tickets,
+            });
+            (self.tickets, Vec::new())
+        });
+        waiting.push(wanted.to_owned());
+    }
+
+    fn finish(&mut self, wanted: &str, load: Load<W>) {
+        for key in load.keys {
+            if let Some(token) = self.arrived.remove(&key)
+                && !self.loaded.set(&key, Some(token))
+            {
+                self.misses
+                    .insert(key, "there are too many accounts".to_owned());
+            }
+        }
+        let outcome = self.misses.get(wanted).cloned().map_or(Ok(()), Err);
+        self.waiter_count -= load.waiters.len();
+        self.ready.extend(
+            load.waiters
+                .into_iter()
+                .map(|waiter| (waiter, outcome.clone())),
+        );
+    }
+}
+
+fn exporters(token: &TrustedAccount) -> Vec<String> {
+    token.exporters().into_iter().map(str::to_owned).collect()
+}
+
+impl<W> Changes<W> {
+    /// Whether the shards have nothing to do.
+    pub fn are_none(&self) -> bool {
+        self.accounts.is_empty() && self.logins.is_empty()
+    }
+}
+
+impl<W> Default for Changes<W> {
+    fn default() -> Changes<W> {
+        Changes {
+            accounts: Vec::new(),
+            logins: Vec::new(),
+            waiters: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Bytes of a session that cannot be handled yet: the beginning of an operation, or everything that
+//! came during a pause. *Hot path: [`ingest`].*
+//!
+//! Invariants
+//! - A session that is open carries the beginning of one operation at most.
+//! - While the router's budget is spent, no operation begins, except the first one of a call. The
+//!   caller hands in the bytes that were not taken again.
+
+use super::close::CloseReason;
+use super::role::{Context, Handled};
+use bytes::Bytes;
+use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_protocols::protocol::parser;
+
+/// Carried bytes for which room is made at once. Beyond that, the buffer grows with what arrives.
+const CARRY_AT_ONCE: usize = 256 * 1024;
+/// An empty buffer larger than this is given back.
+const CARRY_KEPT: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Carry {
+    bytes: Vec<u8>,
+    /// The length of the unfinished operation, as far as it is known.
+    wanted: usize,
+}
+
+/// A session whose peer sends operations of the client protocol.
+pub(super) trait Ingest {
+    fn carry(&mut self) -> &mut Carry;
+
+    /// Whether operations may be handled now.
+    fn is_open(&self) -> bool;
+
+    /// Handles the whole operations that `bytes` begin with; gives how many bytes they took.
+    /// `whole` is `bytes` as a shared buffer, if there is one.
+    fn handle_all(
+        &mut self,
+        bytes: &[u8],
+        whole: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason>;
+
+    /// Keeps bytes that come while the session is not open.
+    fn keep_for_later(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Handled {
+        self.carry().keep_all(bytes);
+        Ok(())
+    }
+}
+
+/// Takes in bytes of the peer; says how many, as [`Role::receive`] does.
+///
+/// [`Role::receive`]: super::role::Role::receive
+pub(super) fn ingest(
+    session: &mut impl Ingest,
+    bytes: &[u8],
+    context: &mut Context<'_>,
+) -> Result<usize, CloseReason> {
+    let len = bytes.len();
+    let mut bytes = bytes;
+    while !session.carry().is_empty() && !bytes.is_empty() && session.is_open() {
+        bytes = complete_carried(session, bytes, context)?;
+        if session.carry().is_empty() && context.router.is_spent() {
+            return Ok(len - bytes.len());
+        }
+    }
+    if !session.is_open() {
+        session.keep_for_later(bytes, context)?;
+        return Ok(len);
+    }
+    let before = len - bytes.len();
+    Ok(before + handle_and_keep(session, bytes, context)?)
+}
+
+/// Handles what was kept during a pause; says whether the budget was enough for all of it.
+pub(super) fn ingest_kept(
+    session: &mut impl Ingest,
+    context: &mut Context<'_>,
+) -> Result<bool, CloseReason> {
+    let Carry { mut bytes, .. } = std::mem::take(session.carry());
+    let taken = handle_and_keep(session, &bytes, context)?;
+    let is_all = taken == bytes.len();
+    if !is_all {
+        bytes.drain(..taken);
+        session.carry().bytes = bytes;
+    }
+    Ok(is_all)
+}
+
+/// Adds to the carried operation the bytes that belong to it, and handles it if it is whole. Gives
+/// the other bytes.
+fn complete_carried<'b>(
+    session: &mut impl Ingest,
+    bytes: &'b [u8],
+    context: &mut Context<'_>,
+) -> Result<&'b [u8], CloseReason> {
+    let (rest, is_whole) = session.carry().add(bytes);
+    if !is_whole {
+        return Ok(rest);
+    }
+    let Carry { bytes: carried, .. } = std::mem::take(session.carry());
+    if carried.len() >= SHARED_TAIL_BYTES {
+        // The operation has a buffer of its own already. Subscribers can share that.
+        let carried = Bytes::from(carried);
+        let taken = session.handle_all(&carried, Some(&carried), context)?;
+        keep(session, &carried[taken..]);
+    } else {
+        let taken = session.handle_all(&carried, None, context)?;
+        let is_open = session.is_open();
+        session.carry().take_back(carried, taken, is_open);
+    }
+    Ok(rest)
+}
+
+/// Handles the whole operations in `bytes` and keeps the rest. Says how many bytes that were: all,
+/// unless the budget is spent.
+fn handle_and_keep(
+    session: &mut impl Ingest,
+    bytes: &[u8],
+    context: &mut Context<'_>,
+) -> Result<usize, CloseReason> {
+    let taken = session.handle_all(bytes, None, context)?;
+    if taken == bytes.len() {
+        session.carry().give_back();
+        return Ok(taken);
+    }
+    if taken > 0 && context.router.is_spent() && session.is_open() {
+        return Ok(taken);
+    }
+    keep(session, &bytes[taken..]);
+    Ok(bytes.len())
+}
+
+fn keep(session: &mut impl Ingest, rest: &[u8]) {
+    let is_open = session.is_open();
+    session.carry().keep(rest, is_open);
+}
+
+impl Carry {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// The next operation is unfinished. Looking at it again is worth while with this many bytes.
+    pub(super) fn want(&mut self, bytes: usize) {
+        self.wanted = bytes;
+    }
+
+    /// Keeps bytes that come while the session is not open.
+    pub(super) fn keep_all(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Adds what belongs to the unfinished operation. Gives the rest, and says whether the
+    /// operation may be whole now.
+    fn add<'b>(&mut self, bytes: &'b [u8]) -> (&'b [u8], bool) {
+        let missing = self.wanted.saturating_sub(self.bytes.len());
+        let take = if missing > 1 {
+            missing.min(bytes.len())
+        } else {
+            memchr::memchr(b'\n', bytes).map_or(bytes.len(), |feed| feed + 1)
+        };
+        if self.bytes.capacity() < self.wanted && self.wanted <= CARRY_AT_ONCE {
+            self.bytes.reserve_exact(self.wanted - self.bytes.len());
+        }
+        self.bytes.extend_from_slice(&bytes[..take]);
+        // One byte short of the end it may show already that the payload does not end there.
+        let is_whole = self.bytes.len() + 1 >= self.wanted;
+        (&bytes[take..], is_whole)
+    }
+
+    /// Keeps the beginning of an operation; everything, if the session is not open.
+    fn keep(&mut self, rest: &[u8], is_open: bool) {
+        if rest.is_empty() {
+            return;
+        }
+        // The parser wants more than one byte only when it knows the whole control line.
+        let has_line = self.wanted > rest.len() + 1;
+        let rest = match is_open && !has_line {
+            true => parser::essential(rest),
+            false => rest,
+        };
+        if self.wanted <= CARRY_AT_ONCE {
+            self.bytes.reserve_exact(self.wanted.max(rest.len()));
+        }
+        self.bytes.extend_from_slice(rest);
+    }
+
+    /// Frees the buffer if it is empty.
+    #[inline]
+    fn give_back(&mut self) {
+        if self.bytes.is_empty() && self.bytes.capacity() > 0 {
+            self.bytes = Vec::new();
+        }
+    }
+
+    /// Takes back a carried operation of which `taken` bytes were handled.
+    fn take_back(&mut self, carried: Vec<u8>, taken: usize, is_open: bool) {
+        if taken < carried.len() {
+            self.bytes = carried;
+            self.bytes.drain(..taken);
+            if is_open {
+                self.bytes.truncate(parser::essential(&self.bytes).len());
+            }
+        } else if carried.capacity() <= CARRY_KEPT {
+            self.bytes = carried;
+            self.bytes.clear();
+        }
+    }
+}

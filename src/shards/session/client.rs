@@ -1,0 +1,428 @@
+//! A NATS client on its connection. *Hot path: [`Client::handle_all`].*
+//!
+//! The order of checks, the texts, and what closes a connection are nats-server's (`client.go`,
+//! `parser.go`).
+//!
+//! What a client is, what it may do, and what it does in its account is the matter of its
+//! [`ConnectedUser`]. The rest is what it is doing at present: logging in ([`Login`]), taking over
+//! new permissions ([`Revision`]), waiting ([`Intake`], [`Carry`]), answering pings ([`Liveness`]).
+//!
+//! Invariant: a client that has not logged in can neither publish nor subscribe.
+
+mod callout;
+mod info;
+mod login;
+mod reload;
+mod role;
+mod trace;
+
+use super::carry::{self, Carry, Ingest};
+use super::close::CloseReason;
+use super::connected_user::ConnectedUser;
+use super::description::Description;
+use super::endpoint::Endpoint;
+use super::intake::Intake;
+use super::liveness::{Liveness, Ping};
+use super::role::{Context, Handled};
+use super::subscriptions::Subscribe;
+use bytes::Bytes;
+use login::{Login, Stage};
+use reload::Revision;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{ClientNumber, ConnectionId};
+use trunkline_configuration::base::limits::UNPROVEN_BYTES_MAX;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::model::ConnectionType;
+use trunkline_protocols::protocol::info::Occasion;
+use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::op::Op;
+use trunkline_protocols::protocol::parser::{self, Limits, LineMemo, ParseError, Step};
+use trunkline_protocols::protocol::refused;
+use trunkline_protocols::protocol::reply::{self, ErrorReply};
+use trunkline_protocols::wire::listener::TlsOffer;
+use trunkline_routing::interest::{Lookahead, Scope};
+use trunkline_routing::router::Traffic;
+
+#[derive(Debug)]
+pub struct Client {
+    user: ConnectedUser,
+    revision: Option<Box<Revision>>,
+    login: Login,
+    carry: Carry,
+    intake: Intake,
+    liveness: Liveness,
+    /// When the client last published, subscribed, or sent `CONNECT`.
+    active_at: Now,
+    /// Whether it has sent its first `PING`, which is answered with its account too.
+    has_pinged: bool,
+    /// What its listener offers, for later lines of `INFO`.
+    tls_offer: TlsOffer,
+}
+
+impl Client {
+    /// A client on a new connection. Its outbox is open.
+    pub(super) fn new(
+        id: ConnectionId,
+        number: ClientNumber,
+        address: PeerAddress,
+        kind: ConnectionType,
+        context: &mut Context<'_>,
+    ) -> Client {
+        let (now, settings) = (context.now, context.settings);
+        let endpoint = Endpoint {
+            kind,
+            ..Endpoint::new(id, number, address, now)
+        };
+        let client = Client {
+            user: ConnectedUser::new(endpoint, settings),
+            revision: None,
+            login: Login::new(settings.directory(kind)),
+            carry: Carry::default(),
+            intake: Intake::default(),
+            liveness: Liveness::new(now),
+            active_at: now,
+            has_pinged: false,
+            tls_offer: TlsOffer::NONE,
+        };
+        if kind != ConnectionType::Websocket {
+            client.log_beginning(context);
+        }
+        client
+    }
+
+    fn log_beginning(&self, context: &mut Context<'_>) {
+        let text = "Client connection created";
+        context.log.debug(|| self.user.endpoint.line(text));
+    }
+
+    fn description(&self) -> Description<'_> {
+        Description {
+            user: &self.user,
+            intake: &self.intake,
+            active_at: &self.active_at,
+        }
+    }
+
+    /// Begins the session: timers run from now on. The connection is as old as its socket, as in
+    /// nats-server. `CONNECT` may come with the end of the TLS handshake, so the time since then
+    /// would be no round trip.
+    pub(super) fn begin(&mut self, context: &mut Context<'_>) {
+        self.active_at = context.now;
+        let interval = context.settings.ping_interval(self.user.endpoint.kind);
+        self.liveness.open(context.now, interval);
+        if self.login.stage == Stage::Unauthorized {
+            let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
+            let deadline = context.now.after(timeout);
+            self.login.deadline = Some(deadline);
+        }
+    }
+
+    #[inline]
+    fn handle_each(
+        &mut self,
+        bytes: &[u8],
+        whole: Option<&Bytes>,
+        context: &mut Context<'_>,
+        published: &mut Traffic,
+    ) -> Result<usize, CloseReason> {
+        let mut limits = self.parse_limits(context);
+        let mut memo = LineMemo::default();
+        let mut lookahead = Lookahead::default();
+        let mut taken = 0;
+        let mut takes_runs = whole.is_none() && self.takes_runs(context);
+        while taken < bytes.len() {
+            let left = &bytes[taken..];
+            if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
+                self.begin_without_connect(context)?;
+                if !self.intake.is_open() {
+                    break;
+                }
+                limits = self.parse_limits(context);
+            }
+            if let Some((run, len)) = parser::next_run(left, &limits, &mut memo, takes_runs) {
+                let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
+                if context.log.trace {
+                    trace::publish(&self.user.endpoint, "PUB", &run.first, context);
+                }
+                published.count_run(run.count, run.first.size());
+                lookahead.hint(&mut self.user.member.memo);
+                self.user.publish(&run, shared.as_ref(), context);
+                taken += len;
+                context.router.charge(run.count * price::OPERATION);
+                if context.router.is_spent() {
+                    taken -= held_back(&run, len, context, published);
+                    break;
+                }
+                let scope = Scope::published(self.user.account());
+                let subjects =
+                    || parser::subjects(&bytes[taken..], &limits).map(|subject| (scope, subject));
+                lookahead.look_ahead(context.router.interest(), self.user.member.memo, subjects);
+                continue;
+            }
+            match parser::parse_other(left, &limits) {
+                Ok(Step::Op(Op::Connect(_), _)) if self.must_end_first(context) => break,
+                Ok(Step::Op(op, len)) => {
+                    self.handle(op, context, published)?;
+                    limits = self.parse_limits(context);
+                    takes_runs = whole.is_none() && self.takes_runs(context);
+                    memo = LineMemo::default();
+                    taken += len;
+                    if !self.intake.is_open() || context.router.is_spent() {
+                        break;
+                    }
+                }
+                Ok(Step::More(wanted)) => {
+                    self.carry.want(wanted);
+                    break;
+                }
+                Err(error) => {
+                    if matches!(error, ParseError::PayloadTooLarge { .. }) {
+                        self.user.trace_oversized(left, context);
+                    }
+                    return Err(self.refuse_operation(error, left, taken, context));
+                }
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Whether messages may be handled a run at a time. That is so if nothing is sent or logged for
+    /// each of them.
+    fn takes_runs(&self, context: &Context<'_>) -> bool {
+        let options = &self.user.profile.options;
+        !options.verbose && !options.pedantic && !context.log.trace
+    }
+
+    fn parse_limits(&self, context: &Context<'_>) -> Limits {
+        let rules = &self.user.member.rules;
+        Limits {
+            control_line: context.settings.control_line_max,
+            payload: rules.payload_max,
+            headers: self.user.profile.options.headers && context.settings.headers,
+        }
+    }
+
+    #[inline(never)]
+    fn handle(
+        &mut self,
+        op: Op<'_>,
+        context: &mut Context<'_>,
+        published: &mut Traffic,
+    ) -> Handled {
+        trace::operation(&self.user.endpoint, &op, context);
+        context.router.charge(price_of(&op));
+        match op {
+            Op::Publish(message) => {
+                published.count(message.size());
+                self.user.publish(&Run::of_one(message), None, context);
+            }
+            Op::PublishLoose(loose) => {
+                let mut scratch = Vec::new();
+                let message = loose.tighten(&mut scratch);
+                published.count(message.size());
+                self.user.publish(&Run::of_one(message), None, context);
+            }
+            Op::Subscribe {
+                subject,
+                queue,
+                sid,
+            } => {
+                self.active_at = context.now;
+                let subscribe = Subscribe {
+                    subject,
+                    queue,
+                    sid,
+                };
+                self.user.subscribe(subscribe, context);
+            }
+            Op::Unsubscribe { sid, max } => {
+                self.active_at = context.now;
+                if self.user.profile.options.verbose {
+                    self.user.endpoint.send(reply::OK, context);
+                }
+                let traced = Some(&self.user.endpoint);
+                let subscriptions = &mut self.user.member.subscriptions;
+                subscriptions.end_after(sid, max, traced, context);
+            }
+            Op::Connect(json) => return self.connect(json, context),
+            Op::Ping => self.pong(context),
+            Op::Pong => {
+                let measured = self.liveness.hear_pong(context.now);
+                let round_trip = &mut self.user.endpoint.round_trip;
+                *round_trip = measured.unwrap_or(*round_trip);
+            }
+            Op::Ok => {}
+            Op::Err(text) => {
+                let text = format!("Client Error {}", String::from_utf8_lossy(text));
+                context
+                    .log
+                    .add(Level::Error, self.user.endpoint.line(&text));
+                return Err(CloseReason::ParseError);
+            }
+            Op::Info(json) => {
+                if serde_json::from_slice::<serde_json::Map<_, _>>(json).is_err() {
+                    // nats-server logs Go's error here.
+                    let text = format!("invalid INFO: {}", refused::snippet(json, 0, json.len()));
+                    context
+                        .log
+                        .add(Level::Error, self.user.endpoint.line(&text));
+                    return Err(CloseReason::ProtocolViolation);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs, and tells the client where nats-server does, what is wrong with the operation that
+    /// `bytes` begin with. `offset` bytes of the same read came before it.
+    #[cold]
+    fn refuse_operation(
+        &self,
+        error: ParseError,
+        bytes: &[u8],
+        offset: usize,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        if context.log.trace
+            && let Some(line) = refused::traced(error, bytes)
+        {
+            let text = format!("<<- [{line}]");
+            context.log.trace(|| self.user.endpoint.line(&text));
+        }
+        let reason = match error {
+            ParseError::UnknownOperation | ParseError::MissingLineEnd { .. } => {
+                let error = ErrorReply::UnknownOperation;
+                self.user.endpoint.send_error(&error, context);
+                CloseReason::ProtocolViolation
+            }
+            ParseError::ControlLineTooLong => CloseReason::MaximumControlLineExceeded,
+            ParseError::BadArguments(_) | ParseError::HeadersNotSupported => {
+                CloseReason::ProtocolViolation
+            }
+            ParseError::PayloadTooLarge { .. } => CloseReason::MaximumPayloadExceeded,
+        };
+        let text = refused::describe(error, bytes, offset);
+        context
+            .log
+            .add(Level::Error, self.user.endpoint.line(&text));
+        reason
+    }
+
+    fn pong(&mut self, context: &mut Context<'_>) {
+        self.user.endpoint.send(reply::PONG, context);
+        if self.login.stage == Stage::Connected && !self.has_pinged {
+            self.has_pinged = true;
+            if self.user.profile.options.protocol >= 1 {
+                let info = &context.settings.info;
+                self.renew_info(info, Occasion::Connected, context);
+            }
+        }
+    }
+
+    fn ping(&mut self, context: &mut Context<'_>) -> Handled {
+        let line = |text| self.user.endpoint.line(text);
+        context.log.debug(|| line("Client Ping Timer"));
+        let now = context.now;
+        let interval = context.settings.ping_interval(self.user.endpoint.kind);
+        let unanswered_max = context.settings.options.ping_max;
+        if self.intake.is_checking() {
+            // Nothing that the client sends is handled now, and its first `PING` has to be answered
+            // before it gets one. The time limit for logging in says how long the check may take.
+            self.liveness.put_off_ping(now, interval);
+            return Ok(());
+        }
+        let ping = self
+            .liveness
+            .next_ping(self.active_at, now, interval, unanswered_max);
+        match ping {
+            Ping::Skip => {}
+            Ping::Send => self.user.endpoint.send(reply::PING, context),
+            Ping::GiveUp => {
+                let text = "Stale Client Connection - Closing";
+                context.log.debug(|| line(text));
+                return Err(CloseReason::StaleConnection);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a pause, and handles the bytes that came meanwhile. If the budget is not enough for
+    /// them, the session falls behind.
+    fn go_on(&mut self, context: &mut Context<'_>) -> Handled {
+        if !self.intake.resume() || !self.revise(context) {
+            return Ok(());
+        }
+        if !carry::ingest_kept(self, context)? {
+            self.intake.fall_behind();
+        }
+        self.intake.hung_up().map_or(Ok(()), Err)
+    }
+}
+
+impl Ingest for Client {
+    fn carry(&mut self) -> &mut Carry {
+        &mut self.carry
+    }
+
+    #[inline]
+    fn is_open(&self) -> bool {
+        self.intake.is_open()
+    }
+
+    fn handle_all(
+        &mut self,
+        bytes: &[u8],
+        whole: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        // Counted here and added up once: for each message it would be two more memory operations
+        // that wait for each other.
+        let mut published = Traffic::default();
+        let taken = self.handle_each(bytes, whole, context, &mut published);
+        if published.messages > 0 {
+            self.active_at = context.now;
+        }
+        self.user.member.published.add(published);
+        context.router.counters.published.add(published);
+        taken
+    }
+
+    /// Reading is paused too, so this will not be much.
+    #[cold]
+    fn keep_for_later(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
+        if self.intake.is_checking() && self.carry.len() + bytes.len() > UNPROVEN_BYTES_MAX {
+            let text = "Too much data before the password was checked";
+            context.log.add(Level::Error, self.user.endpoint.line(text));
+            return Err(CloseReason::ProtocolViolation);
+        }
+        self.carry.keep_all(bytes);
+        Ok(())
+    }
+}
+
+/// Takes back the bytes, and the counts, of messages at the end of a run that the budget was not
+/// enough for.
+#[cold]
+fn held_back(
+    run: &Run<'_>,
+    len: usize,
+    context: &mut Context<'_>,
+    published: &mut Traffic,
+) -> usize {
+    let held_back = context.router.take_held_back();
+    published.take_back(held_back, run.first.size());
+    len / run.count * held_back
+}
+
+/// The price of an operation, besides the price of what follows from it.
+pub(super) fn price_of(op: &Op<'_>) -> usize {
+    match op {
+        Op::Connect(_) => price::CONNECT,
+        Op::Publish(_) | Op::PublishLoose(_) => price::OPERATION,
+        // The sid is looked up, even if nothing changes.
+        Op::Subscribe { .. } | Op::Unsubscribe { .. } => price::LOOK_UP,
+        Op::Ping | Op::Pong | Op::Ok | Op::Err(_) | Op::Info(_) => price::OPERATION,
+    }
+}

@@ -1,0 +1,89 @@
+//! What the service of an auth callout learns about a client. The names are those of ADR-26.
+
+use super::Client;
+use crate::session::settings::Settings;
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+use trunkline_configuration::model::Credentials;
+use trunkline_routing::auth::{Delegation, Nonce};
+
+impl Client {
+    /// Server and client, for the request.
+    pub(super) fn introduce(&self, delegation: &Delegation, settings: &Settings) -> Value {
+        let (endpoint, profile, info) = (&self.user.endpoint, &self.user.profile, &settings.info);
+        let options = &profile.options;
+        let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
+        let nonce = nonce.filter(|_| !options.signature.is_empty());
+        let shown = delegation.shown.as_deref();
+        let user = match shown {
+            Some(shown) => delegation.named_user(options).unwrap_or(&shown.key),
+            None => delegation.shown_user(options),
+        };
+        // The service sees the defaults of the configuration as if the client had sent them.
+        let jwt = delegation.sentinel.as_ref().unwrap_or(&options.jwt);
+        let (nkey, name, password) = match &delegation.default_user {
+            Some(Credentials::Password { name, password }) => (&options.nkey, name, password),
+            Some(Credentials::Nkey(key)) => (key, &options.user, &options.password),
+            _ => (&options.nkey, &options.user, &options.password),
+        };
+        let mut about = json!({
+            "server_id": without_empty(json!({
+                "name": info.server_name,
+                "host": info.host,
+                "id": info.server_id,
+                "version": info.version,
+                "cluster": info.topology.cluster,
+                "tags": info.labels.tags(),
+            })),
+            "client_info": without_empty(json!({
+                "host": endpoint.address.host(),
+                "id": endpoint.number.0,
+                "user": user,
+                "name": options.name,
+                "tags": shown.map(|user| &user.tags),
+                "name_tag": shown.map(|user| &user.name),
+                "kind": "Client",
+                "type": endpoint.protocol(),
+                "nonce": nonce.as_ref().map(Nonce::as_str),
+            })),
+            "connect_opts": without_empty(json!({
+                "jwt": jwt.expose(),
+                "nkey": nkey,
+                "sig": options.signature.expose(),
+                "auth_token": options.token.expose(),
+                "user": name,
+                "pass": password.expose(),
+                "name": options.name,
+                "lang": options.lang,
+                "version": options.version,
+                "protocol": options.protocol,
+            })),
+        });
+        if let Some(secured) = profile.secured() {
+            about["client_tls"] = without_empty(json!({
+                "version": secured.version,
+                "cipher": secured.cipher_suite,
+                // The client chooses the certificates behind its own, so they prove nothing.
+                "verified_chains": secured.leaf.as_deref().map(|leaf| [[pem(leaf)]]),
+            }));
+        }
+        about
+    }
+}
+
+fn without_empty(mut object: Value) -> Value {
+    if let Value::Object(fields) = &mut object {
+        fields.retain(|_, value| ![json!(null), json!(""), json!([])].contains(value));
+    }
+    object
+}
+
+fn pem(der: &[u8]) -> String {
+    /// Bytes that make a line of 64 characters.
+    const LINE: usize = 48;
+    let lines: String = der
+        .chunks(LINE)
+        .map(|line| BASE64.encode(line) + "\n")
+        .collect();
+    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+}

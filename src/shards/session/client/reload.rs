@@ -1,0 +1,156 @@
+//! What a new configuration changes for a connected client (nats-server `reloadAuthorization`).
+//! *Off the hot path.*
+//!
+//! Invariants
+//! - What a client hears changes from what the old configuration allows to what the new one allows,
+//!   and is never a mixture. First the subscriptions end that the new permissions forbid, then the
+//!   new permissions take effect. Until then the client does nothing, and is the user that it was.
+//!   The same holds while a changed password is being compared.
+//! - A client that is still logging in is judged by the new configuration when it has sent its
+//!   credentials.
+
+use super::Client;
+use super::login::{Purpose, Stage};
+use crate::session::close::CloseReason;
+use crate::session::role::{Context, Handled};
+use crate::session::settings::Settings;
+use std::cmp::Reverse;
+use std::sync::Arc;
+use trunkline_routing::auth::{Eviction, Identity, Permissions, Refusal, ReloadVerdict};
+use trunkline_routing::interest::SubscriptionId;
+
+/// New permissions that have not taken effect.
+#[derive(Debug)]
+pub(super) struct Revision {
+    permissions: Option<Arc<Permissions>>,
+    /// Subscriptions that have not been looked at. Some may have ended meanwhile.
+    unseen: Vec<SubscriptionId>,
+}
+
+/// With more subscriptions than this, they end in any order: sorting a million takes longer than a
+/// turn.
+const SORTED_MAX: usize = 4096;
+
+impl Client {
+    /// The settings have changed from those `before` to those of the context.
+    pub(super) fn take_settings(
+        &mut self,
+        before: &Settings,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let kind = self.user.endpoint.kind;
+        self.user.renew_rules(context.settings);
+        if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {
+            self.user.compare_key(context)?;
+        }
+        if self.intake.is_checking() {
+            return Ok(());
+        }
+        if self.login.stage != Stage::Connected {
+            return self.reconsider_login(context);
+        }
+        let directory = context.settings.directory(kind);
+        let verdict = self.user.claim(context, |claim| {
+            directory.reload_verdict(before.directory(kind), &self.user.profile.identity, claim)
+        });
+        match verdict {
+            ReloadVerdict::Same => Ok(()),
+            ReloadVerdict::Changed(identity) => self.stay_as(identity, context),
+            ReloadVerdict::Unproven => self.prove(Purpose::Confirmation, context),
+            ReloadVerdict::Gone => Err(CloseReason::ClientClosed),
+            ReloadVerdict::Evicted(why) => Err(self.evict(why, context)),
+        }
+    }
+
+    /// The client's account does not accept its token any more.
+    fn evict(&self, why: Eviction, context: &mut Context<'_>) -> CloseReason {
+        match why {
+            Eviction::Revoked => CloseReason::CredentialsRevoked,
+            Eviction::SignerGone => CloseReason::SignerGone,
+            Eviction::AccountGone => CloseReason::AccountExpired,
+            Eviction::BearerForbidden => {
+                let detail = "Bearer User JWT not allowed".to_owned();
+                self.user.refuse(Refusal::Token(detail), context)
+            }
+        }
+    }
+
+    /// The client goes on as this user, which may have other permissions than before.
+    pub(super) fn stay_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
+        if identity.account != self.user.profile.identity.account {
+            return Err(CloseReason::ClientClosed);
+        }
+        let before = std::mem::replace(&mut self.user.profile.identity, identity);
+        self.login.ends = self.user.end(context);
+        context.requests.changed.push(self.user.endpoint.id);
+        let permissions = self.user.profile.identity.permissions.clone();
+        let is_same = match (&before.permissions, &permissions) {
+            (None, None) => true,
+            (Some(before), Some(now)) => Arc::ptr_eq(before, now),
+            _ => false,
+        };
+        if is_same {
+            return Ok(());
+        }
+        let mut unseen = Vec::new();
+        if permissions.is_some() {
+            unseen.extend(self.user.member.subscriptions.ids());
+        }
+        if unseen.len() <= SORTED_MAX {
+            unseen.sort_unstable_by_key(|id| Reverse(*id));
+        }
+        self.revision = Some(Box::new(Revision {
+            permissions,
+            unseen,
+        }));
+        self.revise(context);
+        Ok(())
+    }
+
+    /// Ends subscriptions that the new permissions forbid: one at least, and more as far as the
+    /// budget allows. Says whether the new permissions have taken effect. If not, the session falls
+    /// behind, and calls this again.
+    pub(super) fn revise(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(mut revision) = self.revision.take() else {
+            return true;
+        };
+        while let Some(id) = revision.unseen.pop() {
+            if let Some(permissions) = &revision.permissions {
+                self.user.end_if_forbidden(id, permissions, context);
+            }
+            if context.router.is_spent() && !revision.unseen.is_empty() {
+                self.revision = Some(revision);
+                self.intake.fall_behind();
+                return false;
+            }
+        }
+        self.user.take_permissions(revision.permissions, context);
+        context.router.outdate_answers();
+        true
+    }
+
+    /// The client has not logged in. nats-server closes the connection if the client has to log in
+    /// now.
+    fn reconsider_login(&mut self, context: &mut Context<'_>) -> Handled {
+        let kind = self.user.endpoint.kind;
+        let wants_credentials = context.settings.directory(kind).wants_credentials();
+        match (self.login.stage, wants_credentials) {
+            (Stage::Unconnected, true) if self.user.member.subscriptions.is_empty() => {
+                self.login.stage = Stage::Unauthorized;
+                if self.liveness.is_open() {
+                    let deadline = context.now.after(context.settings.auth_timeout(kind));
+                    self.login.deadline = Some(deadline);
+                }
+            }
+            (Stage::Unconnected, true) => {
+                return Err(self.user.refuse(Refusal::Credentials(""), context));
+            }
+            (Stage::Unauthorized, false) => {
+                self.login.stage = Stage::Unconnected;
+                self.login.deadline = None;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

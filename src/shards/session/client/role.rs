@@ -1,0 +1,204 @@
+//! What the shard asks of a client.
+
+use super::login::Stage;
+use super::{Client, trace};
+use crate::session::carry;
+use crate::session::close::CloseReason;
+use crate::session::description::Description;
+use crate::session::endpoint::Endpoint;
+use crate::session::intake::Intake;
+use crate::session::moving::Immovable;
+use crate::session::role::{Context, Ending, Handled, Role};
+use crate::session::settings::Settings;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_protocols::protocol::info::{Occasion, ServerInfo};
+use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
+use trunkline_routing::auth::CheckResult;
+use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::router::Delivery;
+
+impl Role for Client {
+    fn endpoint(&self) -> &Endpoint {
+        &self.user.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.user.endpoint
+    }
+
+    fn account(&self) -> AccountId {
+        self.user.account()
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.user.member.subscriptions.len()
+    }
+
+    fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.user.member.subscriptions.ids().collect()
+    }
+
+    fn describe(&self) -> Option<Description<'_>> {
+        Some(self.description())
+    }
+
+    fn greet(&mut self, how: Greeting, context: &mut Context<'_>) {
+        self.tls_offer = how.tls;
+        let info = &context.settings.info;
+        self.write_info(info, how, Occasion::Greeting, context);
+    }
+
+    fn open(&mut self, facts: ClientFacts, context: &mut Context<'_>) -> Handled {
+        if let Some(introduction) = facts.introduction {
+            self.user.endpoint.introduction = Some(introduction);
+            // Only now does the log know how to name the client.
+            self.log_beginning(context);
+        }
+        if let Some(mut secured) = facts.secured {
+            if !context
+                .settings
+                .directory(self.user.endpoint.kind)
+                .takes_tokens()
+            {
+                secured.leaf = None;
+            }
+            let text = "TLS handshake complete";
+            context.log.debug(|| self.user.endpoint.line(text));
+            context.log.debug(|| {
+                let (version, suite) = (secured.version, secured.cipher_suite);
+                let text = format!("TLS version {version}, cipher suite {suite}");
+                self.user.endpoint.line(&text)
+            });
+            self.user.profile.note_handshake(secured);
+        }
+        self.begin(context);
+        // A reload may have come between the beginning and the end of the handshake.
+        self.user.compare_key(context)
+    }
+
+    #[inline]
+    fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        self.liveness.hear(context.now);
+        carry::ingest(self, bytes, context)
+    }
+
+    fn deadline(&self) -> Now {
+        let (ends_at, _) = self.login.ends;
+        let next_at = self.liveness.ping_at().min(ends_at);
+        let login = self.login.deadline;
+        login.map_or(next_at, |deadline| deadline.min(next_at))
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        let login = self.login.deadline;
+        if login.is_some_and(|deadline| deadline <= context.now) {
+            let text = "Authentication Timeout";
+            context.log.debug(|| self.user.endpoint.line(text));
+            return Err(CloseReason::AuthenticationTimeout);
+        }
+        let (ends_at, reason) = self.login.ends;
+        if ends_at <= context.now {
+            if let Some(farewell) = reason.farewell() {
+                let text = farewell.text();
+                context.log.debug(|| self.user.endpoint.line(&text));
+            }
+            return Err(reason);
+        }
+        if self.liveness.ping_at() <= context.now {
+            return self.ping(context);
+        }
+        Ok(())
+    }
+
+    fn intake(&mut self) -> Option<&mut Intake> {
+        Some(&mut self.intake)
+    }
+
+    fn resume(&mut self, context: &mut Context<'_>) -> Handled {
+        self.go_on(context)
+    }
+
+    fn checked(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
+        self.end_check(result, context)
+    }
+
+    fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
+        self.take_settings(before, context)
+    }
+
+    fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
+        // This does not wait for the client's turn, because the client may be paused for another
+        // reason.
+        if !self.revise(context) {
+            return Ok(false);
+        }
+        self.user.keep_to_limits(context)?;
+        Ok(true)
+    }
+
+    fn send_info(&self, info: &ServerInfo, context: &mut Context<'_>) -> bool {
+        let is_wanted = self.user.profile.options.protocol >= 1 && self.has_pinged;
+        if is_wanted {
+            self.renew_info(info, Occasion::Announcement, context);
+        }
+        is_wanted
+    }
+
+    fn note_request(&mut self, reply: &[u8], context: &mut Context<'_>) {
+        if let Some(granted) = &mut self.user.granted {
+            granted.note_reply(reply, context.now);
+            context.router.charge(granted.take_steps());
+        }
+    }
+
+    fn trace_delivery(&self, delivery: &Delivery, context: &mut Context<'_>) {
+        trace::delivery(&self.user.endpoint, delivery, context);
+    }
+
+    fn end_subscription(&mut self, id: SubscriptionId, context: &mut Context<'_>) {
+        let traced = Some(&self.user.endpoint);
+        self.user.member.subscriptions.end(id, traced, context);
+    }
+
+    fn may_move(&self) -> Result<(), Immovable> {
+        if self.login.stage != Stage::Connected || self.intake.is_checking() {
+            Err(Immovable::NotLoggedIn)
+        } else if !self.user.profile.options.echo {
+            Err(Immovable::WithoutEcho)
+        } else if !self.intake.is_open() || self.revision.is_some() {
+            Err(Immovable::Busy)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn arrive(
+        &mut self,
+        id: ConnectionId,
+        subscriptions: &[SubscriptionId],
+        context: &mut Context<'_>,
+    ) {
+        // The queue of its old shard does not count any more.
+        self.intake.dequeue();
+        self.user.arrive(id, subscriptions, context);
+    }
+
+    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        if let Some(farewell) = ending.reason.farewell() {
+            self.user.endpoint.send_error(&farewell, context);
+        }
+        let have_ended = self.end_subscriptions(context);
+        self.user.leave(ending, context);
+        context.log.debug(|| {
+            let text = format!("Client connection closed: {}", ending.reason);
+            self.user.endpoint.line(&text)
+        });
+        have_ended
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        let traced = Some(&self.user.endpoint);
+        self.user.member.subscriptions.end_some(traced, context)
+    }
+}

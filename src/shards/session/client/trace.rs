@@ -1,0 +1,239 @@
+//! What `-V` logs of a client: operations that come in, replies and deliveries that go out, in
+//! nats-server's words.
+//!
+//! Secrets are left out even here. The callers ask first whether trace logging is on, where that
+//! matters.
+
+use crate::session::endpoint::Endpoint;
+use crate::session::role::Context;
+use crate::session::settings::Settings;
+use serde::de::IgnoredAny;
+use trunkline_protocols::protocol::dialect::client;
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::op::Op;
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_routing::router::Delivery;
+
+pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<'_>) {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let args = match op {
+        _ if !context.log.trace => return,
+        Op::Publish(message) => return publish(endpoint, op.verb(), message, context),
+        Op::PublishLoose(loose) => {
+            let mut scratch = Vec::new();
+            return publish(endpoint, op.verb(), &loose.tighten(&mut scratch), context);
+        }
+        Op::Connect(json) => redacted(json),
+        Op::Subscribe {
+            subject,
+            queue: b"",
+            sid,
+        } => format!("{} {}", text(subject), text(sid)),
+        Op::Subscribe {
+            subject,
+            queue,
+            sid,
+        } => {
+            format!("{} {} {}", text(subject), text(queue), text(sid))
+        }
+        Op::Unsubscribe { sid, max: None } => text(sid),
+        Op::Unsubscribe {
+            sid,
+            max: Some(max),
+        } => format!("{} {max}", text(sid)),
+        // nats-server traces neither. What is wrong with them is logged as an error.
+        Op::Err(_) | Op::Info(_) => return,
+        Op::Ping | Op::Pong | Op::Ok => String::new(),
+    };
+    let gap = if args.is_empty() { "" } else { " " };
+    context
+        .log
+        .trace(|| endpoint.line(&format!("<<- [{}{gap}{args}]", op.verb())));
+}
+
+#[cold]
+pub(super) fn publish(
+    endpoint: &Endpoint,
+    verb: &str,
+    message: &Message<'_>,
+    context: &mut Context<'_>,
+) {
+    let verb = if message.header_len.is_some() {
+        "HPUB"
+    } else {
+        verb
+    };
+    let line = String::from_utf8_lossy(message.line());
+    let subject = String::from_utf8_lossy(message.subject);
+    context
+        .log
+        .trace(|| endpoint.line(&format!("<<- [{verb} {subject} {}]", line.trim_end())));
+    let body = &message.body()[..message.size()];
+    payload(endpoint, "<<-", body, message.headers().len(), context);
+}
+
+/// A message that has been put into the outbox.
+#[cold]
+pub(super) fn delivery(endpoint: &Endpoint, delivery: &Delivery, context: &mut Context<'_>) {
+    let line = String::from_utf8_lossy(&delivery.line);
+    context
+        .log
+        .trace(|| endpoint.line(&format!("->> [{}]", line.trim_end())));
+    let header_len = client::read_line(&delivery.line).map_or(0, |line| line.header_len);
+    payload(endpoint, "->>", &delivery.body, header_len, context);
+}
+
+fn payload(
+    endpoint: &Endpoint,
+    arrow: &str,
+    body: &[u8],
+    header_len: usize,
+    context: &mut Context<'_>,
+) {
+    if let Some(payload) = shown_payload(body, header_len, context.settings) {
+        context
+            .log
+            .trace(|| endpoint.line(&format!("{arrow} {payload}")));
+    }
+}
+
+/// Headers and payload for a trace line, as far as the options allow to show them.
+fn shown_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option<String> {
+    let shown = if settings.options.trace_headers {
+        body.get(..header_len)?.strip_suffix(b"\r\n\r\n")?
+    } else {
+        body
+    };
+    match settings.options.max_traced_msg_len {
+        _ if shown.is_empty() => None,
+        max if max > 0 && shown.len() > max => {
+            // nats-server puts the dots inside the quotes.
+            let quoted = quoted(&shown[..max]);
+            Some(format!("MSG_PAYLOAD: [{}...\"]", quoted.strip_suffix('"')?))
+        }
+        _ => Some(format!("MSG_PAYLOAD: [{}]", quoted(shown))),
+    }
+}
+
+/// The text of a `CONNECT` for a trace line. It shows the values of fields that are known to hold
+/// no secret, because clients have sent keys and passwords in fields of their own. Anything but a
+/// JSON object is not shown at all: its secrets could be anywhere.
+fn redacted(json: &[u8]) -> String {
+    let text = String::from_utf8_lossy(json);
+    if serde_json::from_str::<IgnoredAny>(&text).is_err() {
+        return "[not JSON]".to_owned();
+    }
+    if !text.trim_start().starts_with('{') {
+        return "[not an object]".to_owned();
+    }
+    let mut shown = String::with_capacity(text.len());
+    let mut rest = &*text;
+    while let Some(start) = rest.find('"') {
+        let end = start + value_len(&rest[start..]);
+        let name: String = serde_json::from_str(&rest[start..end]).unwrap_or_default();
+        shown.push_str(&rest[..end]);
+        rest = &rest[end..];
+        let blanks = rest.len() - rest.trim_start().len();
+        if !rest[blanks..].starts_with(':') {
+            continue;
+        }
+        let value = &rest[blanks + 1..];
+        let blanks_too = value.len() - value.trim_start().len();
+        let start = blanks + 1 + blanks_too;
+        let len = value_len(&rest[start..]);
+        let value = &rest[start..start + len];
+        shown.push_str(&rest[..start]);
+        // A map or a list may hold anything, whatever its name.
+        let is_plain = !value.starts_with(['{', '[']);
+        shown.push_str(match is_plain && is_shown(&name) {
+            true => value,
+            false => "\"[REDACTED]\"",
+        });
+        rest = &rest[start + len..];
+    }
+    shown + rest
+}
+
+/// The length of the JSON value that `text` begins with.
+fn value_len(text: &str) -> usize {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    match values.next() {
+        Some(Ok(_)) => values.byte_offset(),
+        Some(Err(_)) | None => text.len(),
+    }
+}
+
+/// Whether a field of `CONNECT` is known and holds no secret. Go ignores the case of field names.
+fn is_shown(name: &str) -> bool {
+    let known = SHOWN_FIELDS;
+    known.iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// The fields that nats-server knows in the `CONNECT` of a client or of another server, without
+/// those that prove the identity.
+const SHOWN_FIELDS: &[&str] = &[
+    "verbose",
+    "pedantic",
+    "tls_required",
+    "echo",
+    "headers",
+    "no_responders",
+    "protocol",
+    "name",
+    "lang",
+    "version",
+    "user",
+    "account",
+    "new_account",
+    "id",
+    "server",
+    "cluster",
+    "dynamic",
+    "gateway",
+    "lnoc",
+    "lnocu",
+    "hub",
+    "jetstream",
+    "domain",
+    "remote_account",
+    "compression",
+    "build",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connect_is_traced_without_secrets() {
+        for (json, shown) in [
+            ("{}", "{}"),
+            (
+                r#"{"user":"a", "pass" : "s\"e,c", "name":"pass"}"#,
+                r#"{"user":"a", "pass" : "[REDACTED]", "name":"pass"}"#,
+            ),
+            (
+                r#"{"PASS":"x","p\u0061ss":"x","password":"x","auth_token":"x"}"#,
+                r#"{"PASS":"[REDACTED]","p\u0061ss":"[REDACTED]","password":"[REDACTED]","auth_token":"[REDACTED]"}"#,
+            ),
+            (
+                r#"{"sig":"x","nkey":null,"proxy_sig":["x",{"y":"x"}],"jwt":7,"signature":"y"}"#,
+                r#"{"sig":"[REDACTED]","nkey":"[REDACTED]","proxy_sig":"[REDACTED]","jwt":"[REDACTED]","signature":"[REDACTED]"}"#,
+            ),
+            (
+                r#"{"a":{"pass":"x"},"token":"x","secret":7, "tls":{"key":["x"]},"name":{"y":"x"}}"#,
+                r#"{"a":"[REDACTED]","token":"[REDACTED]","secret":"[REDACTED]", "tls":"[REDACTED]","name":"[REDACTED]"}"#,
+            ),
+            (
+                r#"{"Verbose":false,"echo" : true,"lang":"go","protocol":1}"#,
+                r#"{"Verbose":false,"echo" : true,"lang":"go","protocol":1}"#,
+            ),
+            (r#"["x"]"#, "[not an object]"),
+            (r#""x""#, "[not an object]"),
+            (r#"{"pass":"x""#, "[not JSON]"),
+            (r#"{"pass":"x"} "pass":"y""#, "[not JSON]"),
+        ] {
+            assert_eq!(redacted(json.as_bytes()), shown);
+        }
+    }
+}

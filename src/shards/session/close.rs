@@ -1,0 +1,195 @@
+//! Why a connection is closed.
+
+use std::fmt;
+use trunkline_protocols::protocol::reply::ErrorReply;
+
+/// nats-server's close reasons, as far as they can happen here (`monitor.go`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum CloseReason {
+    ClientClosed,
+    AuthenticationTimeout,
+    AuthenticationFailure,
+    SlowConsumerPendingBytes,
+    SlowConsumerWriteDeadline,
+    WriteError,
+    ReadError,
+    TlsHandshakeFailure,
+    ParseError,
+    StaleConnection,
+    ProtocolViolation,
+    BadClientProtocolVersion,
+    MaximumConnectionsExceeded,
+    /// More TLS handshakes than are allowed in a second. nats-server shows the reason above for
+    /// this.
+    ConnectionThrottled,
+    MaximumAccountConnectionsExceeded,
+    MaximumSubscriptionsExceeded,
+    MaximumPayloadExceeded,
+    MaximumControlLineExceeded,
+    NoRespondersRequiresHeaders,
+    ServerShutdown,
+    /// A request of an operator.
+    Kicked,
+    ProxyNotTrusted,
+    ProxyRequired,
+    /// The token of the user has expired.
+    UserExpired,
+    /// The token of the account has expired.
+    AccountExpired,
+    /// The account has revoked the token of the user.
+    CredentialsRevoked,
+    /// The account does not know the key any more that has signed the user's token. nats-server
+    /// tells the client nothing.
+    SignerGone,
+    /// Another link to the same server has taken the slot.
+    DuplicateRoute,
+    /// A reload has removed the route.
+    RouteRemoved,
+    ClusterNameConflict,
+}
+
+impl CloseReason {
+    /// The error that the client gets before the connection is closed, if it gets one.
+    pub fn farewell(self) -> Option<ErrorReply<'static>> {
+        match self {
+            CloseReason::AuthenticationTimeout => Some(ErrorReply::AuthenticationTimeout),
+            CloseReason::AuthenticationFailure
+            | CloseReason::ProxyNotTrusted
+            | CloseReason::ProxyRequired => Some(ErrorReply::AuthorizationViolation),
+            CloseReason::StaleConnection => Some(ErrorReply::StaleConnection),
+            CloseReason::BadClientProtocolVersion => Some(ErrorReply::InvalidClientProtocol),
+            CloseReason::MaximumConnectionsExceeded => Some(ErrorReply::ConnectionsExceeded),
+            CloseReason::ConnectionThrottled => Some(ErrorReply::ConnectionThrottled),
+            CloseReason::MaximumAccountConnectionsExceeded => {
+                Some(ErrorReply::AccountConnectionsExceeded)
+            }
+            CloseReason::MaximumSubscriptionsExceeded => Some(ErrorReply::SubscriptionsExceeded),
+            CloseReason::MaximumPayloadExceeded => Some(ErrorReply::PayloadViolation),
+            CloseReason::MaximumControlLineExceeded => Some(ErrorReply::ControlLineExceeded),
+            CloseReason::NoRespondersRequiresHeaders => {
+                Some(ErrorReply::NoRespondersRequiresHeaders)
+            }
+            CloseReason::UserExpired => Some(ErrorReply::UserExpired),
+            CloseReason::AccountExpired => Some(ErrorReply::AccountExpired),
+            CloseReason::CredentialsRevoked => Some(ErrorReply::UserRevoked),
+            CloseReason::ClientClosed
+            | CloseReason::SignerGone
+            | CloseReason::SlowConsumerPendingBytes
+            | CloseReason::SlowConsumerWriteDeadline
+            | CloseReason::WriteError
+            | CloseReason::ReadError
+            | CloseReason::TlsHandshakeFailure
+            | CloseReason::ParseError
+            | CloseReason::ProtocolViolation
+            | CloseReason::ServerShutdown
+            | CloseReason::DuplicateRoute
+            | CloseReason::RouteRemoved
+            | CloseReason::ClusterNameConflict
+            | CloseReason::Kicked => None,
+        }
+    }
+
+    /// Whether the client did not keep up.
+    pub fn is_slowness(self) -> bool {
+        matches!(
+            self,
+            CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
+        )
+    }
+
+    /// Whether the other end has stopped answering or reading.
+    pub fn is_silence(self) -> bool {
+        self == CloseReason::StaleConnection || self.is_slowness()
+    }
+
+    /// Whether the rest of the outbox cannot be sent any more. A client that has only closed its
+    /// own direction still reads.
+    pub fn is_beyond_sending(self) -> bool {
+        matches!(
+            self,
+            CloseReason::ReadError
+                | CloseReason::WriteError
+                | CloseReason::TlsHandshakeFailure
+                | CloseReason::SlowConsumerPendingBytes
+                | CloseReason::SlowConsumerWriteDeadline
+        )
+    }
+}
+
+impl CloseReason {
+    /// The status by which a WebSocket is closed (nats-server `wsEnqueueCloseMessage`).
+    pub fn websocket_status(self) -> u16 {
+        match self {
+            CloseReason::ClientClosed => 1000,
+            CloseReason::AuthenticationTimeout
+            | CloseReason::AuthenticationFailure
+            | CloseReason::SlowConsumerPendingBytes
+            | CloseReason::SlowConsumerWriteDeadline
+            | CloseReason::MaximumConnectionsExceeded
+            | CloseReason::ConnectionThrottled
+            | CloseReason::MaximumAccountConnectionsExceeded
+            | CloseReason::MaximumSubscriptionsExceeded
+            | CloseReason::UserExpired
+            | CloseReason::AccountExpired
+            | CloseReason::CredentialsRevoked
+            | CloseReason::SignerGone => 1008,
+            CloseReason::TlsHandshakeFailure => 1015,
+            CloseReason::ParseError
+            | CloseReason::ProtocolViolation
+            | CloseReason::BadClientProtocolVersion => 1002,
+            CloseReason::MaximumPayloadExceeded => 1009,
+            CloseReason::WriteError
+            | CloseReason::ReadError
+            | CloseReason::StaleConnection
+            | CloseReason::ServerShutdown => 1001,
+            CloseReason::MaximumControlLineExceeded
+            | CloseReason::NoRespondersRequiresHeaders
+            | CloseReason::Kicked
+            | CloseReason::ProxyNotTrusted
+            | CloseReason::DuplicateRoute
+            | CloseReason::RouteRemoved
+            | CloseReason::ClusterNameConflict
+            | CloseReason::ProxyRequired => 1011,
+        }
+    }
+}
+
+impl fmt::Display for CloseReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            CloseReason::ClientClosed => "Client Closed",
+            CloseReason::AuthenticationTimeout => "Authentication Timeout",
+            CloseReason::AuthenticationFailure | CloseReason::SignerGone => {
+                "Authentication Failure"
+            }
+            CloseReason::UserExpired | CloseReason::AccountExpired => "Authentication Expired",
+            CloseReason::CredentialsRevoked => "Credentials Revoked",
+            CloseReason::SlowConsumerPendingBytes => "Slow Consumer (Pending Bytes)",
+            CloseReason::SlowConsumerWriteDeadline => "Slow Consumer (Write Deadline)",
+            CloseReason::WriteError => "Write Error",
+            CloseReason::ReadError => "Read Error",
+            CloseReason::TlsHandshakeFailure => "TLS Handshake Failure",
+            CloseReason::ParseError => "Parse Error",
+            CloseReason::StaleConnection => "Stale Connection",
+            CloseReason::ProtocolViolation => "Protocol Violation",
+            CloseReason::BadClientProtocolVersion => "Bad Client Protocol Version",
+            CloseReason::MaximumConnectionsExceeded | CloseReason::ConnectionThrottled => {
+                "Maximum Connections Exceeded"
+            }
+            CloseReason::MaximumAccountConnectionsExceeded => {
+                "Maximum Account Connections Exceeded"
+            }
+            CloseReason::MaximumSubscriptionsExceeded => "Maximum Subscriptions Exceeded",
+            CloseReason::MaximumPayloadExceeded => "Maximum Message Payload Exceeded",
+            CloseReason::MaximumControlLineExceeded => "Maximum Control Line Exceeded",
+            CloseReason::NoRespondersRequiresHeaders => "No Responders Requires Headers",
+            CloseReason::ServerShutdown => "Server Shutdown",
+            CloseReason::Kicked => "Kicked",
+            CloseReason::ProxyNotTrusted => "Proxy Not Trusted",
+            CloseReason::ProxyRequired => "Proxy Required",
+            CloseReason::DuplicateRoute => "Duplicate Route",
+            CloseReason::RouteRemoved => "Route Removed",
+            CloseReason::ClusterNameConflict => "Cluster Name Conflict",
+        })
+    }
+}

@@ -1,0 +1,374 @@
+//! The user of a connection: who it is, what it may do, and what it does in its account.
+//!
+//! Roles of clients have one. It publishes and subscribes for them, with all checks.
+
+mod events;
+mod message_trace;
+mod publish;
+mod stream_requests;
+mod subscribe;
+
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::member::{Member, Rules};
+use super::permissions::Granted;
+use super::profile::Profile;
+use super::role::{Context, Ending, Handled};
+use super::settings::Settings;
+use super::status::ServerStatus;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_configuration::base::log::Level;
+use trunkline_protocols::events::client_info::{ClientInfo, Detail};
+use trunkline_protocols::events::rfc3339;
+use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
+use trunkline_routing::auth::{Claim, Identity, Permissions, Refusal};
+use trunkline_routing::interest::{Memo, SubscriptionId};
+
+#[derive(Debug)]
+pub(super) struct ConnectedUser {
+    pub(super) endpoint: Endpoint,
+    pub(super) profile: Profile,
+    pub(super) member: Member,
+    /// `None` is everything.
+    pub(super) granted: Option<Box<Granted>>,
+}
+
+impl ConnectedUser {
+    /// A user that has not logged in.
+    pub(super) fn new(endpoint: Endpoint, settings: &Settings) -> ConnectedUser {
+        ConnectedUser {
+            endpoint,
+            profile: Profile::default(),
+            member: Member::new(Rules::new(AccountId::GLOBAL, settings)),
+            granted: None,
+        }
+    }
+
+    pub(super) fn account(&self) -> AccountId {
+        self.member.rules.account
+    }
+
+    /// What the client says and shows, for a question to the directory of users.
+    pub(super) fn claim<T>(&self, context: &Context<'_>, ask: impl FnOnce(&Claim<'_>) -> T) -> T {
+        let directory = context.settings.directory(self.endpoint.kind);
+        let now = context.status.wall.at(context.now);
+        self.profile.claim(&self.endpoint, directory, now, ask)
+    }
+
+    /// Takes over what the account, the server and the user's token allow now.
+    pub(super) fn renew_rules(&mut self, settings: &Settings) {
+        self.member.rules = Rules::new(self.account(), settings);
+        if let Some(user) = self.profile.token_user() {
+            self.member.rules.keep_to(user);
+        }
+    }
+
+    /// When the user has to leave because a token expires, and what the client hears then.
+    pub(super) fn end(&self, context: &Context<'_>) -> (Now, CloseReason) {
+        let Some(user) = self.profile.token_user() else {
+            return (Now::NEVER, CloseReason::UserExpired);
+        };
+        let now = context.status.wall.at(context.now);
+        let at = |end: Duration| match end {
+            Duration::MAX => Now::NEVER,
+            end => context.now.after(end.saturating_sub(now)),
+        };
+        match user.account_ends_at < user.ends_at {
+            true => (at(user.account_ends_at), CloseReason::AccountExpired),
+            false => (at(user.ends_at), CloseReason::UserExpired),
+        }
+    }
+
+    /// From here on the client acts as this user.
+    pub(super) fn act_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
+        self.take_permissions(identity.permissions.clone(), context);
+        let account = identity.account;
+        self.profile.identity = identity;
+        self.join_account(account, context)
+    }
+
+    /// Moves the client to an account.
+    fn join_account(&mut self, account: AccountId, context: &mut Context<'_>) -> Handled {
+        self.leave_account(context);
+        if !self.member.join(account, context.settings) {
+            return Err(self.refuse_for_account(context));
+        }
+        if let Some(user) = self.profile.token_user() {
+            self.member.rules.keep_to(user);
+        }
+        if self.member.is_counted {
+            events::report_account_change(account, true, context);
+        }
+        Ok(())
+    }
+
+    fn leave_account(&mut self, context: &mut Context<'_>) {
+        if self.member.leave(context.settings) {
+            events::report_account_change(self.account(), false, context);
+        }
+    }
+
+    /// Fails if the limits of now leave no room for the client or for its subscriptions.
+    pub(super) fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Handled {
+        // When a token lowers the limit, the newest clients go. No shard knows which these are, so
+        // the system services choose them.
+        let is_chosen_elsewhere =
+            context.settings.system.is_some() && context.settings.options.trust().is_some();
+        if !is_chosen_elsewhere && self.member.give_way(context.settings) {
+            let account = self.account();
+            events::report_account_change(account, false, context);
+            return Err(self.refuse_for_account(context));
+        }
+        let subscriptions = self.member.subscriptions.len();
+        let is_above = |max| subscriptions > max;
+        if self.member.rules.subscriptions_max.is_some_and(is_above) {
+            return Err(self.refuse_subscriptions(context));
+        }
+        Ok(())
+    }
+
+    /// The client has as many subscriptions as it may have, or more.
+    #[cold]
+    pub(super) fn refuse_subscriptions(&self, context: &mut Context<'_>) -> CloseReason {
+        let line = self.endpoint.line("maximum subscriptions exceeded");
+        context.log.add(Level::Error, line);
+        CloseReason::MaximumSubscriptionsExceeded
+    }
+
+    /// The client has logged in.
+    pub(super) fn report_connected(&self, context: &mut Context<'_>) {
+        events::report_connected(self, context);
+    }
+
+    /// The connection is about to be closed.
+    pub(super) fn leave(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
+        self.take_permissions(None, context);
+        self.leave_account(context);
+        events::report_disconnected(self, ending, context);
+    }
+
+    /// From now on the client may do what `permissions` allow. If it has subscriptions, remembered
+    /// answers are wrong then.
+    pub(super) fn take_permissions(
+        &mut self,
+        permissions: Option<Arc<Permissions>>,
+        context: &mut Context<'_>,
+    ) {
+        if permissions.is_none() && self.granted.is_none() {
+            return;
+        }
+        self.limit_deliveries(permissions.as_deref(), context);
+        self.granted = permissions.map(|permissions| Box::new(Granted::new(permissions)));
+    }
+
+    /// Tells the router what the permissions mean for deliveries to the client.
+    fn limit_deliveries(&self, granted: Option<&Permissions>, context: &mut Context<'_>) {
+        let slot = self.endpoint.id.slot;
+        let hidden = granted.and_then(Permissions::hidden).cloned();
+        let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
+        context.router.hide(slot, hidden);
+        context.router.watch_replies(slot, may_respond);
+    }
+
+    /// The client has come to the shard of the context, with this name and these subscriptions.
+    pub(super) fn arrive(
+        &mut self,
+        id: ConnectionId,
+        subscriptions: &[SubscriptionId],
+        context: &mut Context<'_>,
+    ) {
+        self.endpoint.id = id;
+        self.member.memo = Memo::default();
+        let interest = context.router.interest();
+        self.member.subscriptions.renumber(subscriptions, interest);
+        if let Some(granted) = &self.granted {
+            self.limit_deliveries(Some(granted.permissions()), context);
+            if granted.permissions().hidden().is_some() {
+                context.router.outdate_answers();
+            }
+        }
+    }
+
+    /// The options of the `CONNECT` do not fit together. The log says what the client hears.
+    #[cold]
+    pub(super) fn refuse_options(
+        &self,
+        reason: CloseReason,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        if let Some(farewell) = reason.farewell() {
+            let line = self.endpoint.line(&farewell.text());
+            context.log.add(Level::Error, line);
+        }
+        reason
+    }
+
+    /// The account has too many connections.
+    #[cold]
+    fn refuse_for_account(&self, context: &mut Context<'_>) -> CloseReason {
+        let text = "maximum account active connections exceeded";
+        let account = self.account();
+        self.endpoint.log_once_for_account(text, account, context);
+        CloseReason::MaximumAccountConnectionsExceeded
+    }
+
+    /// The credentials are wrong.
+    #[cold]
+    pub(super) fn refuse_claim(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
+        let reason = reason_of(&refusal).to_string();
+        events::report_refused_in_account(self, self.account(), &reason, context);
+        self.refuse(refusal, context)
+    }
+
+    /// An auth callout has not let the client in. The `account` of its service learns why.
+    #[cold]
+    pub(super) fn refuse_delegated(
+        &self,
+        refusal: Refusal,
+        account: AccountId,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        let why = format!("{:.1200}", refusal.to_string());
+        context.log.add(Level::Warn, self.endpoint.line(&why));
+        events::report_refused_in_account(self, account, &why, context);
+        match refusal {
+            Refusal::ProxyRequired => self.refuse(refusal, context),
+            _ => self.refuse(Refusal::Credentials(""), context),
+        }
+    }
+
+    /// Logs why the client is not let in. The client hears no reason.
+    #[cold]
+    pub(super) fn refuse(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
+        let reason = reason_of(&refusal);
+        events::report_refused(self, reason, context);
+        match &refusal {
+            Refusal::Credentials("") => {}
+            Refusal::Forbidden(detail) => context.log.add(Level::Error, self.endpoint.line(detail)),
+            other => context.log.debug(|| self.endpoint.line(&other.to_string())),
+        }
+        let user = self.profile.claimed_user();
+        let user = user.map_or_else(String::new, |user| format!(" - {user}"));
+        let line = self.endpoint.line(&format!("authentication error{user}"));
+        context.log.add(Level::Error, line);
+        reason
+    }
+
+    /// Closes the connection if the key of its certificate is not among the pinned ones.
+    ///
+    /// nats-server means to do this after a reload too, and compares with the old pins.
+    pub(super) fn compare_key(&self, context: &mut Context<'_>) -> Handled {
+        let pinned = context.settings.pinned_keys(self.endpoint.kind);
+        let (Some(pinned), Some(secured)) = (pinned, self.profile.secured()) else {
+            return Ok(());
+        };
+        let own = secured.peer.first();
+        if own.is_some_and(|own| pinned.contains(&own.key_sha256)) {
+            return Ok(());
+        }
+        let line = self
+            .endpoint
+            .line("Disconnected due to pinned certs reload");
+        context.log.add(Level::Info, line);
+        Err(CloseReason::TlsHandshakeFailure)
+    }
+
+    pub(super) fn end_if_forbidden(
+        &mut self,
+        id: SubscriptionId,
+        permissions: &Permissions,
+        context: &mut Context<'_>,
+    ) {
+        context
+            .router
+            .charge(price::LOOK_UP + permissions.price_of_subscribe());
+        let interest = context.router.interest();
+        // The subscription may have had its last delivery meanwhile, and another one may have its
+        // number. That one is not this client's, because the client makes no subscriptions now.
+        let is_own = |(_, slot)| slot == self.endpoint.id.slot;
+        if !interest.subscriptions_in(id..id + 1).any(is_own) {
+            return;
+        }
+        let (pattern, queue) = (interest.wish_of(id).1, interest.queue_of(id));
+        if permissions.may_subscribe(pattern, queue) {
+            return;
+        }
+        let (subject, queue) = (pattern.to_vec(), queue.to_vec());
+        let sid = interest.subscription(id).sid.clone();
+        let sid = sid.as_slice();
+        let traced = Some(&self.endpoint);
+        self.member.subscriptions.end(id, traced, context);
+        let error = ErrorReply::SubscriptionRevoked {
+            subject: &subject,
+            queue: &queue,
+            sid,
+        };
+        self.endpoint.send_error(&error, context);
+        let using = match &*queue {
+            b"" => String::new(),
+            queue => format!(" using queue {}", quoted(queue)),
+        };
+        let (subject, sid) = (quoted(&subject), quoted(sid));
+        let user = self.profile.proven_user();
+        let text = format!("Removed sub {subject}{using} (sid {sid}) for {user} - not authorized");
+        context.log.add(Level::Info, text);
+    }
+
+    /// What services and events may say of the client.
+    pub(super) fn info(
+        &self,
+        detail: Detail,
+        settings: &Settings,
+        status: &ServerStatus,
+    ) -> ClientInfo {
+        let nanos = self.endpoint.round_trip.as_nanos();
+        let little = ClientInfo {
+            account: settings.accounts.name(self.account()).to_owned(),
+            round_trip_nanos: u64::try_from(nanos).unwrap_or(u64::MAX),
+            ..ClientInfo::default()
+        };
+        if detail == Detail::Little {
+            return little;
+        }
+        let token_user = self.profile.token_user();
+        let issuer_key = match token_user {
+            Some(user) => user.issuer().to_owned(),
+            None if self.profile.has_nkey() => little.account.clone(),
+            None => String::new(),
+        };
+        let (endpoint, options) = (&self.endpoint, &self.profile.options);
+        ClientInfo {
+            start: rfc3339(status.wall.at(endpoint.started_at)),
+            host: endpoint.address.host(),
+            id: endpoint.number.0,
+            user: self.profile.user().to_owned(),
+            name: options.name.clone(),
+            lang: options.lang.clone(),
+            version: options.version.clone(),
+            server: settings.info.server_name.clone(),
+            cluster: settings.info.topology.cluster.clone(),
+            jwt: self.profile.shown_token().to_owned(),
+            issuer_key,
+            name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),
+            tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
+            kind: "Client".to_owned(),
+            client_type: endpoint.protocol().to_owned(),
+            ..little
+        }
+    }
+}
+
+fn reason_of(refusal: &Refusal) -> CloseReason {
+    match refusal {
+        Refusal::Credentials(_)
+        | Refusal::Token(_)
+        | Refusal::Forbidden(_)
+        | Refusal::NoAccount { .. } => CloseReason::AuthenticationFailure,
+        Refusal::ProxyNotTrusted => CloseReason::ProxyNotTrusted,
+        Refusal::ProxyRequired => CloseReason::ProxyRequired,
+    }
+}

@@ -1,0 +1,178 @@
+//! Events in the system account: a client has connected, disconnected, or was not let in; an
+//! account has one client more or less.
+//!
+//! Invariants
+//! - No event is made that has no subscriber. During a storm of connections, each costs one look at
+//!   a remembered answer.
+//! - The shard of the client publishes the events, so they come in the order in which things happen
+//!   to the client.
+//! - Events contain no secrets.
+//! - The event about a slow consumer says what was too much for it. nats-server's does not.
+
+use super::ConnectedUser;
+use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, Farewell};
+use crate::session::close::CloseReason;
+use crate::session::role::{Context, Ending};
+use crate::session::slow_consumer::SlowConsumer;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_protocols::events::client_info::Detail;
+use trunkline_protocols::events::{EventServer, Heading, rfc3339};
+use trunkline_routing::account::Change;
+use trunkline_routing::router::Traffic;
+
+/// Published in the account of the client, for the operator of that account.
+const REFUSED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
+
+/// Why a client has gone, and for a slow consumer what was too much for it.
+type Why<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
+
+/// The client has been let in.
+pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
+    let account = context.settings.accounts.name(user.account());
+    let subject = format!("$SYS.ACCOUNT.{account}.CONNECT");
+    report(user, &subject, None, context);
+}
+
+/// The client has gone, or has never been let in.
+pub(super) fn report_disconnected(
+    user: &ConnectedUser,
+    ending: Ending<'_>,
+    context: &mut Context<'_>,
+) {
+    let account = context.settings.accounts.name(user.account());
+    let subject = format!("$SYS.ACCOUNT.{account}.DISCONNECT");
+    report(user, &subject, Some(ending), context);
+}
+
+/// The client is not let in.
+pub(super) fn report_refused(user: &ConnectedUser, reason: CloseReason, context: &mut Context<'_>) {
+    let server = &context.settings.info.server_id;
+    let subject = format!("$SYS.SERVER.{server}.CLIENT.AUTH.ERR");
+    report(user, &subject, Some(reason.into()), context);
+}
+
+/// The client is not let in because its credentials are wrong.
+pub(super) fn report_refused_in_account(
+    user: &ConnectedUser,
+    account: AccountId,
+    why: &str,
+    context: &mut Context<'_>,
+) {
+    if context.settings.system.is_some() {
+        publish(
+            user,
+            account,
+            REFUSED_IN_ACCOUNT,
+            Some((&why, None)),
+            context,
+        );
+    }
+}
+
+/// An account has one client more or less. nats-server reports no counts of `$G`.
+pub(super) fn report_account_change(
+    account: AccountId,
+    has_joined: bool,
+    context: &mut Context<'_>,
+) {
+    if account == AccountId::GLOBAL {
+        return;
+    }
+    let is_wanted = is_count_wanted(account, context);
+    context.requests.account_changes.push(Change {
+        account,
+        has_joined,
+        is_wanted,
+    });
+}
+
+/// Whether the number of clients of `account` has a subscriber in the system account.
+fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
+    let Some(system) = context.settings.system else {
+        return false;
+    };
+    let name = context.settings.accounts.name(account);
+    let subjects = [
+        format!("$SYS.ACCOUNT.{name}.SERVER.CONNS"),
+        format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
+    ];
+    let mut subjects = subjects.iter();
+    subjects.any(|subject| context.router.is_wanted(system, subject.as_bytes()))
+}
+
+fn report(
+    user: &ConnectedUser,
+    subject: &str,
+    ending: Option<Ending<'_>>,
+    context: &mut Context<'_>,
+) {
+    if let Some(system) = context.settings.system {
+        let ending = ending
+            .as_ref()
+            .map(|ending| -> Why<'_> { (&ending.reason, ending.slow) });
+        publish(user, system, subject, ending, context);
+    }
+}
+
+fn publish(
+    user: &ConnectedUser,
+    account: AccountId,
+    subject: &str,
+    ending: Option<Why<'_>>,
+    context: &mut Context<'_>,
+) {
+    if context.router.is_wanted(account, subject.as_bytes()) {
+        let event = event(user, ending, context);
+        let subject = subject.as_bytes();
+        context
+            .services
+            .say(context.router, account, subject, b"", &event);
+    }
+}
+
+fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_>) -> Vec<u8> {
+    let (settings, status) = (context.settings, context.status);
+    let time = rfc3339(status.wall.at(context.now));
+    let mut info = user.info(Detail::Full, settings, status);
+    info.server.clear();
+    info.cluster.clear();
+    let account = settings.accounts.get(user.account());
+    let name_tag = account.map_or("$G", |account| account.tag());
+    info.name_tag = name_tag.to_owned();
+    if ending.is_some() {
+        info.stop.clone_from(&time);
+    } else {
+        info.round_trip_nanos = 0;
+    }
+    let reason = ending.map(|(reason, _)| reason.to_string());
+    let slow = ending.and_then(|(_, slow)| slow);
+    let slow = slow.map(SlowConsumer::report);
+    let sent = context.router.outboxes.traffic(user.endpoint.id.slot);
+    let id = context.services.event_id();
+    let event = ClientEvent {
+        heading: Heading {
+            kind: match ending {
+                None => CONNECT,
+                Some(_) => DISCONNECT,
+            },
+            id: &id,
+            timestamp: &time,
+        },
+        server: EventServer::new(&settings.info, status.events.next_number(), &time),
+        client: &info,
+        farewell: reason.as_deref().map(|reason| Farewell {
+            sent: amount(user.member.published),
+            received: amount(sent),
+            reason,
+            slow_consumer: slow.as_ref(),
+        }),
+    };
+    event.to_json()
+}
+
+fn amount(traffic: Traffic) -> Amount {
+    Amount {
+        messages: traffic.messages,
+        bytes: traffic.bytes,
+    }
+}

@@ -1,0 +1,228 @@
+//! Messages that ask to be traced. *Off the hot path: only messages whose headers look like it come
+//! here.*
+//!
+//! The order of checks, and what becomes of a message that cannot be traced, are nats-server's
+//! (`msgtrace.go`).
+
+use super::ConnectedUser;
+use crate::session::role::Context;
+use bytes::Bytes;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_configuration::subject::is_publishable;
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
+use trunkline_routing::tracing::request::{DESTINATION, DISABLED, TraceRequest};
+use trunkline_routing::tracing::{Connection, Traced};
+
+/// What to do with a message that may ask for a trace.
+enum Treatment {
+    /// It asks for nothing that is valid: deliver it as it is.
+    Plain,
+    /// Deliver it, with a header that keeps other servers from tracing it.
+    Marked,
+    Drop,
+    Traced(Box<Traced>),
+}
+
+impl ConnectedUser {
+    /// Whether a message of the run may ask to be traced.
+    #[inline]
+    pub(super) fn may_ask_for_trace(&self, run: &Run<'_>) -> bool {
+        let first = &run.first;
+        let (start, len) = (
+            first.line_len as usize,
+            first.header_len.unwrap_or(0) as usize,
+        );
+        let context = self.member.rules.traces_contexts;
+        run.tails()
+            .any(|tail| TraceRequest::may_be_in(&tail[start..start + len], context))
+    }
+
+    /// Publishes messages one by one, and traces those that ask for it.
+    #[cold]
+    pub(super) fn publish_perhaps_traced(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        for (one, done) in run.singly().zip(1..) {
+            let message = &one.first;
+            let header_bytes = message.headers().len().min(TRACE_HEADERS_BYTES_MAX);
+            context
+                .router
+                .charge(price::TRACE_HEADER_BYTE * header_bytes);
+            match self.treatment_of(message.headers(), message.subject, message.size(), context) {
+                Treatment::Drop => {}
+                Treatment::Plain if !may_be_traced_elsewhere(message.headers(), context) => {
+                    self.publish_further::<false>(&one, shared, context);
+                }
+                Treatment::Plain | Treatment::Marked => {
+                    let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
+                    let mut tail = Vec::new();
+                    let (reply, payload) = (message.reply(), message.payload());
+                    let message =
+                        Message::write(message.subject, reply, &block, payload, &mut tail);
+                    self.publish_further::<false>(&Run::of_one(message), None, context);
+                }
+                Treatment::Traced(traced) => {
+                    context.traces.begin(*traced, context.now);
+                    self.publish_further::<true>(&one, shared, context);
+                    context.traces.end(context.router);
+                }
+            }
+            context.router.charge(price::ERROR);
+            if context.router.holds_back(run, done) {
+                break;
+            }
+        }
+    }
+
+    /// Reports a message that is too large, with the headers that have come with its line. The
+    /// connection is closed for it.
+    #[cold]
+    pub(in crate::session) fn trace_oversized(&mut self, bytes: &[u8], context: &mut Context<'_>) {
+        let Some(feed) = memchr::memchr(b'\n', bytes) else {
+            return;
+        };
+        let (line, rest) = bytes.split_at(feed + 1);
+        let words = line.split(u8::is_ascii_whitespace);
+        let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
+        let ([verb, subject, header_len, size] | [verb, subject, _, header_len, size]) = words[..]
+        else {
+            return;
+        };
+        let number = |word| std::str::from_utf8(word).ok()?.parse::<usize>().ok();
+        let (Some(header_len), Some(size)) = (number(header_len), number(size)) else {
+            return;
+        };
+        // `PUB` with a reply has as many words as `HPUB` without one.
+        if !verb.eq_ignore_ascii_case(b"HPUB") {
+            return;
+        }
+        let block = &rest[..header_len.min(rest.len())];
+        if let Treatment::Traced(traced) = self.treatment_of(block, subject, size, context) {
+            context.traces.begin(*traced, context.now);
+            context.traces.note_refusal("maximum payload exceeded");
+            context.traces.end(context.router);
+        }
+    }
+
+    /// Routes a message with its trace; says whether a subscription was reached.
+    #[cold]
+    pub(super) fn publish_traced(
+        &mut self,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let mut memo = self.member.memo;
+        let publisher = self.publisher(&mut memo, context.router);
+        let (settings, status) = (context.settings, context.status);
+        let describe = |detail| self.info(detail, settings, status);
+        context.services.publish_traced(
+            context.router,
+            context.traces.journal(),
+            publisher,
+            message,
+            shared,
+            &describe,
+        )
+    }
+
+    fn treatment_of(
+        &mut self,
+        block: &[u8],
+        subject: &[u8],
+        size: usize,
+        context: &mut Context<'_>,
+    ) -> Treatment {
+        let Some(request) = TraceRequest::read(block) else {
+            return Treatment::Plain;
+        };
+        let only = request.is_only();
+        let untraced = if only {
+            Treatment::Drop
+        } else {
+            Treatment::Plain
+        };
+        if let Some(account) = request.origin_account() {
+            let text = format!(
+                "Message tracing disabled because of header \"Nats-Trace-Origin-Account\" with value={}",
+                quoted(account.as_bytes())
+            );
+            self.endpoint.log_seldom(&text, context);
+            return if only {
+                Treatment::Drop
+            } else {
+                Treatment::Marked
+            };
+        }
+        let account = self.member.rules.account;
+        let destination = match &request.destination {
+            Some(destination) => destination.clone(),
+            None if may_be_traced_elsewhere(block, context) => return Treatment::Marked,
+            None => match destination_of(account, context) {
+                None => return Treatment::Plain,
+                Some((destination, sampled)) if sampled => destination,
+                Some(_) => return Treatment::Marked,
+            },
+        };
+        if !is_publishable(&destination) {
+            let text = format!(
+                "Destination {} is not valid, won't be able to trace events",
+                quoted(&destination)
+            );
+            self.endpoint.log_seldom(&text, context);
+            return untraced;
+        }
+        if !self.may_publish_trace(&destination, context) {
+            let error = ErrorReply::PublishRefused(&destination);
+            self.endpoint.send_error(&error, context);
+            let text = format!("Publish Violation - Subject {}", quoted(&destination));
+            self.endpoint.log_seldom(&text, context);
+            return Treatment::Drop;
+        }
+        Treatment::Traced(Box::new(Traced {
+            account,
+            destination,
+            encoding: request.encoding(),
+            headers: request.headers,
+            size,
+            only,
+            connection: Connection {
+                number: self.endpoint.number.0,
+                name: self.profile.options.name.clone(),
+                is_route: false,
+            },
+            subject: String::from_utf8_lossy(subject).into_owned(),
+        }))
+    }
+
+    fn may_publish_trace(&mut self, destination: &[u8], context: &Context<'_>) -> bool {
+        if self.is_server_subject(destination, context) {
+            return false;
+        }
+        let granted = self.granted.as_mut();
+        granted.is_none_or(|granted| granted.may_always_publish(destination))
+    }
+}
+
+/// Whether another server could find a destination in a message that this one does not trace. That
+/// destination has not been checked against the permissions of the publisher.
+pub(super) fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
+    context.settings.options.cluster.is_some() && headers::has(block, DESTINATION)
+}
+
+/// Where an account wants to hear of messages with a trace context, and whether this one is
+/// sampled.
+fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<u8>, bool)> {
+    let account = context.settings.accounts.get(account)?;
+    let trace = account.message_trace.as_ref()?;
+    // nats-server draws from 0 to 99 and compares with "less or equal".
+    let sampled = trace.sampling >= 100 || context.router.draw(100) <= u32::from(trace.sampling);
+    Some((trace.destination.clone().into_bytes(), sampled))
+}

@@ -1,0 +1,303 @@
+//! What a client publishes. *Hot path.*
+//!
+//! The order is nats-server's: first the mappings of the account, then the permissions of the
+//! client, then the subjects and replies that are reserved for the server.
+
+use super::ConnectedUser;
+use crate::session::endpoint::Endpoint;
+use crate::session::member::publisher;
+use crate::session::role::Context;
+use bytes::Bytes;
+use trunkline_configuration::subject::{self, Mapped};
+use trunkline_protocols::protocol::dialect::client;
+use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
+use trunkline_routing::interest::Memo;
+use trunkline_routing::router::{Published, Publisher, Router};
+use trunkline_routing::services;
+use trunkline_routing::tracing::request::is_server_subject;
+
+impl ConnectedUser {
+    #[inline(always)]
+    pub(in crate::session) fn publish(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        let message = &run.first;
+        if self.profile.options.pedantic && !subject::is_pedantic_publish(message.subject) {
+            let error = ErrorReply::InvalidPublishSubject;
+            self.endpoint.send_error(&error, context);
+        }
+        if message.header_len.is_some() && self.may_ask_for_trace(run) {
+            return self.publish_perhaps_traced(run, shared, context);
+        }
+        self.publish_further::<false>(run, shared, context);
+    }
+
+    #[inline]
+    pub(super) fn publish_further<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        if self.member.rules.has_mappings {
+            return self.publish_mapped::<TRACED>(run, shared, context);
+        }
+        self.publish_unmapped::<TRACED>(run, shared, context);
+    }
+
+    /// Publishes under the subject that the account's mappings give.
+    #[cold]
+    fn publish_mapped<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        let accounts = &context.settings.accounts;
+        let account = accounts.get(self.member.rules.account);
+        let steps = account.map_or(0, |account| account.mappings.price(run.first.subject));
+        let Some(mapping) = account.and_then(|account| account.mappings.find(run.first.subject))
+        else {
+            context.router.charge(steps);
+            return self.publish_unmapped::<TRACED>(run, shared, context);
+        };
+        let mut map = |run: &Run<'_>, context: &mut Context<'_>| {
+            context.router.charge(steps);
+            let subject =
+                match mapping.map(run.first.subject, &mut |below| context.router.draw(below)) {
+                    Mapped::To(subject) => subject,
+                    // nats-server publishes to an empty subject, which nothing can subscribe to.
+                    Mapped::Nowhere => Vec::new(),
+                };
+            trace_mapping(&self.endpoint, run.first.subject, &subject, context);
+            context.traces.note_mapping(&subject);
+            let first = Message {
+                subject: &subject,
+                ..run.first
+            };
+            self.publish_unmapped::<TRACED>(&run.with_first(first), shared, context);
+        };
+        if mapping.is_random() {
+            for (one, done) in run.singly().zip(1..) {
+                map(&one, context);
+                if context.router.holds_back(run, done) {
+                    break;
+                }
+            }
+        } else {
+            map(run, context);
+        }
+    }
+
+    #[inline]
+    fn publish_unmapped<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        let message = &run.first;
+        if self.granted.is_some() && self.is_refused(run, shared, context) {
+            return;
+        }
+        let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
+        if (may_be_special(message.subject) || may_be_special(message.reply()))
+            && self.is_special(run, context)
+        {
+            return;
+        }
+        let options = &self.profile.options;
+        if options.verbose {
+            self.endpoint.send(reply::OK, context);
+        }
+        let reached = if TRACED {
+            self.publish_traced(message, shared, context)
+        } else {
+            self.route(run, shared, context)
+        };
+        if !reached && message.reply_len > 0 {
+            self.answer_unheard(message, context);
+        }
+    }
+
+    /// Says whether the messages have reached a subscription.
+    #[inline]
+    fn route(&mut self, run: &Run<'_>, shared: Option<&Bytes>, context: &mut Context<'_>) -> bool {
+        let publisher = publisher(
+            &self.endpoint,
+            self.member.rules.account,
+            self.profile.options.echo,
+            &mut self.member.memo,
+            context.router,
+        );
+        match context.router.publish(publisher, run, shared) {
+            Published::Delivered => true,
+            Published::Undelivered => false,
+            Published::Imported => self.publish_imported(run, shared, context),
+        }
+    }
+
+    /// What the router must know of this user, with a memo that is not kept.
+    pub(super) fn publisher<'m>(&self, memo: &'m mut Memo, router: &Router) -> Publisher<'m> {
+        let (account, echo) = (self.member.rules.account, self.profile.options.echo);
+        publisher(&self.endpoint, account, echo, memo, router)
+    }
+
+    /// Publishes through the service imports of the account. Says whether a subscription was
+    /// reached.
+    #[cold]
+    fn publish_imported(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let mut memo = self.member.memo;
+        let publisher = self.publisher(&mut memo, context.router);
+        let (settings, status) = (context.settings, context.status);
+        let describe = |detail| self.info(detail, settings, status);
+        context
+            .services
+            .publish(context.router, publisher, run, shared, &describe)
+    }
+
+    /// Refuses what the client may not publish. A run of responses is published message by message.
+    #[inline(never)]
+    fn is_refused(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let Some(granted) = &mut self.granted else {
+            return false;
+        };
+        let subject = run.first.subject;
+        let is_allowed = granted.may_always_publish(subject);
+        context.router.charge(granted.take_steps());
+        if is_allowed {
+            return false;
+        }
+        if run.count > 1 && granted.may_respond() {
+            for (one, done) in run.singly().zip(1..) {
+                self.publish_unmapped::<false>(&one, shared, context);
+                if context.router.holds_back(run, done) {
+                    break;
+                }
+            }
+            return true;
+        }
+        if granted.may_publish(subject, context.now) {
+            return false;
+        }
+        let error = ErrorReply::PublishRefused(subject);
+        context.traces.note_refusal(&error.text());
+        for done in 1..=run.count {
+            self.endpoint.send_error(&error, context);
+            let text = format!("Publish Violation - Subject {}", quoted(subject));
+            self.endpoint.log_seldom(&text, context);
+            if context.router.holds_back(run, done) {
+                break;
+            }
+        }
+        true
+    }
+
+    /// Refuses subjects and replies that are reserved for the server. Some requests are published
+    /// in another way. Returns whether nothing is left to do.
+    #[inline(never)]
+    fn is_special(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
+        let message = &run.first;
+        let is_request =
+            |subject: &[u8]| subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.");
+        self.refuse_reserved(message, context)
+            || (is_request(message.subject) && self.publish_with_name(run, context))
+    }
+
+    fn refuse_reserved(&self, message: &Message<'_>, context: &mut Context<'_>) -> bool {
+        let subject = message.subject;
+        if self.is_server_subject(subject, context) {
+            let text = format!("Publish Violation - Subject {}", quoted(subject));
+            self.endpoint.log_seldom(&text, context);
+            let error = ErrorReply::PublishRefused(subject);
+            context.traces.note_refusal(&error.text());
+            self.endpoint.send_error(&error, context);
+            return true;
+        }
+        let reply = message.reply();
+        let is_reserved =
+            reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK.") || is_gateway_reply(reply);
+        if is_reserved {
+            let text = format!("Publish Violation - Reply {}", quoted(reply));
+            self.endpoint.log_seldom(&text, context);
+            let error = ErrorReply::ReplyReserved(reply);
+            context.traces.note_refusal(&error.text());
+            self.endpoint.send_error(&error, context);
+        } else if services::is_measured(subject) {
+            self.introduce_as_responder(subject, context);
+        }
+        is_reserved
+    }
+
+    /// The message is a response whose latency is measured, perhaps on another shard: says who
+    /// responds.
+    #[cold]
+    fn introduce_as_responder(&self, subject: &[u8], context: &mut Context<'_>) {
+        let (settings, status) = (context.settings, context.status);
+        let describe = |detail| self.info(detail, settings, status);
+        let account = self.member.rules.account;
+        context
+            .services
+            .introduce_responder(context.router, account, subject, &describe);
+    }
+
+    /// Whether only the server may publish to this subject.
+    pub(super) fn is_server_subject(&self, subject: &[u8], context: &Context<'_>) -> bool {
+        let is_system = self.member.rules.account == context.settings.accounts.system();
+        is_server_subject(subject, is_system)
+    }
+
+    /// Answers a request that no subscription has got.
+    #[cold]
+    pub(super) fn answer_unheard(&self, message: &Message<'_>, context: &mut Context<'_>) {
+        let is_for_streams = message.subject.starts_with(b"$JS.");
+        if is_for_streams && self.refuse_without_jetstream(message, context) {
+            return;
+        }
+        if self.profile.options.no_responders {
+            self.send_no_responders(message, context);
+        }
+    }
+
+    /// Tells a requester that its subject has no subscriber, if it has subscribed to its own reply
+    /// subject.
+    fn send_no_responders(&self, message: &Message<'_>, context: &mut Context<'_>) {
+        let reply = message.reply();
+        let slot = self.endpoint.id.slot;
+        let account = self.member.rules.account;
+        let Some(id) = context.router.subscription_for(account, slot, reply) else {
+            return;
+        };
+        let sid = context.router.interest().subscription(id).sid.clone();
+        let headers = reply::no_responders_headers(message.subject);
+        context.router.outboxes.write(slot, |into| {
+            client::write_head(reply, sid.as_slice(), into);
+            write_tail(into, b"", &headers, b"");
+        });
+    }
+}
+
+fn trace_mapping(endpoint: &Endpoint, from: &[u8], to: &[u8], context: &mut Context<'_>) {
+    context.log.trace(|| {
+        let [from, to] = [from, to].map(String::from_utf8_lossy);
+        endpoint.line(&format!("<<- [MAPPING {from} -> {to}]"))
+    });
+}
+
+fn is_gateway_reply(subject: &[u8]) -> bool {
+    subject.starts_with(b"_GR_.")
+}

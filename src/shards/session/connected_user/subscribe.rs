@@ -1,0 +1,103 @@
+//! `SUB` of a client: whether it may subscribe, and what the log says if not.
+
+use super::ConnectedUser;
+use crate::session::role::Context;
+use crate::session::subscriptions::Subscribe;
+use trunkline_configuration::subject;
+use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
+use trunkline_routing::auth::Permissions;
+
+/// The queue group of the server's own subscriptions.
+const SYSTEM_QUEUE: &[u8] = b"_sys_";
+
+impl ConnectedUser {
+    pub(in crate::session) fn subscribe(
+        &mut self,
+        subscribe: Subscribe<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let Subscribe { subject, queue, .. } = subscribe;
+        let granted = self.granted.as_ref().map(|granted| granted.permissions());
+        context
+            .router
+            .charge(granted.map_or(0, Permissions::price_of_subscribe));
+        if queue == SYSTEM_QUEUE
+            || granted.is_some_and(|permissions| !permissions.may_subscribe(subject, queue))
+        {
+            return self.refuse_subscription(subscribe, context);
+        }
+        if let Err(error) = self.try_subscribe(subscribe, context) {
+            self.log_refused_subscription(&error, subscribe, context);
+            return self.endpoint.send_error(&error, context);
+        }
+        if self.profile.options.verbose {
+            self.endpoint.send(reply::OK, context);
+        }
+    }
+
+    fn try_subscribe<'s>(
+        &mut self,
+        subscribe: Subscribe<'s>,
+        context: &mut Context<'_>,
+    ) -> Result<(), ErrorReply<'s>> {
+        let member = &mut self.member;
+        let (rules, subscriptions) = (&member.rules, &mut member.subscriptions);
+        let subject = subscribe.subject;
+        let is_above = |max| subject::tokens(subject).count() > max;
+        if context
+            .settings
+            .subscription_tokens_max
+            .is_some_and(is_above)
+        {
+            return Err(ErrorReply::SubscriptionTooDeep(subject));
+        }
+        let is_full = |max| subscriptions.len() >= max;
+        if rules.subscriptions_max.is_some_and(is_full) {
+            return Err(ErrorReply::SubscriptionsExceeded);
+        }
+        let slot = self.endpoint.id.slot;
+        subscriptions.add(rules.account, slot, subscribe, context.router)
+    }
+
+    #[cold]
+    fn log_refused_subscription(
+        &self,
+        error: &ErrorReply<'_>,
+        subscribe: Subscribe<'_>,
+        context: &mut Context<'_>,
+    ) {
+        match error {
+            ErrorReply::SubscriptionTooDeep(subject) => {
+                let (subject, sid) = (quoted(subject), String::from_utf8_lossy(subscribe.sid));
+                let text = format!(
+                    "Subscription Violation Too Many Tokens - Subject {subject}, SID {sid}"
+                );
+                self.endpoint.log_seldom(&text, context);
+            }
+            ErrorReply::InvalidSubject => {}
+            _ => {
+                let account = self.member.rules.account;
+                self.endpoint
+                    .log_once_for_account(&error.text(), account, context);
+            }
+        }
+    }
+
+    #[cold]
+    fn refuse_subscription(&self, subscribe: Subscribe<'_>, context: &mut Context<'_>) {
+        let Subscribe {
+            subject,
+            queue,
+            sid,
+        } = subscribe;
+        let error = ErrorReply::SubscriptionRefused { subject, queue };
+        self.endpoint.send_error(&error, context);
+        let queue = match queue {
+            b"" => String::new(),
+            queue => format!(", Queue: {}", quoted(queue)),
+        };
+        let (subject, sid) = (quoted(subject), String::from_utf8_lossy(sid));
+        let text = format!("Subscription Violation - Subject {subject}{queue}, SID {sid}");
+        self.endpoint.log_seldom(&text, context);
+    }
+}

@@ -1,0 +1,144 @@
+//! What the monitor, the log, `$SYS` and other clients' services may know of a client.
+
+use super::connected_user::ConnectedUser;
+use super::intake::Intake;
+use super::record::ConnectionRecord;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::log::Line;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::model;
+use trunkline_routing::auth::Identity;
+use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::router::{Outboxes, Traffic};
+
+/// A view of a client. It reads nothing before it is asked.
+#[derive(Clone, Copy, Debug)]
+pub struct Description<'a> {
+    pub(super) user: &'a ConnectedUser,
+    pub(super) intake: &'a Intake,
+    /// When the client last published, subscribed, or sent `CONNECT`.
+    pub(super) active_at: &'a Now,
+}
+
+impl<'a> Description<'a> {
+    pub fn id(self) -> ConnectionId {
+        self.user.endpoint.id
+    }
+
+    pub fn number(self) -> ClientNumber {
+        self.user.endpoint.number
+    }
+
+    pub fn address(self) -> &'a PeerAddress {
+        &self.user.endpoint.address
+    }
+
+    pub fn account(self) -> AccountId {
+        self.user.member.rules.account
+    }
+
+    /// The user that the client is, or says it is.
+    pub fn user(self) -> &'a str {
+        self.user.profile.user()
+    }
+
+    pub fn has_nkey(self) -> bool {
+        self.user.profile.has_nkey()
+    }
+
+    /// What the client calls itself.
+    pub fn name(self) -> &'a str {
+        &self.user.profile.options.name
+    }
+
+    pub fn language(self) -> &'a str {
+        &self.user.profile.options.lang
+    }
+
+    pub fn version(self) -> &'a str {
+        &self.user.profile.options.version
+    }
+
+    pub fn started_at(self) -> Now {
+        self.user.endpoint.started_at
+    }
+
+    /// When anything but pings last happened on the connection.
+    pub fn active_at(self, outboxes: &Outboxes) -> Now {
+        let delivered_at = outboxes.delivered_at(self.user.endpoint.id.slot);
+        delivered_at.map_or(*self.active_at, |at| at.max(*self.active_at))
+    }
+
+    /// Zero while it is not known.
+    pub fn round_trip(self) -> Duration {
+        self.user.endpoint.round_trip
+    }
+
+    /// Messages that the client has published.
+    pub fn received(self) -> Traffic {
+        self.user.member.published
+    }
+
+    /// How often a consumer of its messages has paused it.
+    pub fn pauses(self) -> u64 {
+        self.intake.pauses()
+    }
+
+    pub fn subscription_count(self) -> usize {
+        self.user.member.subscriptions.len()
+    }
+
+    /// In no order.
+    pub fn subscriptions(self) -> impl Iterator<Item = SubscriptionId> {
+        self.user.member.subscriptions.ids()
+    }
+
+    /// What the configuration lets the client do; `None` is everything.
+    pub fn permissions(self) -> Option<&'a model::Permissions> {
+        let granted = self.user.granted.as_deref()?;
+        Some(granted.permissions().written())
+    }
+
+    pub fn identity(self) -> &'a Identity {
+        &self.user.profile.identity
+    }
+
+    /// A log line about this client.
+    pub fn line(self, text: &str) -> Line {
+        self.user.endpoint.line(text)
+    }
+
+    /// The client and its outbox at this moment.
+    pub fn record(self, outboxes: &Outboxes) -> ConnectionRecord {
+        let slot = self.user.endpoint.id.slot;
+        ConnectionRecord {
+            id: self.id(),
+            number: self.number(),
+            origin: self.address().clone(),
+            protocol: self.user.endpoint.protocol(),
+            account: self.account(),
+            user: self.user().into(),
+            has_nkey: self.has_nkey(),
+            token_user: self
+                .user
+                .profile
+                .token_user()
+                .map(|user| (Arc::clone(user), self.user.profile.shown_token().into())),
+            name: self.name().into(),
+            language: self.language().into(),
+            version: self.version().into(),
+            started_at: self.started_at(),
+            active_at: self.active_at(outboxes),
+            rtt: self.round_trip(),
+            pending_bytes: outboxes.pending(slot),
+            received: self.received(),
+            sent: outboxes.traffic(slot),
+            stalls: self.pauses(),
+            subscriptions: self.subscription_count(),
+            secured: self.user.profile.secured().cloned().map(Box::new),
+        }
+    }
+}

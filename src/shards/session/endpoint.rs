@@ -1,0 +1,157 @@
+//! The other end of a session's connection: its address, how log lines name it, and what is sent to
+//! it besides messages.
+
+use super::role::Context;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::log::{About, Level, Line, Party};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::model::ConnectionType;
+use trunkline_protocols::protocol::reply::ErrorReply;
+use trunkline_protocols::wire::websocket::upgrade::Introduction;
+
+#[derive(Debug)]
+pub struct Endpoint {
+    pub(super) id: ConnectionId,
+    pub(super) number: ClientNumber,
+    pub(super) address: PeerAddress,
+    /// How the peer has come.
+    pub(super) kind: ConnectionType,
+    /// The peer is another server.
+    pub(super) is_route: bool,
+    /// What its request for a WebSocket has said.
+    pub(super) introduction: Option<Box<Introduction>>,
+    pub(super) started_at: Now,
+    /// How long a message takes to the peer and back; zero while it is not known.
+    pub(super) round_trip: Duration,
+    /// How log lines name the peer, once it has been let in.
+    pub(super) party: Option<Arc<Party>>,
+}
+
+impl Endpoint {
+    pub(super) fn new(
+        id: ConnectionId,
+        number: ClientNumber,
+        address: PeerAddress,
+        started_at: Now,
+    ) -> Endpoint {
+        Endpoint {
+            id,
+            number,
+            address,
+            kind: ConnectionType::Standard,
+            is_route: false,
+            introduction: None,
+            started_at,
+            round_trip: Duration::ZERO,
+            party: None,
+        }
+    }
+
+    /// What nats-server calls the way on which the peer has come.
+    pub(super) fn protocol(&self) -> &'static str {
+        match self.kind {
+            ConnectionType::Websocket => "websocket",
+            ConnectionType::Http => "http",
+            _ => "nats",
+        }
+    }
+
+    /// Whether the peer has been let in.
+    pub fn is_known(&self) -> bool {
+        self.party.is_some()
+    }
+
+    pub fn address(&self) -> &PeerAddress {
+        &self.address
+    }
+
+    /// A proxy in front of the server has told the address of the peer.
+    pub fn relocate(&mut self, address: SocketAddr) {
+        self.address = PeerAddress::Network(address);
+    }
+
+    /// A log line about this connection: `ip:port - cid:7 - "v1.0:go:name" - "$G/user:bob" - text`.
+    pub fn line(&self, text: &str) -> Line {
+        let Endpoint {
+            number, address, ..
+        } = self;
+        let mut line = String::new();
+        let introduction = self.introduction.as_ref();
+        if let Some(behind) = introduction.and_then(|introduction| introduction.forwarded_for) {
+            let _ = write!(line, "{behind}/");
+        }
+        let label = match self.kind {
+            _ if self.is_route => "rid",
+            ConnectionType::Websocket => "wid",
+            _ => "cid",
+        };
+        let _ = write!(line, "{address} - {label}:{number} - ");
+        let party = self.party.as_ref();
+        if let Some(party) = party.filter(|party| !party.shown.is_empty()) {
+            let _ = write!(line, "{} - ", party.shown);
+        }
+        let prefix = line.len();
+        line.push_str(text);
+        let about = About {
+            number: *number,
+            origin: address.clone(),
+            party: self.party.clone(),
+            prefix,
+        };
+        Line::about(about, line)
+    }
+
+    /// Logs an error that the peer may cause a million times a second.
+    pub(super) fn log_seldom(&self, text: &str, context: &mut Context<'_>) {
+        let line = self.line(text);
+        context
+            .log
+            .add_seldom_of_client(context.now, Level::Error, line);
+    }
+
+    /// Logs an error that many clients of an account may cause at the same time: one line stands
+    /// for all.
+    pub(super) fn log_once_for_account(
+        &self,
+        text: &str,
+        account: AccountId,
+        context: &mut Context<'_>,
+    ) {
+        let account = context.settings.accounts.name(account);
+        let key = format!("{text} - Account:{account}");
+        let line = self.line(text);
+        context
+            .log
+            .add_seldom(context.now, Level::Error, &key, line);
+    }
+
+    /// Sends a short answer, such as `PONG`.
+    pub(super) fn send(&self, bytes: &[u8], context: &mut Context<'_>) {
+        context.log.trace(|| {
+            let text = String::from_utf8_lossy(bytes);
+            let text = text.trim_end().trim_start_matches('+');
+            self.line(&format!("->> [{text}]"))
+        });
+        context
+            .router
+            .outboxes
+            .write(self.id.slot, |into| into.extend_from_slice(bytes));
+    }
+
+    pub(super) fn send_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
+        context.router.charge(price::ERROR);
+        context
+            .log
+            .trace(|| self.line(&format!("->> [-ERR {}]", error.text())));
+        context
+            .router
+            .outboxes
+            .write(self.id.slot, |into| error.write(into));
+    }
+}

@@ -1,0 +1,207 @@
+//! The server as its own client, over a connection that never leaves the process. It answers
+//! requests in the system account (`system`), and asks services in any account (`lookup`).
+//!
+//! Its subscriptions and its messages take the same ways as those of other clients. But it does not
+//! log in, gets no pings, is never paused, and has limits of its own; and nothing that it does is
+//! counted or logged.
+
+use super::carry::{self, Carry, Ingest};
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::member::{Member, Rules, publisher};
+use super::role::{Context, Ending, Handled, Role};
+use super::settings::Settings;
+use super::subscriptions::Subscribe;
+use bytes::Bytes;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_protocols::protocol::dialect::Dialect;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::op::Op;
+use trunkline_protocols::protocol::parser::{self, Limits, Step};
+use trunkline_protocols::protocol::reply;
+use trunkline_routing::interest::{Memo, SubscriptionId};
+use trunkline_routing::services;
+
+/// No connection from outside has this number.
+const NUMBER: ClientNumber = ClientNumber(0);
+const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// An answer may be longer than any message of a client: it may list all of them.
+const LIMITS: Limits = Limits {
+    control_line: 1 << 20,
+    payload: 1 << 30,
+    headers: true,
+};
+
+#[derive(Debug)]
+pub struct InternalClient {
+    endpoint: Endpoint,
+    member: Member,
+    carry: Carry,
+}
+
+impl InternalClient {
+    /// The server in `account`. Its outbox is open.
+    pub(super) fn new(
+        id: ConnectionId,
+        account: AccountId,
+        context: &mut Context<'_>,
+    ) -> InternalClient {
+        context
+            .router
+            .outboxes
+            .set_dialect(id.slot, Dialect::Internal);
+        let address = PeerAddress::Network(NOWHERE);
+        InternalClient {
+            endpoint: Endpoint::new(id, NUMBER, address, context.now),
+            member: Member::new(Rules::new(account, context.settings)),
+            carry: Carry::default(),
+        }
+    }
+
+    fn handle(&mut self, op: Op<'_>, whole: Option<&Bytes>, context: &mut Context<'_>) -> Handled {
+        context.router.charge(price::OPERATION);
+        match op {
+            Op::Publish(message) => self.publish(&message, whole, context),
+            Op::Subscribe {
+                subject,
+                queue,
+                sid,
+            } => {
+                let subscribe = Subscribe {
+                    subject,
+                    queue,
+                    sid,
+                };
+                let slot = self.endpoint.id.slot;
+                let account = self.member.rules.account;
+                let subscriptions = &mut self.member.subscriptions;
+                let added = subscriptions.add(account, slot, subscribe, context.router);
+                return added.map_err(|_| CloseReason::ProtocolViolation);
+            }
+            Op::Ping => {
+                let write = |into: &mut Vec<u8>| into.extend_from_slice(reply::PONG);
+                context.router.outboxes.write(self.endpoint.id.slot, write);
+            }
+            _ => return Err(CloseReason::ProtocolViolation),
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, message: &Message<'_>, whole: Option<&Bytes>, context: &mut Context<'_>) {
+        let account = self.member.rules.account;
+        let settings = context.settings;
+        let describe = |_| ClientInfo {
+            account: settings.accounts.name(account).to_owned(),
+            server: settings.info.server_name.clone(),
+            ..ClientInfo::default()
+        };
+        if services::is_measured(message.subject) {
+            let subject = message.subject;
+            context
+                .services
+                .introduce_responder(context.router, account, subject, &describe);
+        }
+        let mut memo = Memo::default();
+        let publisher = publisher(&self.endpoint, account, false, &mut memo, context.router);
+        let shared = whole.map(|whole| whole.slice_ref(message.tail));
+        let run = Run::of_one(*message);
+        context
+            .services
+            .publish(context.router, publisher, &run, shared.as_ref(), &describe);
+    }
+}
+
+impl Ingest for InternalClient {
+    fn carry(&mut self) -> &mut Carry {
+        &mut self.carry
+    }
+
+    fn is_open(&self) -> bool {
+        true
+    }
+
+    fn handle_all(
+        &mut self,
+        bytes: &[u8],
+        whole: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        let mut taken = 0;
+        while taken < bytes.len() {
+            match parser::parse(&bytes[taken..], &LIMITS) {
+                Ok(Step::Op(op, len)) => {
+                    self.handle(op, whole, context)?;
+                    taken += len;
+                }
+                Ok(Step::More(wanted)) => {
+                    self.carry.want(wanted);
+                    break;
+                }
+                Err(_) => return Err(CloseReason::ProtocolViolation),
+            }
+            if context.router.is_spent() {
+                break;
+            }
+        }
+        Ok(taken)
+    }
+}
+
+impl Role for InternalClient {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    fn account(&self) -> AccountId {
+        self.member.rules.account
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.member.subscriptions.len()
+    }
+
+    fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.member.subscriptions.ids().collect()
+    }
+
+    /// The other end runs when nothing else needs the core. What waits for it has a limit all the
+    /// same.
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
+    }
+
+    fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        carry::ingest(self, bytes, context)
+    }
+
+    fn end_subscription(&mut self, id: SubscriptionId, context: &mut Context<'_>) {
+        self.member.subscriptions.end(id, None, context);
+    }
+
+    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        let reason = ending.reason;
+        let is_expected = matches!(
+            reason,
+            CloseReason::ServerShutdown | CloseReason::ClientClosed | CloseReason::ReadError
+        );
+        if !is_expected {
+            let text = format!("An internal connection of the server was closed: {reason}");
+            context.log.add(Level::Warn, text);
+        }
+        self.end_subscriptions(context)
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        self.member.subscriptions.end_some(None, context)
+    }
+}

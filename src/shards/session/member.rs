@@ -1,0 +1,127 @@
+//! A session's part in an account: what it may do there, its subscriptions, and what it publishes.
+
+use super::endpoint::Endpoint;
+use super::settings::Settings;
+use super::subscriptions::Subscriptions;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_routing::account::Account;
+use trunkline_routing::auth::TokenUser;
+use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::router::{Publisher, Router, Sender, Traffic};
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) rules: Rules,
+    /// Whether the account counts the session among its connections.
+    pub(super) is_counted: bool,
+    pub(super) subscriptions: Subscriptions,
+    /// Where the answer for the last subject was found.
+    pub(super) memo: Memo,
+    /// Messages that the session has published.
+    pub(super) published: Traffic,
+}
+
+/// What the account and the server allow a session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    pub(super) account: AccountId,
+    pub(super) has_mappings: bool,
+    /// Whether messages with a trace context may have to be traced.
+    pub(super) traces_contexts: bool,
+    /// Bytes of headers and payload together.
+    pub(super) payload_max: usize,
+    /// `None` is unlimited.
+    pub(super) subscriptions_max: Option<usize>,
+}
+
+impl Member {
+    pub(super) fn new(rules: Rules) -> Member {
+        Member {
+            rules,
+            is_counted: false,
+            subscriptions: Subscriptions::new(),
+            memo: Memo::default(),
+            published: Traffic::default(),
+        }
+    }
+
+    /// Moves the session to an account; says whether there was room for it. Subscriptions do not
+    /// move: the session may have some only if it stays in its account.
+    pub(super) fn join(&mut self, account: AccountId, settings: &Settings) -> bool {
+        assert!(
+            self.subscriptions.is_empty() || account == self.rules.account,
+            "subscriptions stay in their account"
+        );
+        self.rules = Rules::new(account, settings);
+        let joined = settings.accounts.get(account);
+        self.is_counted = joined.is_some_and(Account::admit);
+        self.is_counted || joined.is_none()
+    }
+
+    /// Says whether the account has counted the session until now.
+    pub(super) fn leave(&mut self, settings: &Settings) -> bool {
+        let was_counted = std::mem::take(&mut self.is_counted);
+        let account = settings.accounts.get(self.rules.account);
+        match account.filter(|_| was_counted) {
+            Some(account) => {
+                account.dismiss();
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Leaves the account if it has more connections than it may have; says whether.
+    pub(super) fn give_way(&mut self, settings: &Settings) -> bool {
+        let account = settings.accounts.get(self.rules.account);
+        let has_left = self.is_counted && account.is_some_and(Account::give_way);
+        self.is_counted &= !has_left;
+        has_left
+    }
+}
+
+impl Rules {
+    pub(super) fn new(account: AccountId, settings: &Settings) -> Rules {
+        let of = settings.accounts.get(account);
+        let limits = of.map(|account| account.limits).unwrap_or_default();
+        let lower = |limit: Option<u32>, of_server: usize| {
+            limit.map_or(of_server, |limit| of_server.min(limit as usize))
+        };
+        let of_account = limits.subscriptions_max.map(|max| max as usize);
+        let of_both = [of_account, settings.subscriptions_max];
+        Rules {
+            account,
+            has_mappings: of.is_some_and(|account| !account.mappings.is_empty()),
+            traces_contexts: of.is_some_and(|account| account.message_trace.is_some()),
+            payload_max: lower(limits.payload_max, settings.payload_max),
+            subscriptions_max: of_both.into_iter().flatten().min(),
+        }
+    }
+}
+
+impl Rules {
+    /// Applies the limits of a user's token, if they are lower.
+    pub(super) fn keep_to(&mut self, user: &TokenUser) {
+        let payload_max = user.payload_max.unwrap_or(usize::MAX);
+        self.payload_max = self.payload_max.min(payload_max);
+        let of_both = [self.subscriptions_max, user.subscriptions_max];
+        self.subscriptions_max = of_both.into_iter().flatten().min();
+    }
+}
+
+/// What the router must know of a session that publishes.
+#[inline]
+pub(super) fn publisher<'m>(
+    endpoint: &Endpoint,
+    account: AccountId,
+    echo: bool,
+    memo: &'m mut Memo,
+    router: &Router,
+) -> Publisher<'m> {
+    Publisher {
+        sender: Sender::new(router.mesh.shard(), endpoint.id),
+        scope: Scope::published(account),
+        echo,
+        memo,
+    }
+}

@@ -1,0 +1,228 @@
+//! Protocol state of one peer, in its role.
+//!
+//! A shard speaks to a [`Session`] through [`Role`], and does not know which role it is. To add a
+//! role, such as a leaf node:
+//! 1. write its file here, and implement [`Role`] in it;
+//! 2. add a variant to [`Session`], a function that makes it, and an arm to each `match` below.
+//!
+//! | roles | |
+//! |---|---|
+//! | `client` | a NATS client |
+//! | `internal_client` | the server as a client of its own system account |
+//! | `home` | the streams of an account |
+//! | `route` | a link to another server of the cluster |
+//!
+//! | parts that roles are made of | |
+//! |---|---|
+//! | `connected_user` | who a client is, what it may do, what it publishes and subscribes to |
+//! | `profile`, `permissions` | parts of it: what the client says of itself; what it may publish |
+//! | `endpoint` | the address of the peer, its name in the log, short answers to it |
+//! | `member` | the account that a session acts in, with its limits |
+//! | `subscriptions` | subscriptions, by the identifiers that the peer gives them |
+//! | `carry` | bytes that cannot be handled yet |
+//! | `intake` | whether bytes are handled at all, or wait |
+//! | `liveness` | pings |
+//! | `moving` | why a session cannot move to another shard |
+//! | `client_event` | the JSON of events about clients |
+//!
+//! Invariant: a session is one owned value. It knows its shard's tables by ids only: its own
+//! [`ConnectionId`], those of its subscriptions, and a memo of the answer cache that may be out of
+//! date.
+
+mod carry;
+mod client;
+mod client_event;
+pub mod close;
+mod connected_user;
+pub mod description;
+pub mod endpoint;
+mod home;
+pub mod intake;
+mod internal_client;
+mod liveness;
+mod member;
+pub mod moving;
+mod permissions;
+mod profile;
+pub mod record;
+pub mod role;
+pub mod route;
+pub mod settings;
+pub mod slow_consumer;
+pub mod status;
+mod subscriptions;
+
+use client::Client;
+use close::CloseReason;
+use home::AccountHome;
+use internal_client::InternalClient;
+use role::{Context, Role};
+use route::Route;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::model::ConnectionType;
+use trunkline_jetstream::home::{Home, Restored};
+use trunkline_jetstream::registrar::Claimed;
+use trunkline_jetstream::store::StreamDirectory;
+use trunkline_protocols::wire::handshake::Greeting;
+use trunkline_routing::cluster::LinkFacts;
+
+/// The protocol state of one peer.
+#[derive(Debug)]
+pub enum Session {
+    Client(Box<Client>),
+    Internal(Box<InternalClient>),
+    Home(Box<AccountHome>),
+    Route(Box<Route>),
+}
+
+/// A session that can go on on another shard. Homes cannot: their streams count references without
+/// atomic operations.
+#[derive(Debug)]
+pub struct MovableSession(Box<Client>);
+
+impl Session {
+    /// A client that has to be greeted and opened yet. Its outbox is open.
+    pub fn client(
+        id: ConnectionId,
+        number: ClientNumber,
+        address: PeerAddress,
+        kind: ConnectionType,
+        context: &mut Context<'_>,
+    ) -> Session {
+        Session::Client(Box::new(Client::new(id, number, address, kind, context)))
+    }
+
+    /// A client with nothing between its socket and its session.
+    pub fn plain_client(
+        id: ConnectionId,
+        number: ClientNumber,
+        address: PeerAddress,
+        context: &mut Context<'_>,
+    ) -> Session {
+        let kind = ConnectionType::Standard;
+        let mut client = Client::new(id, number, address, kind, context);
+        client.greet(Greeting::PLAIN, context);
+        client.begin(context);
+        Session::Client(Box::new(client))
+    }
+
+    /// The server as a client of `account`.
+    pub fn internal(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Session {
+        Session::Internal(Box::new(InternalClient::new(id, account, context)))
+    }
+
+    /// The streams of `account`.
+    pub fn home(
+        id: ConnectionId,
+        account: AccountId,
+        home: Home,
+        context: &mut Context<'_>,
+    ) -> Session {
+        Session::Home(Box::new(AccountHome::new(id, account, home, context)))
+    }
+
+    /// A link to another server.
+    pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
+        Session::Route(Box::new(Route::new(id, facts, context)))
+    }
+
+    pub fn as_route(&self) -> Option<&Route> {
+        match self {
+            Session::Route(route) => Some(route),
+            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+        }
+    }
+
+    pub fn as_route_mut(&mut self) -> Option<&mut Route> {
+        match self {
+            Session::Route(route) => Some(route),
+            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+        }
+    }
+
+    /// Takes in a stream that was there before a restart. Only homes have streams.
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason.
+    pub fn restore_stream(
+        &mut self,
+        directory: &Arc<StreamDirectory>,
+        restored: Restored,
+        context: &Context<'_>,
+    ) -> Result<Claimed, &'static str> {
+        match self {
+            Session::Home(home) => home.restore_stream(directory, restored, context),
+            Session::Client(_) | Session::Internal(_) | Session::Route(_) => {
+                Err("its account has no streams")
+            }
+        }
+    }
+
+    /// The streams of the account, if the session is their home.
+    pub fn streams(&self) -> Option<&Home> {
+        match self {
+            Session::Home(home) => Some(home.streams()),
+            Session::Client(_) | Session::Internal(_) | Session::Route(_) => None,
+        }
+    }
+
+    /// The session as it moves to another shard, if [`Role::may_move`] allows it.
+    pub fn into_movable(self) -> Option<MovableSession> {
+        match self {
+            Session::Client(client) => Some(MovableSession(client)),
+            Session::Internal(_) | Session::Home(_) | Session::Route(_) => None,
+        }
+    }
+
+    pub fn id(&self) -> ConnectionId {
+        self.endpoint().id
+    }
+
+    /// [`Role::receive`], without a call through a table.
+    #[inline]
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        match self {
+            Session::Client(client) => client.receive(bytes, context),
+            Session::Internal(client) => client.receive(bytes, context),
+            Session::Home(home) => home.receive(bytes, context),
+            Session::Route(route) => route.receive(bytes, context),
+        }
+    }
+}
+
+impl Deref for Session {
+    type Target = dyn Role;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Session::Client(client) => &**client,
+            Session::Internal(client) => &**client,
+            Session::Home(home) => &**home,
+            Session::Route(route) => &**route,
+        }
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        match self {
+            Session::Client(client) => &mut **client,
+            Session::Internal(client) => &mut **client,
+            Session::Home(home) => &mut **home,
+            Session::Route(route) => &mut **route,
+        }
+    }
+}
+
+impl From<MovableSession> for Session {
+    fn from(MovableSession(client): MovableSession) -> Session {
+        Session::Client(client)
+    }
+}

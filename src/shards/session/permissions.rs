@@ -1,0 +1,385 @@
+//! What a client may publish, remembered subject by subject. *Hot path*, for clients with
+//! permissions only.
+//!
+//! Invariants
+//! - A run of messages is one question. A subject that was asked about lately costs a look into a
+//!   small table.
+//! - Permission to respond is used up by asking ([`Granted::may_publish`]), one message at a time.
+//! - Both memories have limits. When they are full, the oldest entries go: a subject is checked
+//!   anew, and a response that comes that late is refused.
+
+use hashbrown::HashMap;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::limits::{
+    REMEMBERED_REPLIES_BYTES_MAX, REMEMBERED_REPLIES_MAX, REMEMBERED_REPLY_BYTES,
+    REMEMBERED_SUBJECTS_BYTES_MAX, REMEMBERED_SUBJECTS_MAX,
+};
+use trunkline_configuration::model::AllowResponses;
+use trunkline_routing::auth::Permissions;
+
+/// The permissions of a client, and the subjects that it has lately used.
+#[derive(Debug)]
+pub(super) struct Granted {
+    permissions: Arc<Permissions>,
+    last: Vec<u8>,
+    last_is_allowed: bool,
+    remembered: HashMap<Box<[u8]>, bool, Keyed>,
+    remembered_bytes: usize,
+    responses: Option<Responses>,
+    /// The work of searches that is not paid for.
+    steps: usize,
+}
+
+impl Granted {
+    pub(super) fn new(permissions: Arc<Permissions>) -> Granted {
+        let responses = permissions.responses();
+        Granted {
+            permissions,
+            last: Vec::new(),
+            last_is_allowed: false,
+            remembered: HashMap::default(),
+            remembered_bytes: 0,
+            responses: responses.map(|limits| Responses::new(limits, REMEMBERED_REPLIES_MAX)),
+            steps: 0,
+        }
+    }
+
+    pub(super) fn permissions(&self) -> &Permissions {
+        &self.permissions
+    }
+
+    /// The steps of a budget that its questions have taken since the last call.
+    #[inline]
+    pub(super) fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps)
+    }
+
+    /// Whether messages to `subject` may always be published, however many.
+    #[inline]
+    pub(super) fn may_always_publish(&mut self, subject: &[u8]) -> bool {
+        if self.last == subject && !subject.is_empty() {
+            return self.last_is_allowed;
+        }
+        self.look_up(subject)
+    }
+
+    /// Whether one message may be published to `subject`. A response uses up its permission.
+    pub(super) fn may_publish(&mut self, subject: &[u8], now: Now) -> bool {
+        self.may_always_publish(subject)
+            || self
+                .responses
+                .as_mut()
+                .is_some_and(|responses| responses.may_respond(subject, now))
+    }
+
+    /// Whether the client may respond to requests at all. Then messages must be asked about one by
+    /// one.
+    pub(super) fn may_respond(&self) -> bool {
+        self.responses.is_some()
+    }
+
+    /// A message with this reply subject was delivered to the client, which may respond.
+    pub(super) fn note_reply(&mut self, reply: &[u8], now: Now) {
+        if !self.may_always_publish(reply)
+            && let Some(responses) = &mut self.responses
+        {
+            responses.note(reply, now);
+        }
+    }
+
+    #[inline(never)]
+    fn look_up(&mut self, subject: &[u8]) -> bool {
+        if subject.len() > REMEMBERED_SUBJECTS_BYTES_MAX / 16 {
+            return self.search(subject);
+        }
+        let is_allowed = match self.remembered.get(subject) {
+            Some(is_allowed) => *is_allowed,
+            None => self.learn(subject),
+        };
+        self.last.clear();
+        self.last.extend_from_slice(subject);
+        self.last_is_allowed = is_allowed;
+        is_allowed
+    }
+
+    fn search(&mut self, subject: &[u8]) -> bool {
+        self.steps += self.permissions.price_of_publish() + subject.len() / price::SUBJECT_BYTES;
+        self.permissions.may_publish(subject)
+    }
+
+    fn learn(&mut self, subject: &[u8]) -> bool {
+        let bytes = self.remembered_bytes + subject.len();
+        if self.remembered.len() >= REMEMBERED_SUBJECTS_MAX || bytes > REMEMBERED_SUBJECTS_BYTES_MAX
+        {
+            self.remembered.clear();
+            self.remembered_bytes = 0;
+        }
+        let is_allowed = self.search(subject);
+        self.remembered_bytes += subject.len();
+        self.remembered.insert(subject.into(), is_allowed);
+        is_allowed
+    }
+}
+
+/// Reply subjects of delivered messages, in two generations. When the younger one is full, or as
+/// old as a reply may get, it takes the place of the older one.
+#[derive(Debug)]
+struct Responses {
+    limits: AllowResponses,
+    generation_max: usize,
+    young: HashMap<Box<[u8]>, Response, Keyed>,
+    old: HashMap<Box<[u8]>, Response, Keyed>,
+    young_since: Now,
+    /// Bytes that were added to the younger generation, including removed ones.
+    young_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Response {
+    asked_at: Now,
+    given: u32,
+}
+
+impl Responses {
+    fn new(limits: AllowResponses, replies_max: usize) -> Responses {
+        Responses {
+            limits,
+            generation_max: (replies_max / 2).max(1),
+            young: HashMap::default(),
+            old: HashMap::default(),
+            young_since: Now::ZERO,
+            young_bytes: 0,
+        }
+    }
+
+    fn note(&mut self, reply: &[u8], now: Now) {
+        let is_aged = |limit| now.since(self.young_since) > limit;
+        let bytes = reply.len() + REMEMBERED_REPLY_BYTES;
+        let is_full = self.young.len() >= self.generation_max
+            || self.young_bytes + bytes > REMEMBERED_REPLIES_BYTES_MAX / 2;
+        if is_full || self.limits.expires.is_some_and(is_aged) {
+            // A table that grows hashes all its subjects again.
+            let next = HashMap::with_capacity_and_hasher(self.young.len(), Keyed::default());
+            self.old = std::mem::replace(&mut self.young, next);
+            self.young_since = now;
+            self.young_bytes = 0;
+        }
+        self.young_bytes += bytes;
+        let response = Response {
+            asked_at: now,
+            given: 0,
+        };
+        self.old.remove(reply);
+        self.young.insert(reply.into(), response);
+    }
+
+    fn may_respond(&mut self, subject: &[u8], now: Now) -> bool {
+        let AllowResponses { max, expires } = self.limits;
+        for generation in [&mut self.young, &mut self.old] {
+            let Some(response) = generation.get_mut(subject) else {
+                continue;
+            };
+            response.given = response.given.saturating_add(1);
+            let is_over = max.is_some_and(|max| response.given > max)
+                || expires.is_some_and(|limit| now.since(response.asked_at) > limit);
+            if is_over || max == Some(response.given) {
+                generation.remove(subject);
+            }
+            return !is_over;
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+    use trunkline_configuration::config::Options;
+    use trunkline_configuration::model::{
+        Auth, ConnectionType, Credentials, Permissions as Configured, Secret, SubjectRules, User,
+    };
+    use trunkline_protocols::protocol::connect::ConnectOptions;
+    use trunkline_routing::auth::{Claim, Directory, NonceKey, Verdict};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn granted(allow: &[&str], responses: Option<AllowResponses>) -> Granted {
+        let permissions = Configured {
+            publish: SubjectRules {
+                allow: Some(allow.iter().map(|entry| (*entry).to_owned()).collect()),
+                deny: Vec::new(),
+            },
+            responses,
+            ..Configured::default()
+        };
+        let user = User {
+            credentials: Credentials::Password {
+                name: "ann".to_owned(),
+                password: Secret::default(),
+            },
+            account: trunkline_configuration::base::ids::AccountId::GLOBAL,
+            permissions: Some(permissions),
+            connection_types: None,
+            proxy_required: false,
+        };
+        let options = Options {
+            auth: Auth::Users(vec![user]),
+            ..Options::default()
+        };
+        let connect = ConnectOptions {
+            user: "ann".to_owned(),
+            ..ConnectOptions::default()
+        };
+        let verdict = Directory::new(&options.access(), NonceKey::new([0; 32])).examine(&Claim {
+            connect: &connect,
+            nonce: None,
+            connection_type: ConnectionType::Standard,
+            certificate: None,
+            peer: None,
+            address: None,
+            now: std::time::Duration::ZERO,
+        });
+        let Verdict::Granted(identity) = verdict else {
+            panic!("she gets in");
+        };
+        Granted::new(identity.permissions.expect("permissions"))
+    }
+
+    #[test]
+    fn the_memory_of_subjects_gives_the_same_answers_and_is_bounded() {
+        let mut granted = granted(&["a.*", "b"], None);
+        for _ in 0..2 {
+            for number in 0..REMEMBERED_SUBJECTS_MAX * 2 + 3 {
+                let (yes, no) = (format!("a.{number}"), format!("c.{number}"));
+                assert!(granted.may_always_publish(yes.as_bytes()));
+                assert!(granted.may_always_publish(yes.as_bytes()));
+                assert!(!granted.may_always_publish(no.as_bytes()));
+                assert!(!granted.may_publish(no.as_bytes(), Now::ZERO));
+                assert!(granted.may_always_publish(b"b"));
+                assert!(!granted.may_always_publish(b""));
+                assert!(granted.remembered.len() <= REMEMBERED_SUBJECTS_MAX);
+            }
+        }
+    }
+
+    #[test]
+    fn remembered_subjects_are_bounded_in_bytes() {
+        let mut granted = granted(&["a.>"], None);
+        for len in [10, 200, 1_000, 4_000, 60_000] {
+            for number in 0..REMEMBERED_SUBJECTS_MAX * 2 {
+                let end = "x".repeat(len);
+                let (yes, no) = (format!("a.{number}.{end}"), format!("b.{number}.{end}"));
+                for _ in 0..2 {
+                    assert!(granted.may_always_publish(yes.as_bytes()));
+                    assert!(!granted.may_always_publish(no.as_bytes()));
+                }
+                let kept: usize = granted.remembered.keys().map(|key| key.len()).sum();
+                assert_eq!(kept, granted.remembered_bytes);
+                let kept = kept + granted.last.capacity();
+                assert!(kept <= REMEMBERED_SUBJECTS_BYTES_MAX * 9 / 8, "{kept}");
+            }
+        }
+    }
+
+    #[test]
+    fn responses_have_limits_in_number_and_time() {
+        let limits = AllowResponses {
+            max: Some(2),
+            expires: Some(10 * SECOND),
+        };
+        let mut granted = granted(&["a"], Some(limits));
+        let start = Now::ZERO.after(SECOND);
+        assert!(!granted.may_publish(b"r", start));
+        granted.note_reply(b"r", start);
+        granted.note_reply(b"a", start);
+        assert!(granted.may_publish(b"r", start.after(10 * SECOND)));
+        assert!(granted.may_publish(b"r", start));
+        assert!(!granted.may_publish(b"r", start));
+        assert!(granted.may_publish(b"a", start.after(100 * SECOND)));
+        granted.note_reply(b"s", start);
+        assert!(!granted.may_publish(b"s", start.after(11 * SECOND)));
+        assert!(!granted.may_publish(b"s", start));
+        // Another request with the same reply subject allows another response.
+        granted.note_reply(b"t", start);
+        assert!(granted.may_publish(b"t", start));
+        granted.note_reply(b"t", start.after(9 * SECOND));
+        assert!(granted.may_publish(b"t", start.after(19 * SECOND)));
+        assert!(granted.may_publish(b"t", start.after(19 * SECOND)));
+        assert!(!granted.may_publish(b"t", start.after(19 * SECOND)));
+    }
+
+    #[test]
+    fn unlimited_responses_stay_allowed_until_too_many_replies_are_remembered() {
+        let limits = AllowResponses {
+            max: None,
+            expires: None,
+        };
+        let mut responses = Responses::new(limits, 10);
+        let reply = |number: u32| format!("r.{number}").into_bytes();
+        for number in 0..100 {
+            responses.note(&reply(number), Now::ZERO);
+            assert!(responses.young.len() + responses.old.len() <= 10);
+            for latest in number.saturating_sub(4)..=number {
+                let late = Now::ZERO.after(1_000_000 * SECOND);
+                assert!(responses.may_respond(&reply(latest), late), "{latest}");
+            }
+            if let Some(oldest) = number.checked_sub(10) {
+                assert!(!responses.may_respond(&reply(oldest), Now::ZERO));
+            }
+        }
+    }
+
+    #[test]
+    fn a_repeated_reply_subject_allows_one_response() {
+        let limits = AllowResponses {
+            max: Some(1),
+            expires: None,
+        };
+        // The second time, the first entry is in the older generation.
+        let mut responses = Responses::new(limits, 2);
+        responses.note(b"r", Now::ZERO);
+        responses.note(b"r", Now::ZERO);
+        assert!(responses.may_respond(b"r", Now::ZERO));
+        assert!(!responses.may_respond(b"r", Now::ZERO));
+    }
+
+    #[test]
+    fn expired_replies_are_forgotten() {
+        let limits = AllowResponses {
+            max: Some(1),
+            expires: Some(SECOND),
+        };
+        let mut responses = Responses::new(limits, 1000);
+        let mut now = Now::ZERO;
+        for number in 0..100u32 {
+            now = now.after(SECOND);
+            responses.note(&number.to_be_bytes(), now);
+            assert!(responses.young.len() + responses.old.len() <= 4);
+        }
+    }
+
+    #[test]
+    fn remembered_replies_are_bounded_in_bytes() {
+        let limits = AllowResponses {
+            max: None,
+            expires: None,
+        };
+        let mut responses = Responses::new(limits, REMEMBERED_REPLIES_MAX);
+        let reply = |number: usize| format!("{number}.{}", "r".repeat(4_000)).into_bytes();
+        let each = reply(10_000).len() + REMEMBERED_REPLY_BYTES;
+        let sure = REMEMBERED_REPLIES_BYTES_MAX / 2 / each;
+        for number in 10_000..15_000 {
+            responses.note(&reply(number), Now::ZERO);
+            let kept = responses.young.len() + responses.old.len();
+            assert!(kept * each <= REMEMBERED_REPLIES_BYTES_MAX, "{kept}");
+        }
+        for latest in 15_000 - sure..15_000 {
+            assert!(responses.may_respond(&reply(latest), Now::ZERO), "{latest}");
+        }
+        assert!(!responses.may_respond(&reply(10_000), Now::ZERO));
+    }
+}

@@ -1,0 +1,163 @@
+//! Who a client is: what it says of itself in `CONNECT`, the certificate it has shown, and the user
+//! that follows from both.
+
+use super::endpoint::Endpoint;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::log::Party;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::protocol::connect::ConnectOptions;
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_protocols::wire::tls::Secured;
+use trunkline_routing::account::{Account, Accounts};
+use trunkline_routing::auth::{CertificateFacts, Claim, Directory, Identity, Name, TokenUser};
+
+#[derive(Debug, Default)]
+pub(super) struct Profile {
+    pub(super) options: Box<ConnectOptions>,
+    /// The user of the configuration. Valid once the client has been let in.
+    pub(super) identity: Identity,
+    certificate: Option<Box<CertificateFacts>>,
+    /// The result of the TLS handshake, if there was one.
+    secured: Option<Box<Secured>>,
+}
+
+impl Profile {
+    /// The user that the client is, or says it is, without any secret (nats-server
+    /// `getRawAuthUser`).
+    pub(super) fn user(&self) -> &str {
+        match &self.identity.name {
+            Some(Name::User(name) | Name::Nkey(name)) => name,
+            Some(Name::Token(user)) => user.label(),
+            None => self.named_user(),
+        }
+    }
+
+    /// The user that its `CONNECT` names, without any secret.
+    pub(super) fn named_user(&self) -> &str {
+        if !self.options.nkey.is_empty() {
+            return &self.options.nkey;
+        }
+        match (self.options.user.as_str(), self.options.token.is_empty()) {
+            ("", true) => "",
+            ("", false) => "[REDACTED]",
+            (user, _) => user,
+        }
+    }
+
+    pub(super) fn has_nkey(&self) -> bool {
+        matches!(self.identity.name, Some(Name::Nkey(_)))
+    }
+
+    /// The user's token, in operator mode.
+    pub(super) fn token_user(&self) -> Option<&Arc<TokenUser>> {
+        match &self.identity.name {
+            Some(Name::Token(user)) => Some(user),
+            _ => None,
+        }
+    }
+
+    /// The user's token for pages and events. That of a bearer is as good as a password.
+    pub(super) fn shown_token(&self) -> &str {
+        match self.token_user() {
+            Some(user) if !user.is_bearer && !user.is_delegated => self.options.jwt.expose(),
+            _ => "",
+        }
+    }
+
+    pub(super) fn secured(&self) -> Option<&Secured> {
+        self.secured.as_deref()
+    }
+
+    /// Notes the result of the TLS handshake, with the certificate that the client has shown.
+    pub(super) fn note_handshake(&mut self, secured: Box<Secured>) {
+        let own = secured.peer.first();
+        self.certificate = own.map(|own| Box::new(CertificateFacts::from(own)));
+        self.secured = Some(secured);
+    }
+
+    /// What the client says and shows, for a question to the directory of users.
+    pub(super) fn claim<T>(
+        &self,
+        endpoint: &Endpoint,
+        directory: &Directory,
+        now: Duration,
+        ask: impl FnOnce(&Claim<'_>) -> T,
+    ) -> T {
+        let nonce = directory.nonce(endpoint.number);
+        ask(&Claim {
+            connect: &self.options,
+            nonce: nonce.as_ref(),
+            connection_type: endpoint.kind,
+            certificate: self.certificate.as_deref(),
+            peer: endpoint.address.peer(),
+            address: match &endpoint.address {
+                PeerAddress::Network(address) => Some(address.ip()),
+                PeerAddress::Local(_) => None,
+            },
+            now,
+        })
+    }
+
+    /// The user that the client says it is, for the log.
+    pub(super) fn claimed_user(&self) -> Option<String> {
+        let options = &self.options;
+        Some(
+            match (&*options.nkey, &*options.user, options.token.is_empty()) {
+                ("", "", true) => return None,
+                ("", "", false) => "Token \"[REDACTED]\"".to_owned(),
+                ("", user, _) => format!("User {}", quoted(user.as_bytes())),
+                (nkey, ..) => format!("Nkey {}", quoted(nkey.as_bytes())),
+            },
+        )
+    }
+
+    /// The user that the client is, for the log.
+    pub(super) fn proven_user(&self) -> String {
+        match &self.identity.name {
+            Some(Name::User(name)) => format!("User {}", quoted(name.as_bytes())),
+            Some(Name::Nkey(key)) => format!("Nkey {}", quoted(key.as_bytes())),
+            Some(Name::Token(user)) if user.is_delegated => {
+                format!("User {}", quoted(user.label().as_bytes()))
+            }
+            Some(Name::Token(user)) => format!("JWT User {}", quoted(user.key.as_bytes())),
+            None => self
+                .claimed_user()
+                .unwrap_or_else(|| "User \"N/A\"".to_owned()),
+        }
+    }
+
+    /// How log lines name the client from now on: its program and its user.
+    pub(super) fn party(&self, accounts: &Accounts) -> Party {
+        let options = &self.options;
+        let program = options.label();
+        let (kind, user) = match (&self.identity.name, &*options.nkey, &*options.user) {
+            (Some(Name::User(name)), ..) => ("user:", name.to_string()),
+            (Some(Name::Nkey(key)), ..) => ("nkey:", key.to_string()),
+            (Some(Name::Token(user)), ..) if user.is_delegated => {
+                ("user:", user.label().to_owned())
+            }
+            (Some(Name::Token(user)), ..) => ("jwt:", user.key.to_string()),
+            (None, "", "") if options.token.is_empty() => ("", String::new()),
+            (None, "", "") => ("token", String::new()),
+            (None, "", user) => ("user:", user.to_owned()),
+            (None, nkey, _) => ("nkey:", nkey.to_owned()),
+        };
+        let account = accounts.name(self.identity.account).to_owned();
+        let label = accounts.get(self.identity.account).map(Account::label);
+        let label = label.as_ref().unwrap_or(&account);
+        let place = match kind {
+            "" => String::new(),
+            kind => format!("{label}/{kind}{user}"),
+        };
+        let parts = [program.as_str(), &place];
+        let parts = parts.iter().filter(|part| !part.is_empty());
+        let shown: Vec<String> = parts.map(|part| quoted(part.as_bytes())).collect();
+        Party {
+            shown: shown.join(" - "),
+            program,
+            account,
+            user,
+        }
+    }
+}

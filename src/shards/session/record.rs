@@ -1,0 +1,146 @@
+//! What the monitor shows of connections and subscriptions: values that have left their shard.
+//! *Control path.*
+//!
+//! Times are points of the shards' clock, and accounts are numbers. The monitor knows their names.
+
+use super::close::CloseReason;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::wire::tls::Secured;
+use trunkline_routing::auth::TokenUser;
+use trunkline_routing::router::Traffic;
+
+/// One connection at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConnectionRecord {
+    pub id: ConnectionId,
+    pub number: ClientNumber,
+    pub origin: PeerAddress,
+    /// `nats` or `websocket`.
+    pub protocol: &'static str,
+    pub account: AccountId,
+    /// The user, in nats-server's words; empty for none.
+    pub user: Box<str>,
+    /// The user has an nkey, and not a name.
+    pub has_nkey: bool,
+    /// In operator mode.
+    /// The text is the token itself; empty if that is a secret.
+    pub token_user: Option<(Arc<TokenUser>, Box<str>)>,
+    pub name: Box<str>,
+    pub language: Box<str>,
+    pub version: Box<str>,
+    pub started_at: Now,
+    /// When messages, subscriptions or `CONNECT` last came or messages last went.
+    pub active_at: Now,
+    /// Zero while it is not known.
+    pub rtt: Duration,
+    pub pending_bytes: usize,
+    /// Messages that the client has published.
+    pub received: Traffic,
+    /// Messages that were delivered to it.
+    pub sent: Traffic,
+    pub stalls: u64,
+    pub subscriptions: usize,
+    /// The result of the TLS handshake, if there was one.
+    pub secured: Option<Box<Secured>>,
+}
+
+impl ConnectionRecord {
+    /// The memory that the record takes.
+    pub fn bytes(&self) -> usize {
+        let texts = [&self.user, &self.name, &self.language, &self.version];
+        let texts: usize = texts.iter().map(|text| text.len()).sum();
+        let secured = self.secured.as_ref().map_or(0, |secured| secured.bytes());
+        let token = self
+            .token_user
+            .as_ref()
+            .map_or(0, |(user, text)| user.bytes() + text.len());
+        size_of::<ConnectionRecord>() + texts + secured + token
+    }
+
+    /// Whether a search for `text` finds this connection.
+    pub fn mentions(&self, text: &str) -> bool {
+        mentions(text, self.number, &[&self.name, &self.user], &self.origin)
+    }
+}
+
+/// Whether a search for `text` finds a connection: `text` is its number, or a part of one of its
+/// names or of its address, in any case. `text` is in lower case.
+pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
+    let is_in = |name: &str| name.to_ascii_lowercase().contains(text);
+    names.iter().any(|name| is_in(name))
+        || text.parse() == Ok(number.0)
+        || is_in(&origin.to_string())
+}
+
+/// One connection that has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClosedConnection {
+    /// The connection at its end.
+    pub record: ConnectionRecord,
+    pub stopped_at: Now,
+    pub reason: CloseReason,
+    /// As many as are remembered of one connection; none when there was no more room.
+    pub subscriptions: Vec<SubscriptionRecord>,
+}
+
+/// One subscription at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubscriptionRecord {
+    /// The client that has made it.
+    pub client: ClientNumber,
+    pub account: AccountId,
+    pub subject: Box<[u8]>,
+    /// Empty for none.
+    pub queue: Box<[u8]>,
+    pub sid: Box<[u8]>,
+    pub delivered: u64,
+    /// Messages that stream imports have brought; `delivered` does not count them.
+    pub imported: u64,
+    /// The subscription ends after this many deliveries.
+    pub limit: Option<u64>,
+}
+
+/// The most that some texts take as JSON, where an escaped byte takes six.
+pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
+    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
+    let all = texts.iter().copied().flatten();
+    all.map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
+}
+
+impl SubscriptionRecord {
+    /// The most that its texts take as JSON.
+    pub fn json_bytes(&self) -> usize {
+        json_bytes(&[&self.subject, &self.queue, &self.sid])
+    }
+
+    /// The memory that a record takes with so many bytes of texts.
+    pub fn bytes_with(texts: usize) -> usize {
+        size_of::<SubscriptionRecord>() + texts
+    }
+
+    /// The memory that the record takes.
+    pub fn bytes(&self) -> usize {
+        SubscriptionRecord::bytes_with(self.subject.len() + self.queue.len() + self.sid.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_is_found_by_name_number_and_address() {
+        let origin = PeerAddress::Network(([10, 0, 0, 7], 4321).into());
+        let found = |text| mentions(text, ClientNumber(12), &["Billing", "ann"], &origin);
+        for text in ["", "bill", "ling", "ann", "12", "10.0.0.7:43", "7:4321"] {
+            assert!(found(text), "{text}");
+        }
+        for text in ["billings", "13", "bob", "10.0.0.8", "12 "] {
+            assert!(!found(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The list of this server's subscriptions, while it is being sent over a link. *Control path.*
+//!
+//! A new link gets all of them. After a change of permissions on either server, it gets those that
+//! the other server may lack.
+
+use trunkline_configuration::base::ids::Slot;
+use trunkline_configuration::model::{self, SubjectRules};
+use trunkline_configuration::subject::Pattern;
+use trunkline_protocols::protocol::route::greeting::Rules;
+use trunkline_routing::auth::Permissions;
+use trunkline_routing::interest::{Cursor, Entry};
+use trunkline_routing::router::{LinkTerms, Linking, Router};
+
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    cursor: Cursor,
+    /// After a reload: the terms under which the last list was sent.
+    before: Option<LinkTerms>,
+    wanted: Wanted,
+}
+
+/// Which subscriptions the other server may lack.
+#[derive(Debug, Default)]
+enum Wanted {
+    #[default]
+    All,
+    /// Those that [`Listing::before`] has not imported.
+    NewlyImported,
+    /// Those that the other server has not exported under the first permissions, and does under the
+    /// second.
+    NewlyExported(Box<[Permissions; 2]>),
+}
+
+impl Listing {
+    /// For a change of what this server imports.
+    pub(super) fn of_imports(before: LinkTerms) -> Listing {
+        Listing {
+            before: Some(before),
+            wanted: Wanted::NewlyImported,
+            ..Listing::default()
+        }
+    }
+
+    /// For a change of what the other server exports.
+    pub(super) fn of_exports(before: Option<&Rules>, now: Option<&Rules>) -> Listing {
+        let both = compiled(before).zip(compiled(now));
+        Listing {
+            wanted: both.map_or(Wanted::All, |both| {
+                Wanted::NewlyExported(Box::new(both.into()))
+            }),
+            ..Listing::default()
+        }
+    }
+
+    /// A list that does the work of this unfinished one, and that of `next`.
+    pub(super) fn merged(self, next: Listing) -> Listing {
+        Listing {
+            before: self.before.or(next.before),
+            ..Listing::default()
+        }
+    }
+
+    /// Tells the link of the next pattern. Returns `false` at the end.
+    pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
+        let (before, mut steps) = (self.before.as_ref(), 0);
+        let is_skipped = |entry: Entry<'_>| match &self.wanted {
+            Wanted::All => false,
+            Wanted::NewlyImported => before.is_some_and(|before| before.imports(entry.pattern)),
+            Wanted::NewlyExported(both) => {
+                let [before, now] = &**both;
+                steps += 2 * (before.price_of_subscribe() + now.price_of_subscribe());
+                // nats-server does not look at the queue group, and allows more wildcards.
+                let verdicts = |rules: &Permissions| {
+                    [&b""[..], entry.queue].map(|queue| rules.may_subscribe(entry.pattern, queue))
+                };
+                let is_literal = Pattern::new(entry.pattern).is_some_and(Pattern::is_literal);
+                verdicts(before) == [true; 2] || is_literal && verdicts(now) == [false; 2]
+            }
+        };
+        let has_more = Linking(router).tell_next(slot, &mut self.cursor, before, is_skipped);
+        router.charge(steps);
+        has_more
+    }
+}
+
+/// What another server exports. `None` if one of its subjects is invalid.
+fn compiled(rules: Option<&Rules>) -> Option<Permissions> {
+    let Rules { allow, deny } = rules.cloned().unwrap_or_default();
+    let is_valid = |entry: &String| {
+        let subject = entry.split_ascii_whitespace().next();
+        subject.is_some_and(|subject| Pattern::new(subject.as_bytes()).is_some())
+    };
+    if !allow.iter().chain(&deny).all(is_valid) {
+        return None;
+    }
+    Some(Permissions::new(&model::Permissions {
+        subscribe: SubjectRules {
+            allow: Some(allow).filter(|allow| !allow.is_empty()),
+            deny,
+        },
+        ..model::Permissions::default()
+    }))
+}

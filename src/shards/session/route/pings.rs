@@ -1,0 +1,68 @@
+//! The `PING`s of a link. They find a server that has gone silent, and show that it has read all
+//! lines so far.
+//!
+//! A **flush** takes two round trips. The first `PONG` is handled after a drain, so by then the
+//! link has announced every subscription that any shard had when the flush began.
+
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug)]
+pub(super) struct Pings {
+    pub(super) next_at: Now,
+    /// The oldest one without an answer.
+    pub(super) sent_at: Option<Now>,
+    /// How many were due since the last byte came.
+    pub(super) unheard: u32,
+    sent: u64,
+    pub(super) answered: u64,
+    /// Round trips of flushes: how many are wanted, and how many are over.
+    trips_wanted: u64,
+    pub(super) trips_done: u64,
+    /// The number of the `PING` whose round trip is under way.
+    trip: Option<u64>,
+}
+
+impl Pings {
+    /// The server that has dialled has sent one in the handshake.
+    pub(super) fn new(is_dialled: bool, first_at: Now) -> Pings {
+        Pings {
+            next_at: first_at,
+            sent_at: None,
+            unheard: 0,
+            sent: u64::from(is_dialled),
+            answered: 0,
+            trips_wanted: 0,
+            trips_done: 0,
+            trip: None,
+        }
+    }
+
+    pub(super) fn note_ping(&mut self, now: Now) {
+        self.sent += 1;
+        self.sent_at.get_or_insert(now);
+    }
+
+    /// Returns whether the `PONG` answers a `PING`.
+    pub(super) fn note_pong(&mut self) -> bool {
+        let is_answer = self.answered < self.sent;
+        self.answered += u64::from(is_answer);
+        let has_ended = self.trip.take_if(|ping| *ping == self.answered).is_some();
+        self.trips_done += u64::from(has_ended);
+        is_answer
+    }
+
+    /// Begins a flush. It is over when `trips_done` reaches the result.
+    pub(super) fn flush(&mut self) -> u64 {
+        self.trips_wanted = self.trips_done + u64::from(self.trip.is_some()) + 2;
+        self.trips_wanted
+    }
+
+    /// Whether a flush needs a `PING` now. The caller sends it.
+    pub(super) fn begin_trip(&mut self) -> bool {
+        let begins = self.trip.is_none() && self.trips_done < self.trips_wanted;
+        if begins {
+            self.trip = Some(self.sent + 1);
+        }
+        begins
+    }
+}

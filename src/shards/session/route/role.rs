@@ -1,0 +1,120 @@
+//! What the shard asks of a link.
+
+use super::Route;
+use super::listing::Listing;
+use crate::session::carry;
+use crate::session::close::CloseReason;
+use crate::session::endpoint::Endpoint;
+use crate::session::role::{Context, Ending, Handled, Role};
+use crate::session::settings::Settings;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::log::Level;
+use trunkline_routing::cluster::LinkNews;
+
+impl Route {
+    /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
+    /// many messages.
+    fn ping(&mut self, context: &mut Context<'_>) -> Handled {
+        let settings = &context.settings.routes;
+        if self.pings.unheard > settings.ping_max {
+            return Err(CloseReason::StaleConnection);
+        }
+        self.pings.unheard += 1;
+        self.pings.next_at = context.now.after(settings.ping_interval);
+        self.info_bytes = 0;
+        self.send_ping(context);
+        self.log_drops(context);
+        Ok(())
+    }
+
+    fn log_drops(&mut self, context: &mut Context<'_>) {
+        let link = context.router.links.get(self.endpoint.id.slot);
+        let dropped = link.map_or(0, |link| link.dropped);
+        let new = dropped.saturating_sub(std::mem::replace(&mut self.drops_logged, dropped));
+        if new > 0 {
+            let max = context.settings.routes.terms.pending_max;
+            let text = format!("Slow Route: {new} messages dropped at a MaxPending of {max}");
+            self.log(Level::Warn, &text, context);
+        }
+    }
+}
+
+impl Role for Route {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    /// Each of its lines names an account. It counts towards the limits of none.
+    fn account(&self) -> AccountId {
+        AccountId::GLOBAL
+    }
+
+    #[inline]
+    fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        self.pings.unheard = 0;
+        carry::ingest(self, bytes, context)
+    }
+
+    fn deadline(&self) -> Now {
+        self.pings.next_at.min(self.works_at)
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        self.work(context);
+        match self.pings.next_at <= context.now {
+            true => self.ping(context),
+            false => Ok(()),
+        }
+    }
+
+    fn write_deadline(&self, settings: &Settings) -> Option<Duration> {
+        Some(settings.routes.write_deadline)
+    }
+
+    fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
+        let settings = &context.settings.routes;
+        self.wishes.bytes_max = settings.interest_max;
+        self.pings.next_at = self
+            .pings
+            .next_at
+            .min(context.now.after(settings.ping_interval));
+        if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
+            link.terms = settings.terms.clone();
+        }
+        if settings.import() != before.routes.import() {
+            self.list_again(Listing::of_imports(before.routes.terms.clone()), context);
+        }
+        if settings.terms.export() != before.routes.terms.export() {
+            self.wishes.check_again();
+            self.work_soon(context);
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        let reason = ending.reason;
+        if let Some(farewell) = reason.farewell() {
+            let mut line = Vec::new();
+            farewell.write(&mut line);
+            self.send(&line, context);
+        }
+        self.log_drops(context);
+        context.router.links.remove(self.endpoint.id.slot);
+        let remote = &self.facts.server_name;
+        let text = format!("Router connection closed: {reason} - Remote: {remote}");
+        self.log(Level::Info, &text, context);
+        let was_silent = reason.is_silence();
+        self.report(LinkNews::Ended { was_silent }, context);
+        self.end_subscriptions(context)
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        self.wishes.end_some(context.router)
+    }
+}

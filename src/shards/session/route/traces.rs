@@ -1,0 +1,143 @@
+//! Messages of another server that ask to be traced. *Off the hot path.*
+//!
+//! The server of the publisher has checked the destination against the publisher's permissions.
+//! This server checks it against what the cluster may import (nats-server `initMsgTrace`).
+
+use super::Route;
+use crate::session::role::Context;
+use bytes::Bytes;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_configuration::subject::is_publishable;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_protocols::protocol::route::Groups;
+use trunkline_routing::router::Unwatched;
+use trunkline_routing::tracing::request::{TraceRequest, is_server_subject};
+use trunkline_routing::tracing::{Connection, Traced};
+
+/// What to do with a message that may ask for a trace.
+enum Treatment {
+    Plain,
+    Drop,
+    Traced(Box<Traced>),
+}
+
+/// Whether a message of a run with headers may ask to be traced.
+pub(super) fn may_ask_for_trace(account: AccountId, run: &Run<'_>, context: &Context<'_>) -> bool {
+    let account = context.settings.accounts.get(account);
+    let has_context = account.is_some_and(|account| account.message_trace.is_some());
+    let mut all = run.singly();
+    all.any(|one| TraceRequest::may_be_in(one.first.headers(), has_context))
+}
+
+impl Route {
+    /// The link in the event of a trace.
+    pub fn in_trace(&self) -> Connection {
+        Connection {
+            number: self.endpoint.number.0,
+            name: self.facts.server_name.clone(),
+            is_route: true,
+        }
+    }
+
+    /// Publishes messages one by one, and traces those that ask for it. Returns how many the budget
+    /// sufficed for.
+    #[cold]
+    pub(super) fn route_perhaps_traced(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        for (one, done) in run.singly().zip(1..) {
+            let header_bytes = one.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
+            let steps = price::ERROR + price::TRACE_HEADER_BYTE * header_bytes;
+            context.router.charge(steps);
+            match self.treatment_of(account, &one.first, context) {
+                Treatment::Drop => {}
+                Treatment::Plain => {
+                    self.route(account, &one, shared, groups, context);
+                }
+                Treatment::Traced(traced) => {
+                    context.traces.begin(*traced, context.now);
+                    self.route_traced(account, &one, shared, groups, context);
+                    context.traces.end(context.router);
+                }
+            }
+            if context.router.is_spent() {
+                return done;
+            }
+        }
+        run.count
+    }
+
+    fn route_traced(
+        &mut self,
+        account: AccountId,
+        one: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let (router, mut journal) = (&mut *context.router, context.traces.journal());
+        let plain = self.is_plain(groups);
+        let publisher = self.publisher(account, router);
+        let sender = publisher.sender;
+        let routed = match &mut journal {
+            Some(journal) => {
+                router.publish_routed(publisher, one, shared, groups, plain, &mut **journal)
+            }
+            None => router.publish_routed(publisher, one, shared, groups, plain, Unwatched),
+        };
+        if routed.is_response {
+            let services = &mut *context.services;
+            services.respond_from_link(router, account, sender, &one.first, shared, journal);
+        }
+    }
+
+    fn treatment_of(
+        &self,
+        account: AccountId,
+        message: &Message<'_>,
+        context: &mut Context<'_>,
+    ) -> Treatment {
+        let Some(request) = TraceRequest::read(message.headers()) else {
+            return Treatment::Plain;
+        };
+        let (only, accounts) = (request.is_only(), &context.settings.accounts);
+        // The server of the publisher has marked a message that it has not sampled.
+        let destination = request.destination.clone().or_else(|| {
+            let trace = accounts.get(account)?.message_trace.as_ref()?;
+            Some(trace.destination.clone().into_bytes())
+        });
+        let is_valid = |to: &Vec<u8>| request.origin_account().is_none() && is_publishable(to);
+        let Some(destination) = destination.filter(is_valid) else {
+            return if only {
+                Treatment::Drop
+            } else {
+                Treatment::Plain
+            };
+        };
+        if is_server_subject(&destination, account == accounts.system())
+            || !context.settings.routes.terms.imports(&destination)
+        {
+            let text = format!("Publish Violation - Subject {}", quoted(&destination));
+            self.endpoint.log_seldom(&text, context);
+            return Treatment::Drop;
+        }
+        Treatment::Traced(Box::new(Traced {
+            account,
+            destination,
+            encoding: request.encoding(),
+            headers: request.headers,
+            size: message.size(),
+            only,
+            connection: self.in_trace(),
+            subject: String::from_utf8_lossy(message.subject).into_owned(),
+        }))
+    }
+}

@@ -1,0 +1,280 @@
+//! What the server behind a link has announced. *When a subscription begins or ends there.*
+//!
+//! Most of it goes straight into the shard's interest. Two kinds are kept here by name, too:
+//! - Interest in an account that this server does not have yet. The account may come with a reload,
+//!   or with its first client in operator mode, and the other server will not say it again.
+//! - Interest of leaf nodes behind the other server. It begins and ends for each origin, and the
+//!   shard's interest has the sum.
+//!
+//! Invariant: both together take at most `max_interest` bytes. Further interest is ignored,
+//! unless its account has very little: accounts share a link, and one must not silence the others.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::subject::Pattern;
+use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
+use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
+use trunkline_routing::router::{Linking, Router};
+
+/// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
+const ENTRY_BYTES: usize = 128;
+const TOKEN_BYTES: usize = 64;
+
+/// Patterns that one step checks against new exports.
+const CHECKED_AT_ONCE: u32 = 64;
+
+/// Each account may have one part in so many of `max_interest`, even on a link that is full.
+const ASSURED_PART: usize = 1024;
+
+#[derive(Debug)]
+pub(super) struct Wishes {
+    link: Slot,
+    applied: LinkInterest,
+    kept: BTreeMap<Name, Origins>,
+    /// For accounts that have come: the last kept name that has been applied.
+    to_apply: Vec<Name>,
+    /// After a change of the exports: the number of the next pattern to check against them.
+    to_check: Option<u32>,
+    bytes: usize,
+    /// What is applied, by account.
+    bytes_of: BTreeMap<AccountId, usize>,
+    pub(super) bytes_max: usize,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    account: Box<[u8]>,
+    pattern: Box<[u8]>,
+    queue: Box<[u8]>,
+}
+
+/// Weights by origin. The server's own clients have the empty one.
+#[derive(Debug, Default)]
+struct Origins {
+    weights: BTreeMap<Box<[u8]>, u32>,
+    sum: u64,
+}
+
+/// Why interest is ignored, for the log.
+pub(super) type Ignored = &'static str;
+
+const TOO_MANY_BYTES: Ignored = "the route has more than max_interest allows";
+
+impl Wishes {
+    pub(super) fn new(link: Slot, bytes_max: usize) -> Wishes {
+        Wishes {
+            link,
+            applied: LinkInterest::new(link),
+            to_check: None,
+            kept: BTreeMap::new(),
+            to_apply: Vec::new(),
+            bytes: 0,
+            bytes_of: BTreeMap::new(),
+            bytes_max,
+        }
+    }
+
+    pub(super) fn applied(&self) -> &LinkInterest {
+        &self.applied
+    }
+
+    /// Takes in one line. `account` is `None` if this server has no account of that name.
+    pub(super) fn note(
+        &mut self,
+        announced: &Announced<'_>,
+        account: Option<AccountId>,
+        router: &mut Router,
+    ) -> Result<(), Ignored> {
+        let pattern = Pattern::new(announced.pattern).ok_or("its subject is invalid")?;
+        let queue = announced.queue;
+        let wish = account.map(|account| RemoteWish {
+            account,
+            pattern,
+            queue,
+        });
+        let name = || Name {
+            account: announced.account.into(),
+            pattern: announced.pattern.into(),
+            queue: queue.into(),
+        };
+        let is_kept = !self.kept.is_empty() && self.kept.contains_key(&name());
+        let weight = match wish {
+            Some(_) if announced.origin.is_empty() && !is_kept => announced.weight,
+            _ => {
+                router.charge(price::SUBSCRIPTION);
+                self.keep(name(), announced, wish.as_ref(), router.interest())?
+            }
+        };
+        wish.map_or(Ok(()), |wish| self.apply(&wish, weight, router))
+    }
+
+    /// Notes the weight of one origin. Returns the sum over all origins.
+    fn keep(
+        &mut self,
+        name: Name,
+        announced: &Announced<'_>,
+        wish: Option<&RemoteWish<'_>>,
+        interest: &Interest,
+    ) -> Result<u32, Ignored> {
+        let names = ENTRY_BYTES + name.account.len() + name.pattern.len() + name.queue.len();
+        let mut origins = self.kept.remove(&name).unwrap_or_else(|| {
+            let mut origins = Origins::default();
+            let own = wish.map_or(0, |wish| self.applied.weight(interest, wish));
+            self.bytes += names * usize::from(origins.set(b"", own));
+            origins
+        });
+        let bytes = names + announced.origin.len();
+        let was_there = origins.weights.contains_key(announced.origin);
+        let has_room = was_there || announced.weight == 0 || self.bytes + bytes <= self.bytes_max;
+        if has_room {
+            self.bytes += bytes * usize::from(origins.set(announced.origin, announced.weight));
+            self.bytes -= bytes * usize::from(was_there);
+        }
+        let sum = origins.weight();
+        if origins.sum > 0 {
+            self.kept.insert(name, origins);
+        }
+        has_room.then_some(sum).ok_or(TOO_MANY_BYTES)
+    }
+
+    fn apply(
+        &mut self,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+        router: &mut Router,
+    ) -> Result<(), Ignored> {
+        let is_exported = self.exports(wish.pattern.as_bytes(), wish.queue, router);
+        let weight = if is_exported { weight } else { 0 };
+        let tokens = match wish.pattern.is_literal() {
+            true => 0,
+            false => wish.pattern.token_count(),
+        };
+        let names = wish.pattern.as_bytes().len() + wish.queue.len();
+        let bytes = ENTRY_BYTES + names + tokens * TOKEN_BYTES;
+        let own = self.bytes_of.entry(wish.account).or_default();
+        let is_assured = *own + bytes <= self.bytes_max / ASSURED_PART;
+        let is_full = weight > 0 && self.bytes + bytes > self.bytes_max && !is_assured;
+        if is_full && self.applied.weight(router.interest(), wish) == 0 {
+            return Err(TOO_MANY_BYTES);
+        }
+        let was_there = Linking(router).want(&mut self.applied, wish, weight);
+        let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
+        for sum in [own, &mut self.bytes] {
+            *sum += bytes * usize::from(weight > 0);
+            *sum -= bytes * usize::from(was_there);
+        }
+        Ok(())
+    }
+
+    fn exports(&self, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
+        let link = router.links.get(self.link);
+        link.is_none_or(|link| link.terms.exports(pattern, queue))
+    }
+
+    /// This server exports other subjects now. Interest in those that it does not export will end.
+    /// The other server announces it again if they are exported again.
+    pub(super) fn check_again(&mut self) {
+        self.to_check = Some(0);
+    }
+
+    /// Ends the interest that is not exported among some patterns, from the number `from` on.
+    fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
+        let (mut refused, mut steps) = (Vec::new(), CHECKED_AT_ONCE as usize * price::PICK);
+        let check = |account, pattern: &[u8], queue: &[u8]| {
+            steps += price::PERMISSION;
+            if !self.exports(pattern, queue, router) {
+                refused.push((account, pattern.to_vec(), queue.to_vec()));
+            }
+        };
+        self.to_check = self
+            .applied
+            .describe(router.interest(), from, CHECKED_AT_ONCE, check);
+        router.charge(steps);
+        for (account, pattern, queue) in &refused {
+            let wish = RemoteWish {
+                account: *account,
+                pattern: Pattern::new(pattern).expect("it was checked when it came"),
+                queue,
+            };
+            self.apply(&wish, 0, router)?;
+        }
+        Ok(())
+    }
+
+    /// This server has an account with this name now.
+    pub(super) fn account_has_come(&mut self, account: &str) {
+        let before_all = Name {
+            account: account.as_bytes().into(),
+            ..Name::default()
+        };
+        if self.next_kept(&before_all).is_some() {
+            self.to_apply.push(before_all);
+        }
+    }
+
+    /// Whether [`Wishes::apply_next`] has something to do.
+    pub(super) fn has_to_apply(&self) -> bool {
+        !self.to_apply.is_empty() || self.to_check.is_some()
+    }
+
+    /// Applies new exports to some patterns, or one kept name of an account that has come.
+    pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
+        if let Some(from) = self.to_check {
+            return self.check_some(from, router);
+        }
+        router.charge(price::SUBSCRIPTION);
+        let last = self.to_apply.pop();
+        let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {
+            return Ok(());
+        };
+        let (name, weight) = (name.clone(), origins.weight());
+        let account = router.interest().accounts().named(&name.account);
+        let mut applied = Ok(());
+        if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
+            let wish = RemoteWish {
+                account,
+                pattern,
+                queue: &name.queue,
+            };
+            applied = self.apply(&wish, weight, router);
+        }
+        self.to_apply.push(name);
+        applied
+    }
+
+    /// The kept name that follows `last` in the same account.
+    fn next_kept(&self, last: &Name) -> Option<(&Name, &Origins)> {
+        let mut later = self.kept.range((Bound::Excluded(last), Bound::Unbounded));
+        later
+            .next()
+            .filter(|(name, _)| name.account == last.account)
+    }
+
+    /// Ends interest, as much as the budget allows. Returns whether all has ended.
+    pub(super) fn end_some(&mut self, router: &mut Router) -> bool {
+        while !router.is_spent()
+            && let Some((_, origins)) = self.kept.pop_first()
+        {
+            router.charge(price::OPERATION * origins.weights.len());
+        }
+        Linking(router).end_some(&mut self.applied) && self.kept.is_empty()
+    }
+}
+
+impl Origins {
+    /// Returns whether the origin has a weight now.
+    fn set(&mut self, origin: &[u8], weight: u32) -> bool {
+        self.sum -= u64::from(self.weights.remove(origin).unwrap_or(0));
+        if weight > 0 {
+            self.weights.insert(origin.into(), weight);
+            self.sum += u64::from(weight);
+        }
+        weight > 0
+    }
+
+    fn weight(&self) -> u32 {
+        u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX)
+    }
+}

@@ -1,0 +1,144 @@
+//! A client that did not keep up, and what was too much for it: for the log, events and the
+//! monitor.
+
+use super::client_event;
+use super::close::CloseReason;
+use super::description::Description;
+use std::fmt;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_routing::router::{Filler, Router};
+
+/// A client that was closed because it did not take what it had subscribed to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlowConsumer {
+    pub number: ClientNumber,
+    pub origin: PeerAddress,
+    pub account: AccountId,
+    /// One of the two reasons for which a client is slow.
+    pub reason: CloseReason,
+    pub closed_at: Now,
+    pub pending_bytes: usize,
+    /// `None` if the kernel had all waiting bytes already.
+    pub backlog_sample: Option<BacklogSample>,
+}
+
+/// What most of the waiting bytes were.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BacklogSample {
+    /// The subject with most of the messages, as they are delivered. `None` if there are many
+    /// subjects with few messages each.
+    pub subject: Option<Box<[u8]>>,
+    /// The subscription of these messages. Its pattern is `None` if it has ended meanwhile.
+    pub sid: Box<[u8]>,
+    pub pattern: Option<Box<[u8]>>,
+    /// Empty without a queue group.
+    pub queue: Box<[u8]>,
+    /// The share of the sample that is on that subject, and the share of everything that was for
+    /// this subscription. Without a subject both are the same.
+    pub percent: u8,
+    pub subscription_percent: u8,
+}
+
+impl SlowConsumer {
+    /// A client that is about to be closed.
+    pub fn new(
+        client: Description<'_>,
+        reason: CloseReason,
+        now: Now,
+        router: &Router,
+    ) -> SlowConsumer {
+        let slot = client.id().slot;
+        let filler = router.outboxes.filler(slot);
+        SlowConsumer {
+            number: client.number(),
+            origin: client.address().clone(),
+            account: client.account(),
+            reason,
+            closed_at: now,
+            pending_bytes: router.outboxes.pending(slot),
+            backlog_sample: filler.map(|filler| BacklogSample::new(filler, client, router)),
+        }
+    }
+
+    /// The line for the log, given the account's name. It has no words of nats-server's line,
+    /// because tools count slow consumers by those.
+    pub fn told(&self, account: &str) -> String {
+        let bytes = self.pending_bytes;
+        let what = match &self.backlog_sample {
+            Some(sample) => sample.to_string(),
+            None => "all of them on the way".to_owned(),
+        };
+        format!("Did not keep up in account {account}: {bytes} bytes waiting, {what}")
+    }
+
+    /// As text, for events and pages: subjects may be no UTF-8.
+    pub fn report(&self) -> client_event::SlowConsumer {
+        let sample = self.backlog_sample.as_ref();
+        let text =
+            |part: Option<&[u8]>| String::from_utf8_lossy(part.unwrap_or_default()).into_owned();
+        client_event::SlowConsumer {
+            pending_bytes: self.pending_bytes,
+            subject: text(sample.and_then(|sample| sample.subject.as_deref())),
+            subscription: text(sample.and_then(|sample| sample.pattern.as_deref())),
+            sid: text(sample.map(|sample| &*sample.sid)),
+            queue: text(sample.map(|sample| &*sample.queue)),
+            percent: sample.map(|sample| sample.percent),
+        }
+    }
+}
+
+impl BacklogSample {
+    fn new(filler: Filler, client: Description<'_>, router: &Router) -> BacklogSample {
+        let Filler {
+            subject,
+            sid,
+            percent,
+            subscription_percent,
+        } = filler;
+        let id = client.user.member.subscriptions.find(&sid, router);
+        let interest = router.interest();
+        BacklogSample {
+            subject,
+            sid,
+            pattern: id.map(|id| interest.wish_of(id).1.into()),
+            queue: id.map_or_else(Box::default, |id| interest.queue_of(id).into()),
+            percent,
+            subscription_percent,
+        }
+    }
+}
+
+impl fmt::Display for BacklogSample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BacklogSample {
+            subject,
+            sid,
+            pattern,
+            queue,
+            percent,
+            subscription_percent,
+        } = self;
+        match subject {
+            Some(subject) => write!(f, "{percent}% on subject {}", quoted(subject))?,
+            None => write!(f, "{percent}% on many subjects")?,
+        }
+        match pattern {
+            Some(pattern) => write!(f, ", subscription {} with SID ", quoted(pattern))?,
+            None => write!(f, ", of an ended subscription with SID ")?,
+        }
+        write!(f, "{}", String::from_utf8_lossy(sid))?;
+        if !queue.is_empty() {
+            write!(f, " in queue {}", quoted(queue))?;
+        }
+        if subscription_percent > percent {
+            write!(
+                f,
+                ", which has {subscription_percent}% with its other subjects"
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,15 @@
+//! What changes while the server runs, and no configuration decides. *Off the hot path.*
+
+use trunkline_configuration::base::clock::WallClock;
+use trunkline_configuration::base::sequence::Sequence;
+
+/// Known to every session of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct ServerStatus {
+    /// The simulator has no wall clock, so its times begin in 1970.
+    pub wall: WallClock,
+    /// Numbers the events of the server. All threads share it.
+    pub events: Sequence,
+    /// In lame duck mode, `INFO` tells clients to connect to another server.
+    pub is_lame_duck: bool,
+}

@@ -1,0 +1,182 @@
+//! The subscriptions of a session, by the identifiers that the peer gives them.
+
+use super::endpoint::Endpoint;
+use super::role::Context;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::limits::{DEEP_FROM, DEEP_TOKENS_MAX};
+use trunkline_configuration::subject::Pattern;
+use trunkline_protocols::protocol::reply::ErrorReply;
+use trunkline_routing::interest::{Interest, SubscriptionId, TooMuch, Wish};
+use trunkline_routing::router::Router;
+
+#[derive(Debug)]
+pub(super) struct Subscriptions {
+    by_sid: KeyTable,
+    /// Tokens of wildcard subscriptions beyond the usual number.
+    deep_tokens: usize,
+}
+
+/// What the peer asks for with `SUB`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subscribe<'a> {
+    pub(super) subject: &'a [u8],
+    /// Empty for a plain subscription.
+    pub(super) queue: &'a [u8],
+    pub(super) sid: &'a [u8],
+}
+
+impl Subscriptions {
+    pub(super) fn new() -> Subscriptions {
+        Subscriptions {
+            by_sid: KeyTable::new(),
+            deep_tokens: 0,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_sid.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_sid.is_empty()
+    }
+
+    /// In no order.
+    pub(super) fn ids(&self) -> impl Iterator<Item = SubscriptionId> {
+        self.by_sid.keys()
+    }
+
+    pub(super) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
+        let interest = router.interest();
+        let is_it = |id: u32| interest.subscription(id).sid.as_slice() == sid;
+        self.by_sid.find(interest.hash(sid), is_it)
+    }
+
+    /// Adds a subscription, unless its identifier is in use.
+    pub(super) fn add(
+        &mut self,
+        account: AccountId,
+        slot: Slot,
+        subscribe: Subscribe<'_>,
+        router: &mut Router,
+    ) -> Result<(), ErrorReply<'static>> {
+        let Subscribe {
+            subject,
+            queue,
+            sid,
+        } = subscribe;
+        if self.find(sid, router).is_some() {
+            return Ok(());
+        }
+        let pattern = Pattern::new(subject).ok_or(ErrorReply::InvalidSubject)?;
+        let deep_tokens = deep_tokens(pattern);
+        if self.deep_tokens + deep_tokens > DEEP_TOKENS_MAX {
+            return Err(ErrorReply::WildcardTokensExceeded);
+        }
+        let wish = Wish {
+            account,
+            slot,
+            pattern,
+            queue,
+            sid,
+        };
+        let id = router.subscribe(&wish).map_err(refusal)?;
+        self.deep_tokens += deep_tokens;
+        self.by_sid.insert(router.interest().hash(sid), id);
+        Ok(())
+    }
+
+    /// Ends a subscription after `max` deliveries in all, or at once. With trace logging, the log
+    /// names `traced` as the peer whose subscription ends.
+    pub(super) fn end_after(
+        &mut self,
+        sid: &[u8],
+        max: Option<u64>,
+        traced: Option<&Endpoint>,
+        context: &mut Context<'_>,
+    ) {
+        let Some(id) = self.find(sid, context.router) else {
+            return;
+        };
+        let delivered = context.router.interest().delivered(id);
+        match max {
+            Some(max) if max > delivered => context.router.limit_deliveries(id, max),
+            _ => self.end(id, traced, context),
+        }
+    }
+
+    /// Ends one subscription.
+    pub(super) fn end(
+        &mut self,
+        id: SubscriptionId,
+        traced: Option<&Endpoint>,
+        context: &mut Context<'_>,
+    ) {
+        let interest = context.router.interest();
+        let sid = interest.subscription(id).sid.clone();
+        if self.deep_tokens > 0 {
+            let (_, pattern) = interest.wish_of(id);
+            self.deep_tokens -= Pattern::new(pattern).map_or(0, deep_tokens);
+        }
+        self.by_sid.remove(interest.hash(sid.as_slice()), id);
+        trace_end(sid.as_slice(), traced, context);
+        context.services.unsubscribe(context.router, id);
+    }
+
+    /// The session has moved to another shard, where its subscriptions have these numbers.
+    pub(super) fn renumber(&mut self, ids: &[SubscriptionId], interest: &Interest) {
+        self.by_sid = KeyTable::new();
+        for id in ids {
+            let sid = &interest.subscription(*id).sid;
+            self.by_sid.insert(interest.hash(sid.as_slice()), *id);
+        }
+    }
+
+    /// Ends subscriptions, as many as the budget allows; says whether all have ended.
+    pub(super) fn end_some(
+        &mut self,
+        traced: Option<&Endpoint>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        while let Some(id) = self.by_sid.pop() {
+            if context.log.trace {
+                let sid = context.router.interest().subscription(id).sid.clone();
+                trace_end(sid.as_slice(), traced, context);
+            }
+            context.services.unsubscribe(context.router, id);
+            if context.router.is_spent() {
+                break;
+            }
+        }
+        if self.is_empty() {
+            self.deep_tokens = 0;
+        }
+        self.is_empty()
+    }
+}
+
+fn trace_end(sid: &[u8], traced: Option<&Endpoint>, context: &mut Context<'_>) {
+    if let Some(endpoint) = traced {
+        context.log.trace(|| {
+            let sid = String::from_utf8_lossy(sid);
+            endpoint.line(&format!("<-> [DELSUB {sid}]"))
+        });
+    }
+}
+
+fn refusal(too_much: TooMuch) -> ErrorReply<'static> {
+    match too_much {
+        TooMuch::Groups => ErrorReply::QueueGroupsExceeded,
+        TooMuch::Twins => ErrorReply::TwinsExceeded,
+        TooMuch::Wildcards => ErrorReply::WildcardsExceeded,
+    }
+}
+
+/// Tokens of a pattern beyond [`DEEP_FROM`]. Every shard has to keep them.
+fn deep_tokens(pattern: Pattern<'_>) -> usize {
+    if pattern.is_literal() {
+        return 0;
+    }
+    pattern.token_count().saturating_sub(DEEP_FROM)
+}

@@ -1,0 +1,322 @@
+//! The connections that were closed last, for the monitor. *Per closed connection.*
+//!
+//! Invariants
+//! - Their number is limited (`max_closed_clients`), and so is their memory. The oldest ones are
+//!   dropped first (nats-server `ring.go`).
+//! - The subscriptions of all of them together take at most
+//!   [`CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX`]. The oldest connections lose theirs first.
+
+use super::sessions::Sessions;
+use crate::session::close::CloseReason;
+use crate::session::description::Description;
+use crate::session::record::{ClosedConnection, SubscriptionRecord};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_configuration::base::limits::{
+    CLOSED_CONNECTION_BYTES, CLOSED_SUBSCRIPTIONS_BYTES_MAX, CLOSED_SUBSCRIPTIONS_MAX,
+    CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX,
+};
+use trunkline_routing::interest::SubscriptionId;
+
+/// Closed connections of one shard, oldest first.
+#[derive(Debug)]
+pub(super) struct Closed {
+    room: usize,
+    // Shared with answers to the monitor, which copy pointers only.
+    connections: VecDeque<Arc<ClosedConnection>>,
+    /// The number of the first one, counted from the start of the shard.
+    first: u64,
+    /// The connections up to this number have no subscriptions.
+    bare_until: u64,
+    /// The memory of the connections without their subscriptions, and that of the subscriptions.
+    bytes: usize,
+    subscription_bytes: usize,
+}
+
+impl Closed {
+    pub(super) fn new(room: usize) -> Closed {
+        Closed {
+            room,
+            connections: VecDeque::new(),
+            first: 0,
+            bare_until: 0,
+            bytes: 0,
+            subscription_bytes: 0,
+        }
+    }
+
+    /// Whether closed connections are kept at all.
+    pub(super) fn has_room(&self) -> bool {
+        self.room > 0
+    }
+
+    pub(super) fn add(&mut self, connection: ClosedConnection) {
+        self.bytes += connection.record.bytes();
+        self.subscription_bytes += bytes_of(&connection.subscriptions);
+        self.connections.push_back(Arc::new(connection));
+        // The last one stays, however large it is.
+        while self.connections.len() > 1 && self.is_full() {
+            self.forget_oldest();
+        }
+        self.strip();
+    }
+
+    fn is_full(&self) -> bool {
+        self.connections.len() > self.room || self.bytes > self.room * CLOSED_CONNECTION_BYTES
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some(oldest) = self.connections.pop_front() {
+            self.bytes -= oldest.record.bytes();
+            self.subscription_bytes -= bytes_of(&oldest.subscriptions);
+            self.first += 1;
+        }
+    }
+
+    /// The number of the next one.
+    pub(super) fn next_number(&self) -> u64 {
+        self.first + self.connections.len() as u64
+    }
+
+    /// The first number from `from` on that is still here.
+    pub(super) fn first_from(&self, from: u64) -> u64 {
+        from.max(self.first)
+    }
+
+    /// The connections from number `from` on, `count` at most, and the number to go on with if
+    /// there are more.
+    pub(super) fn from(
+        &self,
+        from: u64,
+        count: usize,
+    ) -> (Vec<Arc<ClosedConnection>>, Option<u64>) {
+        let skipped = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        let listed: Vec<_> = self
+            .connections
+            .iter()
+            .skip(skipped)
+            .take(count)
+            .cloned()
+            .collect();
+        let end = skipped.saturating_add(listed.len());
+        let next = (end < self.connections.len()).then_some(self.first + end as u64);
+        (listed, next)
+    }
+
+    fn strip(&mut self) {
+        self.bare_until = self.bare_until.max(self.first);
+        while self.subscription_bytes > CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX {
+            let index = usize::try_from(self.bare_until - self.first).unwrap_or(usize::MAX);
+            let Some(connection) = self.connections.get_mut(index) else {
+                break;
+            };
+            self.bare_until += 1;
+            self.subscription_bytes -= bytes_of(&connection.subscriptions);
+            if !connection.subscriptions.is_empty() {
+                let bare = ClosedConnection {
+                    subscriptions: Vec::new(),
+                    ..ClosedConnection::clone(connection)
+                };
+                *connection = Arc::new(bare);
+            }
+        }
+    }
+}
+
+impl Sessions {
+    /// Keeps what is known of a connection that is about to end.
+    pub(super) fn remember(&mut self, id: ConnectionId, reason: CloseReason) {
+        let sent = self.router.outboxes.traffic(id.slot);
+        let history = &mut self.history;
+        let Some(client) = self.slots.client(id) else {
+            // Messages for links are not among the deliveries.
+            if self.router.links.get(id.slot).is_none() {
+                history.delivered_to_others.add(sent);
+            }
+            return;
+        };
+        history.tally.ended += 1;
+        history.tally.stale += u64::from(reason == CloseReason::StaleConnection);
+        let is_slow = reason.is_slowness();
+        history
+            .ended
+            .add(client.account(), client.received(), sent, is_slow);
+        if !history.closed.has_room() {
+            return;
+        }
+        let kept = self.worth_keeping(client);
+        let work = kept.len() * price::OPERATION;
+        let connection = ClosedConnection {
+            record: client.record(&self.router.outboxes),
+            stopped_at: self.now,
+            reason,
+            subscriptions: self.subscription_records(kept),
+        };
+        self.history.closed.add(connection);
+        self.router.charge(work);
+    }
+
+    /// The subscriptions that are remembered with a client: as many as there is room for.
+    fn worth_keeping(&self, client: Description<'_>) -> Vec<SubscriptionId> {
+        let interest = self.router.interest();
+        let mut room = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
+        let has_room = |id: &SubscriptionId| {
+            let left = room.checked_sub(SubscriptionRecord::bytes_with(interest.text_bytes(*id)));
+            room = left.unwrap_or(room);
+            left.is_some()
+        };
+        let first = client.subscriptions().take(CLOSED_SUBSCRIPTIONS_MAX);
+        first.filter(has_room).collect()
+    }
+}
+
+fn bytes_of(subscriptions: &[SubscriptionRecord]) -> usize {
+    subscriptions.iter().map(SubscriptionRecord::bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::record::ConnectionRecord;
+    use std::net::SocketAddr;
+    use std::time::Duration;
+    use trunkline_configuration::base::clock::Now;
+    use trunkline_configuration::base::ids::{AccountId, ClientNumber, Slot};
+    use trunkline_routing::router::Traffic;
+
+    fn ended(number: u64, subscriptions: usize) -> ClosedConnection {
+        let subscription = SubscriptionRecord {
+            client: ClientNumber(number),
+            account: AccountId::GLOBAL,
+            subject: (*b"s").into(),
+            queue: Box::default(),
+            sid: (*b"1").into(),
+            delivered: 0,
+            imported: 0,
+            limit: None,
+        };
+        ClosedConnection {
+            record: ConnectionRecord {
+                id: ConnectionId {
+                    slot: Slot(0),
+                    reuse: 0,
+                },
+                number: ClientNumber(number),
+                origin: SocketAddr::from(([127, 0, 0, 1], 1)).into(),
+                protocol: "nats",
+                account: AccountId::GLOBAL,
+                user: "".into(),
+                has_nkey: false,
+                token_user: None,
+                name: "".into(),
+                language: "".into(),
+                version: "".into(),
+                started_at: Now::ZERO,
+                active_at: Now::ZERO,
+                rtt: Duration::ZERO,
+                pending_bytes: 0,
+                received: Traffic::default(),
+                sent: Traffic::default(),
+                stalls: 0,
+                subscriptions,
+                secured: None,
+            },
+            stopped_at: Now::ZERO,
+            reason: CloseReason::ClientClosed,
+            subscriptions: vec![subscription; subscriptions],
+        }
+    }
+
+    fn numbers(closed: &Closed, piece: usize) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        let mut from = Some(0);
+        while let Some(next) = from {
+            let (listed, rest) = closed.from(next, piece);
+            numbers.extend(listed.iter().map(|closed| closed.record.number.0));
+            from = rest;
+        }
+        numbers
+    }
+
+    #[test]
+    fn at_the_limit_the_oldest_connections_are_dropped() {
+        let mut closed = Closed::new(5);
+        for number in 1..=5 {
+            closed.add(ended(number, 0));
+        }
+        assert_eq!(numbers(&closed, 2), [1, 2, 3, 4, 5]);
+        closed.add(ended(6, 0));
+        for piece in 1..7 {
+            assert_eq!(
+                numbers(&closed, piece),
+                [2, 3, 4, 5, 6],
+                "{piece} at a time"
+            );
+        }
+    }
+
+    #[test]
+    fn pages_skip_dropped_connections_and_repeat_none() {
+        let mut closed = Closed::new(4);
+        for number in 1..=4 {
+            closed.add(ended(number, 0));
+        }
+        let (first, next) = closed.from(0, 2);
+        assert_eq!(first.len(), 2);
+        for number in 5..=7 {
+            closed.add(ended(number, 0));
+        }
+        let (rest, next) = closed.from(next.expect("two more"), 10);
+        let rest: Vec<u64> = rest.iter().map(|closed| closed.record.number.0).collect();
+        assert_eq!((rest, next), (vec![4, 5, 6, 7], None));
+    }
+
+    #[test]
+    fn the_oldest_lose_their_subscriptions_at_the_memory_limit() {
+        const EACH: usize = CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX / 16;
+        let mut closed = Closed::new(100);
+        for number in 0..16 {
+            let mut connection = ended(number, 1);
+            let bare = SubscriptionRecord::bytes_with(connection.subscriptions[0].sid.len());
+            connection.subscriptions[0].subject = vec![b's'; EACH - bare].into();
+            closed.add(connection);
+        }
+        let bare = |closed: &Closed| {
+            let (all, _) = closed.from(0, usize::MAX);
+            all.iter()
+                .filter(|closed| closed.subscriptions.is_empty())
+                .count()
+        };
+        assert_eq!(bare(&closed), 0, "the limit itself is allowed");
+        let one_more = ended(1000, 1);
+        let bytes = one_more.subscriptions[0].bytes();
+        closed.add(one_more);
+        assert_eq!(bare(&closed), 1);
+        assert_eq!(closed.subscription_bytes, 15 * EACH + bytes);
+    }
+
+    #[test]
+    fn long_names_count_towards_the_memory_limit() {
+        let mut closed = Closed::new(100);
+        let long: Box<str> = "n".repeat(4_000).into();
+        for number in 1..=300 {
+            let mut connection = ended(number, 0);
+            if number <= 200 {
+                connection.record.name = long.clone();
+            }
+            closed.add(connection);
+            assert!(closed.bytes <= 100 * CLOSED_CONNECTION_BYTES, "{number}");
+            let kept = closed.connections.iter();
+            let bytes: usize = kept.map(|one| one.record.bytes()).sum();
+            assert_eq!(closed.bytes, bytes);
+        }
+        assert_eq!(numbers(&closed, 7), Vec::from_iter(201..=300));
+        let mut closed = Closed::new(1);
+        let mut connection = ended(7, 0);
+        connection.record.name = long;
+        closed.add(connection);
+        assert_eq!(numbers(&closed, 7), [7], "the last one is always told");
+    }
+}

@@ -1,0 +1,182 @@
+//! What the system services have a shard do, or ask it, beside what the monitor asks. *Control
+//! path, between the steps of a turn.*
+
+use super::routes::Routes;
+use super::sessions::Sessions;
+use super::slots::Slots;
+use crate::session::close::CloseReason;
+use crate::session::description::Description;
+use crate::session::route::{RemoteSubscription, RouteRecord};
+use crate::session::settings::Settings;
+use std::time::Duration;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::model;
+use trunkline_routing::auth::{Explanation, Operation, explain};
+
+/// Something to do or to tell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Close this client.
+    Kick(ClientNumber),
+    /// Tell this client that the server is about to go.
+    Warn(ClientNumber),
+    /// What this client may do.
+    Permissions(ClientNumber),
+    /// Why this client may do something, or may not.
+    Explain(ClientNumber, Operation),
+    /// Which of these subjects of the system account have subscribers.
+    Wanted(Vec<Box<[u8]>>),
+    /// The newest clients of an account, so many at most.
+    Newest(AccountId, usize),
+    /// Close this client if its account has too many.
+    KeepToLimits(ConnectionId),
+    /// The links of the shard.
+    Routes,
+    /// Begins a flush of each of them.
+    FlushRoutes,
+    /// A page of the subscriptions behind a link. The first one begins at 0.
+    RouteSubscriptions(ClientNumber, u32),
+}
+
+/// The answer to a [`Command`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The client is not on this shard.
+    NoSuchClient,
+    Done,
+    /// The client would not understand.
+    NotReady,
+    Permissions {
+        /// `None` is everything.
+        allowed: Option<model::Permissions>,
+        /// When the user's token ends, as time since the Unix epoch.
+        until: Option<Duration>,
+    },
+    Explained(Box<Explanation>),
+    /// For each of the subjects.
+    Wanted(Vec<bool>),
+    Clients(Vec<(ClientNumber, ConnectionId)>),
+    Routes(Vec<RouteRecord>),
+    /// For each link: the value of [`RouteRecord::flushed`] at which its flush is over.
+    Flushing(Vec<(ClientNumber, u64)>),
+    /// With the beginning of the next page, if there is one.
+    RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
+}
+
+impl Sessions {
+    pub(super) fn run(&mut self, command: &Command) -> Outcome {
+        let outcome = match command {
+            Command::Kick(number) => match self.numbered(*number).map(|client| client.id()) {
+                Some(id) => {
+                    self.close(id, CloseReason::Kicked);
+                    Outcome::Done
+                }
+                None => Outcome::NoSuchClient,
+            },
+            Command::Warn(number) => match self.numbered(*number).map(|client| client.id()) {
+                Some(id) => self.warn(id),
+                None => Outcome::NoSuchClient,
+            },
+            Command::Permissions(number) => match self.numbered(*number) {
+                Some(client) => Outcome::Permissions {
+                    allowed: client.permissions().cloned(),
+                    until: client.identity().ends_at(),
+                },
+                None => Outcome::NoSuchClient,
+            },
+            Command::Explain(number, operation) => self
+                .numbered(*number)
+                .and_then(|client| explained(client, &self.settings, operation))
+                .unwrap_or(Outcome::NoSuchClient),
+            Command::Newest(account, count) => {
+                Outcome::Clients(newest(&self.slots, *account, *count))
+            }
+            Command::KeepToLimits(id) => {
+                self.close_if_surplus(*id);
+                Outcome::Done
+            }
+            Command::FlushRoutes => Outcome::Flushing(Routes(self).flush()),
+            Command::Routes => Outcome::Routes(Routes(self).records()),
+            Command::RouteSubscriptions(number, from) => {
+                let (page, next) = Routes(self).subscriptions(*number, *from);
+                Outcome::RouteSubscriptions(page, next)
+            }
+            Command::Wanted(subjects) => {
+                let system = self.settings.system;
+                let is_wanted = |subject: &[u8]| {
+                    system.is_some_and(|system| self.router.is_wanted(system, subject))
+                };
+                Outcome::Wanted(subjects.iter().map(AsRef::as_ref).map(is_wanted).collect())
+            }
+        };
+        self.settle();
+        outcome
+    }
+
+    fn close_if_surplus(&mut self, id: ConnectionId) {
+        let Some(client) = self.slots.client(id) else {
+            return;
+        };
+        let account = self.settings.accounts.get(client.account());
+        if let Some(account) = account.filter(|account| account.surplus() > 0) {
+            let text = "maximum account active connections exceeded";
+            let key = format!("{text} - Account:{}", account.name);
+            let line = client.line(text);
+            let context = self.context();
+            context
+                .log
+                .add_seldom(context.now, Level::Error, &key, line);
+            self.close(id, CloseReason::MaximumAccountConnectionsExceeded);
+        }
+    }
+
+    fn warn(&mut self, id: ConnectionId) -> Outcome {
+        let mut info = self.settings.info.clone();
+        info.ldm = true;
+        let mut was_told = false;
+        self.step(id, |session, context| {
+            was_told = session.send_info(&info, context);
+            Ok(())
+        });
+        if !was_told {
+            return Outcome::NotReady;
+        }
+        if let Some(client) = self.slots.client(id) {
+            let text = "Sending Lame Duck Mode info to client";
+            self.log.debug(|| client.line(text));
+        }
+        Outcome::Done
+    }
+
+    pub(super) fn numbered(&self, number: ClientNumber) -> Option<Description<'_>> {
+        self.slots
+            .clients()
+            .find(|client| client.number() == number)
+    }
+}
+
+fn newest(slots: &Slots, account: AccountId, count: usize) -> Vec<(ClientNumber, ConnectionId)> {
+    let clients = slots.clients().filter(|client| client.account() == account);
+    let mut all: Vec<_> = clients
+        .map(|client| (client.number(), client.id()))
+        .collect();
+    all.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
+    all.truncate(count);
+    all
+}
+
+fn explained(
+    client: Description<'_>,
+    settings: &Settings,
+    operation: &Operation,
+) -> Option<Outcome> {
+    let account = settings.accounts.get(client.account())?.model();
+    let explanation = explain(
+        client.identity(),
+        account,
+        &settings.options.auth,
+        operation,
+    );
+    Some(Outcome::Explained(Box::new(explanation)))
+}

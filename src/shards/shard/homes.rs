@@ -1,0 +1,371 @@
+//! The accounts whose streams live on this shard, and the messages for sessions without a socket.
+//!
+//! All streams of an account live on one shard, its home. A hash of the account's name chooses it,
+//! so all shards know it without asking. There, the account has a session (`session::home`).
+//!
+//! A session without a socket gets its messages in batches, as a socket does: the next one when it
+//! has read the last one. What waits has the limit of all outboxes (`max_pending`). Beyond it, the
+//! outbox refuses messages until the session has read half of them: clients hear that there is no
+//! responder, and try again.
+
+use super::Shard;
+use super::sessions::Sessions;
+use super::slots::Slots;
+use crate::session::Session;
+use crate::session::role::{FileDone, FileWork};
+use crate::session::settings::Settings;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_jetstream::api::Server;
+use trunkline_jetstream::config::ServerLimits;
+use trunkline_jetstream::home::{Home, Outage, Purging, Restored, StreamId, Unopened};
+use trunkline_jetstream::json::{Nanos, UnknownFields};
+use trunkline_jetstream::registrar::Claimed;
+use trunkline_jetstream::store::{Log, StreamDirectory};
+
+/// The homes on this shard.
+#[derive(Debug)]
+pub(super) struct Homes {
+    by_account: BTreeMap<AccountId, ConnectionId>,
+    /// Streams in the store whose accounts have no home yet, by the name of the account.
+    waiting: BTreeMap<String, Vec<(Arc<StreamDirectory>, Restored)>>,
+    /// Such streams whose files are being removed, by their numbers.
+    purged: BTreeMap<StreamId, Arc<StreamDirectory>>,
+    /// The accounts for which that has failed, until their purge hears of it.
+    failed_purges: BTreeSet<String>,
+    /// Work on files that the driver has got and not reported.
+    pub(super) files_out: usize,
+    secrets: Secrets,
+}
+
+/// Work on the files of a stream without a home is done for this connection, which does not exist.
+const NO_HOME: ConnectionId = ConnectionId {
+    slot: Slot(u32::MAX),
+    reuse: 0,
+};
+
+/// Streams without a home whose files are removed at once.
+const PURGED_MAX: usize = 8;
+
+impl Homes {
+    pub(super) fn new(secrets: Secrets) -> Homes {
+        Homes {
+            by_account: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            purged: BTreeMap::new(),
+            failed_purges: BTreeSet::new(),
+            files_out: 0,
+            secrets,
+        }
+    }
+
+    /// The homes here, from `account` on.
+    pub(super) fn all_from<'a>(
+        &'a self,
+        account: AccountId,
+        slots: &'a Slots,
+    ) -> impl Iterator<Item = (AccountId, &'a Home)> {
+        let homes = self.by_account.range(account..);
+        homes.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
+    }
+
+    /// The home of an account, if it is here.
+    pub(super) fn of<'a>(&self, account: AccountId, slots: &'a Slots) -> Option<&'a Home> {
+        let id = self.by_account.get(&account)?;
+        slots.get(*id)?.streams()
+    }
+}
+
+/// The streams of a shard.
+#[derive(Debug)]
+pub struct Streams<'a>(pub(super) &'a mut Sessions);
+
+impl Streams<'_> {
+    pub fn of(shard: &mut Shard) -> Streams<'_> {
+        Streams(&mut shard.sessions)
+    }
+
+    /// Takes in a stream that was there before a restart. [`home_of`] says which shard gets it.
+    /// This comes before the first turn. If its account has no JetStream now, or is not known yet,
+    /// the stream waits for that.
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason. Its files stay as they are.
+    pub fn restore(
+        &mut self,
+        directory: &Arc<StreamDirectory>,
+        restored: Restored,
+    ) -> Result<Claimed, &'static str> {
+        let sessions = &mut *self.0;
+        let accounts = &sessions.settings.accounts;
+        let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
+        let mut homes = sessions.members.homes.by_account.iter();
+        let home = homes.find_map(|(id, home)| has_name(id).then_some(*home));
+        let Some(home) = home else {
+            let waiting = sessions
+                .members
+                .homes
+                .waiting
+                .entry(directory.account.clone());
+            waiting.or_default().push((Arc::clone(directory), restored));
+            return Err("its account has no JetStream");
+        };
+        let mut result = Ok(Claimed::Alone);
+        sessions.step(home, |session, context| {
+            result = session.restore_stream(directory, restored, context);
+            Ok(())
+        });
+        sessions.enqueue(home);
+        result
+    }
+
+    /// As [`Streams::restore`]. What is wrong becomes a line in the log.
+    pub fn restore_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
+        let what = match self.restore(directory, restored) {
+            Ok(Claimed::Alone) => return,
+            Ok(Claimed::Shared) => {
+                "shares subjects with another stream: update or delete one of them".to_owned()
+            }
+            Err(why) => format!("is left out, and its files stay: {why}"),
+        };
+        let (stream, account) = (&directory.stream, &directory.account);
+        let text = format!("Stream {stream:?} of account {account:?} {what}");
+        self.0.log.add(Level::Warn, text);
+    }
+
+    /// The work of an [`Effect::File`] is done.
+    ///
+    /// [`Effect::File`]: super::Effect::File
+    pub fn file_done(&mut self, done: FileDone) {
+        let id = done.home;
+        let homes = &mut self.0.members.homes;
+        homes.files_out -= 1;
+        if id == NO_HOME {
+            let directory = homes.purged.remove(&done.stream);
+            if let Some(directory) = directory.filter(|_| done.result.is_err()) {
+                let unopened = Unopened {
+                    entry: None,
+                    bytes: 0,
+                    outage: Outage::Unreadable,
+                };
+                homes.failed_purges.insert(directory.account.clone());
+                // It waits for its account again, or goes to the home that has begun meanwhile.
+                self.restore_or_warn(&directory, Restored::Offline(Box::new(unopened)));
+            }
+            return;
+        }
+        self.0
+            .step(id, |session, context| session.file_done(done, context));
+        self.0.enqueue(id);
+        self.0.settle();
+    }
+
+    /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
+    /// exist.
+    pub fn purge_some(&mut self, account: &str) -> Purging {
+        let id = self.0.settings.accounts.named(account.as_bytes());
+        let homes = &self.0.members.homes;
+        let home = id.and_then(|id| homes.by_account.get(&id).copied());
+        let mut purging = self.purge_waiting(account);
+        if let (Purging::Done, Some(home)) = (purging, home) {
+            self.0.step(home, |session, context| {
+                if let Session::Home(home) = session {
+                    purging = home.purge_some(context);
+                }
+                Ok(())
+            });
+            self.0.enqueue(home);
+        }
+        self.0.settle();
+        purging
+    }
+
+    /// The same for the streams that wait for a home.
+    fn purge_waiting(&mut self, account: &str) -> Purging {
+        let homes = &mut self.0.members.homes;
+        if homes.failed_purges.remove(account) {
+            return Purging::Failed;
+        }
+        if homes.purged.len() >= PURGED_MAX {
+            return Purging::Waiting;
+        }
+        let is_listed = |(_, restored): &mut (_, Restored)| !matches!(restored, Restored::Unlisted);
+        let waiting = homes.waiting.get_mut(account);
+        let Some((directory, _)) = waiting.and_then(|waiting| waiting.pop_if(is_listed)) else {
+            if homes.purged.values().any(|one| one.account == account) {
+                return Purging::Waiting;
+            }
+            return match homes.waiting.get(account).is_none_or(Vec::is_empty) {
+                true => Purging::Done,
+                false => Purging::Failed,
+            };
+        };
+        let stream = StreamId(directory.number);
+        let mut log = Log::in_files(Arc::clone(&directory), 1, 0);
+        let mut orders = Vec::new();
+        log.delete();
+        log.take_orders(&mut orders);
+        debug_assert_eq!(orders.len(), 1, "one order removes a stream");
+        homes.purged.insert(stream, directory);
+        let home = NO_HOME;
+        let works = orders.into_iter().map(|order| FileWork {
+            home,
+            stream,
+            order,
+        });
+        self.0.context().requests.files.extend(works);
+        Purging::More
+    }
+
+    /// The server is about to stop: homes answer the pull requests that wait.
+    pub fn shut_down(&mut self) {
+        let homes = self.0.members.homes.by_account.values();
+        for home in homes.copied().collect::<Vec<_>>() {
+            self.0.step(home, |session, context| {
+                if let Session::Home(home) = session {
+                    home.shut_down(context);
+                }
+                Ok(())
+            });
+            self.0.enqueue(home);
+        }
+        self.0.settle();
+    }
+
+    /// The server stops: homes write what would wait for more to write with it.
+    pub(super) fn stop(&mut self) {
+        let homes = self.0.members.homes.by_account.values();
+        for home in homes.copied().collect::<Vec<_>>() {
+            self.0.step(home, |session, context| {
+                session.stop(context);
+                Ok(())
+            });
+            self.0.enqueue(home);
+        }
+    }
+
+    /// Whether the driver has work on files that it has not reported.
+    pub fn have_files_out(&self) -> bool {
+        self.0.members.homes.files_out > 0
+    }
+
+    /// Begins the homes that the settings want here, and lets the others rest. Looks at these
+    /// accounts only, or at all.
+    pub(super) fn update(&mut self, changed: Option<&BTreeSet<AccountId>>) {
+        let accounts = &self.0.settings.accounts;
+        let server = server_of(&self.0.settings).map(Rc::new);
+        let all = || accounts.iter().map(|(id, _)| id).collect();
+        let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
+        for id in ids {
+            let account = self.0.settings.accounts.get(id);
+            let wanted = account.filter(|account| self.is_home_of(&account.name));
+            let wanted = wanted.and_then(|account| {
+                let terms = (account.jetstream?, server.clone()?);
+                Some((&account.name, terms))
+            });
+            match (wanted, self.0.members.homes.by_account.get(&id).copied()) {
+                (Some((name, (limits, server))), None) => {
+                    let seed = self.0.members.homes.secrets.next_u64();
+                    let home = Home::new(name, server, limits, seed);
+                    self.begin_home(id, home);
+                }
+                (wanted, Some(home)) => {
+                    let terms = wanted.map(|(_, terms)| terms);
+                    self.0.step(home, |session, context| {
+                        session.serve_account(terms, context);
+                        Ok(())
+                    });
+                    self.0.enqueue(home);
+                }
+                (None, None) => {}
+            }
+        }
+    }
+
+    fn begin_home(&mut self, account: AccountId, home: Home) {
+        let id = self
+            .0
+            .add(|id, context| Session::home(id, account, home, context));
+        self.0.members.homes.by_account.insert(account, id);
+        self.0.router.watch_account(account, true);
+        self.0.enqueue(id);
+        let name = self.0.settings.accounts.name(account);
+        for (directory, restored) in self
+            .0
+            .members
+            .homes
+            .waiting
+            .remove(name)
+            .unwrap_or_default()
+        {
+            self.restore_or_warn(&directory, restored);
+        }
+    }
+
+    fn is_home_of(&self, account: &str) -> bool {
+        let mesh = &self.0.router.mesh;
+        home_of(account, mesh.peers().count() + 1) == mesh.shard()
+    }
+
+    /// Tells homes that clients of their accounts have begun or ended subscriptions.
+    pub(super) fn tell_of_clients(&mut self) {
+        while let Some(account) = self.0.router.next_changed_account() {
+            if let Some(id) = self.0.members.homes.by_account.get(&account).copied() {
+                self.0.step(id, |session, _| {
+                    session.clients_changed();
+                    Ok(())
+                });
+                self.0.enqueue(id);
+            }
+        }
+    }
+
+    /// Gives a session without a socket the next messages of its outbox.
+    pub(super) fn hand_in(&mut self, slot: Slot) {
+        let Some(batch) = self.0.router.outboxes.take(slot) else {
+            return;
+        };
+        let id = self.0.slots.id_of(slot);
+        self.0
+            .step(id, |session, context| session.take_in(batch, context));
+        self.0.enqueue(id);
+    }
+}
+
+/// What the settings say about JetStream. `None` if the server has none.
+fn server_of(settings: &Settings) -> Option<Server> {
+    let options = settings.options.jetstream.as_ref()?;
+    let window = i64::try_from(options.duplicate_window.as_nanos()).unwrap_or(i64::MAX);
+    Some(Server {
+        name: settings.info.server_name.clone(),
+        version: settings.info.version.clone(),
+        domain: options.domain.clone(),
+        unknown_fields: match options.strict {
+            true => UnknownFields::Refuse,
+            false => UnknownFields::Ignore,
+        },
+        limits: ServerLimits {
+            duplicate_window: Nanos(window),
+            max_ack_pending: options.max_ack_pending,
+            max_request_batch: options.max_request_batch,
+            default_max_consumers: options.default_max_consumers,
+            batch: options.batch,
+        },
+        max_payload: settings.payload_max,
+        capacity: Arc::clone(&settings.capacity),
+    })
+}
+
+/// The shard on which the streams of an account live. This is FNV-1a: a restart must find the same
+/// answer, so the hash has no secret.
+pub fn home_of(account: &str, shards: usize) -> ShardId {
+    let hash = account.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    let shard = (hash >> 32) % shards as u64;
+    ShardId(u8::try_from(shard).unwrap_or(0))
+}

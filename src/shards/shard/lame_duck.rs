@@ -1,0 +1,147 @@
+//! Lame duck mode: the server tells its clients that it will stop, waits, and then closes them one
+//! by one, so that they do not all reconnect elsewhere at once (nats-server `lameDuckMode`).
+//!
+//! Invariant: no step lists all clients. They are told slot by slot, as a chore, and closed in the
+//! same order.
+
+use super::chores::inform_some;
+use super::sessions::Sessions;
+use crate::session::close::CloseReason;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_configuration::base::rng::Rng;
+
+/// The longest time between two clients that a shard closes.
+const STEP_MAX: Duration = Duration::from_secs(1);
+/// The time for closing when the grace period leaves none.
+const CLOSING_MIN: Duration = Duration::from_secs(1);
+
+/// When to close the next client.
+#[derive(Debug)]
+pub(super) struct LameDuck {
+    next_at: Now,
+    step: Duration,
+    batch: u32,
+    /// The clients from this slot on have not been told.
+    warn_from: Option<u32>,
+    /// Where to look for the next one to close.
+    close_from: u32,
+}
+
+impl LameDuck {
+    /// Tells some more clients that the server is about to stop.
+    pub(super) fn warn_some(&mut self, sessions: &mut Sessions) {
+        let Some(from) = self.warn_from else {
+            return;
+        };
+        self.warn_from = inform_some(sessions, from);
+    }
+
+    /// Whether clients are still to be told.
+    pub(super) fn has_to_warn(&self) -> bool {
+        self.warn_from.is_some()
+    }
+
+    /// Closes the clients whose time has come. Says whether the last one has gone.
+    pub(super) fn close_due(&mut self, sessions: &mut Sessions, rng: &mut Rng) -> bool {
+        let count = self.due(sessions.now, rng);
+        if count == 0 {
+            return false;
+        }
+        for _ in 0..count {
+            let Some(id) = self.next_to_close(sessions) else {
+                break;
+            };
+            sessions.close(id, CloseReason::ServerShutdown);
+        }
+        sessions.client_count() == 0
+    }
+
+    fn next_to_close(&mut self, sessions: &Sessions) -> Option<ConnectionId> {
+        if sessions.client_count() == 0 {
+            return None;
+        }
+        let bound = sessions.slots.bound();
+        let from = self.close_from.min(bound);
+        // New clients may have come to slots that were passed.
+        let mut slots = (from..bound).chain(0..from);
+        let next = slots.find_map(|slot| sessions.slots.client_in(Slot(slot)))?;
+        self.close_from = next.id().slot.0 + 1;
+        Some(next.id())
+    }
+
+    /// A plan for `clients` clients: nothing during `grace`, then evenly until `duration` is over.
+    pub(super) fn new(now: Now, duration: Duration, grace: Duration, clients: u32) -> LameDuck {
+        let closing = match duration.saturating_sub(grace) {
+            Duration::ZERO => CLOSING_MIN,
+            closing => closing,
+        };
+        // Timers are a millisecond apart at least. More clients than that go in batches.
+        let slots = u32::try_from(closing.as_millis())
+            .unwrap_or(u32::MAX)
+            .max(1);
+        let batch = clients.div_ceil(slots).max(1);
+        let step = (closing / clients.div_ceil(batch).max(1)).min(STEP_MAX);
+        LameDuck {
+            next_at: now.after(grace),
+            step,
+            batch,
+            warn_from: Some(0),
+            close_from: 0,
+        }
+    }
+
+    pub(super) fn next_at(&self) -> Now {
+        self.next_at
+    }
+
+    /// How many clients to close now; sets the time of the next closing.
+    pub(super) fn due(&mut self, now: Now, rng: &mut Rng) -> u32 {
+        if now < self.next_at {
+            return 0;
+        }
+        let jitter = self.step / 2 / 1000 * rng.below(1001);
+        self.next_at = now.after(self.step / 2 + jitter);
+        self.batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a plan to its end; gives when the first and the last client went.
+    fn run(duration_s: u64, grace_s: u64, clients: u32) -> (Duration, Duration) {
+        let seconds = Duration::from_secs;
+        let mut duck = LameDuck::new(Now::ZERO, seconds(duration_s), seconds(grace_s), clients);
+        let mut rng = Rng::from_seed(5);
+        let mut left = clients;
+        let mut first = None;
+        let mut now = Now::ZERO;
+        while left > 0 {
+            now = duck.next_at();
+            left = left.saturating_sub(duck.due(now, &mut rng));
+            first.get_or_insert(now);
+        }
+        (first.unwrap_or(now).since(Now::ZERO), now.since(Now::ZERO))
+    }
+
+    #[test]
+    fn clients_are_closed_between_the_grace_period_and_the_end() {
+        for clients in [1, 10, 1000, 200_000] {
+            let (first, last) = run(30, 10, clients);
+            assert_eq!(first, Duration::from_secs(10));
+            assert!(
+                last <= Duration::from_secs(30),
+                "{clients} clients took {last:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn few_clients_are_closed_sooner() {
+        let (_, last) = run(120, 10, 3);
+        assert!(last <= Duration::from_secs(12));
+    }
+}

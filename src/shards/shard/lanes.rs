@@ -1,0 +1,270 @@
+//! A shard's end of the lanes: it takes in the parcels of other shards, and pushes its own. *Hot
+//! path.*
+//!
+//! Invariants
+//! - Announcements come before messages. Messages come in the order in which their parcels were
+//!   pushed, whichever shards pushed them (`mesh`).
+//! - A drain takes in as much as the budget allows. The next turn goes on where it stopped, which
+//!   may be within a parcel or within a run of messages. The next drain begins only when this one
+//!   has taken in everything that it noted.
+//! - Until then the shard takes in no bytes of clients ([`Shard::is_congested`]): a client may have
+//!   sent them because of a message that is noted and not delivered yet. Bytes that the driver
+//!   reaps meanwhile wait for the next drain, which sees what caused them
+//!   ([`Shard::puts_off_bytes`]).
+
+use super::Shard;
+use super::sessions::Sessions;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::histogram::Histogram;
+use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_routing::interest::Lookahead;
+use trunkline_routing::mesh::{Carried, Fed, Item, Left, Parcel};
+
+/// A parcel that is being taken in.
+#[derive(Debug)]
+pub(super) struct Unpacking {
+    from: ShardId,
+    parcel: Parcel,
+    left: Left,
+    /// How many messages of the next run have been delivered.
+    delivered: usize,
+}
+
+impl Unpacking {
+    /// The next noted parcel.
+    fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
+        let (from, parcel) = sessions.router.mesh.next_arrival()?;
+        sessions.history.tally.parcels += 1;
+        let began = sessions.router.mesh.drain_began();
+        lane_times.record(parcel.sealed_at(), began);
+        Some(Unpacking {
+            from,
+            left: parcel.items().left(),
+            parcel,
+            delivered: 0,
+        })
+    }
+}
+
+impl Shard {
+    /// Takes in what is on the lanes now, as far as the budget allows. What is pushed meanwhile
+    /// waits for the next turn; otherwise a busy peer could keep this shard from ever sending.
+    ///
+    /// The clock must be read after the driver has reaped, which is later than the start of the
+    /// turn.
+    pub fn drain_lanes(&mut self, clock: impl FnOnce() -> Now) {
+        while self.drain_next() {}
+        self.begin_drain(clock);
+        while self.drain_next() {}
+    }
+
+    /// Notes what is on the lanes now, for [`Shard::drain_next`]. Does nothing while
+    /// [`Shard::is_draining`].
+    pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
+        if !self.is_draining() {
+            self.sessions.router.mesh.begin_drain(clock);
+        }
+    }
+
+    /// The two steps of [`Shard::begin_drain`] are this one and [`Shard::note_announcements`].
+    /// Other shards may push between them, and the simulator lets them.
+    pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
+        self.sessions.router.mesh.note_messages(clock);
+    }
+
+    /// See [`Shard::note_messages`].
+    pub fn note_announcements(&mut self) {
+        self.sessions.router.mesh.note_announcements();
+    }
+
+    /// Whether the last drain has noted something that is not taken in yet.
+    pub fn is_draining(&self) -> bool {
+        self.unpacking.is_some() || self.sessions.router.mesh.has_noted()
+    }
+
+    /// Whether the last drain is not over: it has more to take in, or waits for a parcel that is
+    /// owed. Meanwhile the driver keeps the bytes that it reaps until the next drain begins.
+    pub fn puts_off_bytes(&self) -> bool {
+        self.is_draining() || self.sessions.router.mesh.is_held()
+    }
+
+    /// Takes in the next noted parcel, or a part of it. Says whether there was one, and a budget
+    /// for it. Between two calls, the driver may send heavy outboxes.
+    #[inline]
+    pub fn drain_next(&mut self) -> bool {
+        self.is_draining() && self.take_in_next()
+    }
+
+    #[inline(never)]
+    fn take_in_next(&mut self) -> bool {
+        if self.sessions.router.is_spent() {
+            return false;
+        }
+        let next = || Unpacking::next(&mut self.sessions, &mut self.lane_times);
+        let Some(unpacking) = self.unpacking.take().or_else(next) else {
+            return false;
+        };
+        self.unpack(unpacking);
+        true
+    }
+
+    fn unpack(&mut self, unpacking: Unpacking) {
+        let Unpacking {
+            from: peer,
+            parcel,
+            left,
+            mut delivered,
+        } = unpacking;
+        let mut items = parcel.items_left(left);
+        let mut memo = self.lane_memos[peer.index()];
+        let mut lookahead = Lookahead::default();
+        let mut runs = 0;
+        self.sessions.router.outboxes.set_source(peer);
+        let left = loop {
+            let left = items.left();
+            let Some(item) = items.next() else {
+                break left;
+            };
+            match item {
+                Item::Messages(mut carried) => {
+                    if delivered > 0 {
+                        carried = carried.behind(delivered);
+                    }
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
+                    lookahead.hint(&mut memo);
+                    let Sessions {
+                        router, services, ..
+                    } = &mut self.sessions;
+                    let count = match router.receive(&carried, &mut memo) {
+                        Some(count) => count,
+                        None => services.receive(router, &carried, &mut memo),
+                    };
+                    if count < carried.run.count {
+                        delivered += count;
+                        break left;
+                    }
+                    delivered = 0;
+                    runs += 1;
+                    lookahead
+                        .look_ahead(self.sessions.router.interest(), memo, || items.subjects());
+                }
+                Item::Wants {
+                    layer,
+                    pattern,
+                    queue,
+                    weight,
+                } => {
+                    self.sessions
+                        .router
+                        .peer_wants(peer, layer, pattern, queue, weight);
+                }
+                Item::Traced(ticket, mut carried) => {
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
+                    self.sessions.receive_traced(ticket, &carried);
+                }
+                Item::Shown(shown, mut carried) => {
+                    allow_echo_if_publisher_left(&self.sessions, &mut carried);
+                    let Sessions {
+                        router, services, ..
+                    } = &mut self.sessions;
+                    services.receive_shown(router, shown, &carried, &mut memo);
+                }
+                Item::Report(report) => self.sessions.hear_report(report),
+                Item::Responder {
+                    account,
+                    subject,
+                    info,
+                } => {
+                    let Sessions {
+                        router, services, ..
+                    } = &mut self.sessions;
+                    services.note_responder(router, account, subject, info);
+                }
+                Item::Pause(publisher, pause) => self.sessions.pause(publisher, pause),
+                Item::Resume(publisher) => {
+                    // It may publish now, as a connection of this shard.
+                    let this_shard = self.id();
+                    self.sessions.router.outboxes.set_source(this_shard);
+                    self.sessions.resume(publisher);
+                    self.sessions.router.outboxes.set_source(peer);
+                }
+                Item::Move(moved) => self.sessions.note_move(peer, moved),
+            }
+            self.sessions.router.charge(price::OPERATION);
+            if self.sessions.router.is_spent() {
+                break items.left();
+            }
+        };
+        let this_shard = self.id();
+        self.sessions.router.outboxes.set_source(this_shard);
+        self.lane_memos[peer.index()] = memo;
+        self.sessions.history.tally.runs_from_lanes += runs;
+        self.sessions.settle();
+        if left.is_nothing() {
+            self.sessions.router.mesh.recycle(peer, parcel);
+        } else {
+            self.unpacking = Some(Unpacking {
+                from: peer,
+                parcel,
+                left,
+                delivered,
+            });
+        }
+    }
+
+    /// Puts what is packed on the lanes, and returns the shards to wake. The clock must be read
+    /// now, and not earlier in the turn.
+    pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
+        let pushed = self.sessions.router.mesh.push(clock);
+        if !self.sessions.router.mesh.is_congested() {
+            self.sessions.all_pushed();
+        }
+        pushed
+    }
+
+    /// Whether the driver may send to clients. It may not while an announcement waits for room on a
+    /// lane.
+    pub fn may_send(&self) -> bool {
+        !self.sessions.router.mesh.announcements_wait()
+    }
+
+    /// Whether bytes of clients should wait. One reason is a lane that is full, or whose reader has
+    /// much to do. The other is a message that may have caused the bytes: it is on its way, or not
+    /// taken in completely.
+    pub fn is_congested(&self) -> bool {
+        let mesh = &self.sessions.router.mesh;
+        mesh.is_congested() || mesh.is_burdening() || self.puts_off_bytes()
+    }
+
+    /// Whether an open parcel should leave before the turn ends.
+    pub fn has_heavy_parcel(&self) -> bool {
+        self.sessions.router.mesh.is_heavy()
+    }
+
+    pub fn has_arrivals(&self) -> bool {
+        self.sessions.router.mesh.has_arrivals()
+    }
+
+    /// Where the messages from other shards have come from.
+    pub fn fed(&self) -> Fed {
+        self.sessions.router.mesh.fed()
+    }
+
+    /// Whether parcels are packed that [`Shard::push_parcels`] has not taken yet.
+    pub fn has_open_parcels(&self) -> bool {
+        self.sessions.router.mesh.has_open_parcels()
+    }
+}
+
+/// A message may come back to its publisher's shard. A publisher without echo does not get it,
+/// but another client that has the publisher's slot by now does.
+#[inline]
+fn allow_echo_if_publisher_left(sessions: &Sessions, carried: &mut Carried<'_>) {
+    let publisher = carried.publisher;
+    if publisher.shard == sessions.router.mesh.shard() {
+        let slots = &sessions.slots;
+        let connection = publisher.connection();
+        carried.echo |= connection.is_none_or(|connection| !slots.is_current(connection));
+    }
+}

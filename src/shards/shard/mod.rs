@@ -1,0 +1,588 @@
+//! The state machine of one core. *Hot path.* Sans-IO: the runtime drives it, and so does the
+//! simulator.
+//!
+//! A turn, in this order (docs/architecture.md says why):
+//! 1. the driver reaps what the kernel has done, without looking at received bytes;
+//! 2. [`Shard::drain_lanes`]: announcements and messages of the other shards;
+//! 3. [`Shard::receive`] for the reaped bytes, unless [`Shard::is_congested`]. What was reaped
+//!    while [`Shard::puts_off_bytes`] is not handed in before the next drain;
+//! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
+//! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], each outbox of
+//!    [`Sends::next_dirty`] once. [`Sends::grant`] says how many bytes a turn sends.
+//!
+//! Invariants
+//! - Reap before drain, drain before ingest, parcels before sends. So a subscription counts on
+//!   every shard before the `PONG` behind it is on the wire. A driver that swaps two of these steps
+//!   breaks promise 1.
+//! - A client hears nothing before the messages that it has published earlier are on their lanes.
+//!   Otherwise it could tell another client to unsubscribe, and that one would miss them.
+//! - [`Shard::grant`] says how much work may begin. The driver hands in the bytes that
+//!   [`Shard::receive`] has not taken again, before any later byte of the same connection. So order
+//!   holds wherever a turn ends.
+//! - The driver reads the clock for a drain after reaping, and the clock for a push at the push.
+//!   The order of these times is the order in which messages of different shards are delivered
+//!   (`mesh`).
+//! - Nothing here awaits, reads a clock, or knows sockets.
+//! - A shard does not know the roles of its sessions: it speaks to all of them through
+//!   `session::role::Role`.
+//!
+//! | file | what |
+//! |---|---|
+//! | `sessions` | steps of sessions, and what follows from them |
+//! | `slots`, `members` | which connection has which slot, and which account |
+//! | `timers`, `waiting` | sessions that have something to do later |
+//! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
+//! | `moving` | connections that move to another shard |
+//! | `homes` | the accounts whose streams live here |
+//! | `routes` | links to other servers |
+//! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
+//! | `history`, `closed`, `ended`, `slow` | what has become of connections |
+//! | `survey`, `command` | questions of the monitor, orders of the system services |
+
+mod chores;
+mod closed;
+pub mod command;
+pub mod ended;
+mod history;
+mod homes;
+mod internal_client;
+mod lame_duck;
+mod lanes;
+mod members;
+pub mod moving;
+mod reload;
+mod routes;
+mod sends;
+mod sessions;
+mod slots;
+mod slow;
+mod surplus;
+pub mod survey;
+mod timers;
+mod waiting;
+
+use crate::session::Session;
+use crate::session::close::CloseReason;
+use crate::session::endpoint::Endpoint;
+use crate::session::role::FileWork;
+use crate::session::settings::Settings;
+use crate::session::slow_consumer::SlowConsumer;
+use chores::Chores;
+use command::{Command, Outcome};
+pub use history::Tally;
+use homes::Homes;
+pub use homes::{Streams, home_of};
+use lame_duck::LameDuck;
+use lanes::Unpacking;
+use moving::Rest;
+use reload::Reloading;
+pub use routes::Routes;
+pub use sends::Sends;
+use sessions::Sessions;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use surplus::Surplus;
+use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_configuration::base::clock::{Now, WallClock};
+use trunkline_configuration::base::histogram::Histogram;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::limits::CHORE_STEPS;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::base::sequence::Sequence;
+use trunkline_configuration::model::ConnectionType;
+use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
+use trunkline_routing::account::Change;
+use trunkline_routing::auth::{Check, CheckResult};
+use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::interest::{Memo, Usage};
+use trunkline_routing::mesh::Mesh;
+use trunkline_routing::router::{Counters, Outboxes, Router};
+use trunkline_routing::services::{ServiceCounters, Services};
+
+/// What the shard asks its driver to do.
+#[derive(Debug)]
+pub enum Effect {
+    /// Send what the outbox still holds, close the socket, and say [`Shard::release`].
+    Close(ConnectionId, CloseReason),
+    /// Follows [`Effect::Close`]: the client is still sending a message that was refused. Read it
+    /// and drop it for a moment, so that the client reads the error before its connection breaks.
+    Drain(ConnectionId),
+    /// Take nothing more from the socket. Bytes that have arrived already may still be handed in.
+    PauseReading(ConnectionId),
+    ResumeReading(ConnectionId),
+    /// Do this check, which takes long, and say [`Shard::checked`] or [`Shard::unchecked`].
+    Check(ConnectionId, Check),
+    /// Give this to [`moving::Moves::complete`] of that shard, to which its connection has moved.
+    SendRest(ShardId, Box<Rest>),
+    /// A connection has come from another shard with everything that belongs to it. Read again.
+    Arrived(ConnectionId),
+    /// In lame duck mode: the last client has gone.
+    Deserted,
+    /// An account has one client more or less.
+    AccountChanged(Change),
+    /// Do this work on a file, and say [`Streams::file_done`]. Linked orders are done in this
+    /// order.
+    File(FileWork),
+    /// Tell the membership of the cluster about the link with this number.
+    Link(ClientNumber, LinkNews),
+    /// Whether the S2 stage of this link compresses from now on.
+    Compress(ConnectionId, bool),
+}
+
+/// One core's part of the broker.
+#[derive(Debug)]
+pub struct Shard {
+    sessions: Sessions,
+    /// How long parcels were on their way here.
+    lane_times: Histogram,
+    /// Where the last answers for each peer's messages were found.
+    lane_memos: Vec<Memo>,
+    /// A parcel for which the budget was not enough.
+    unpacking: Option<Unpacking>,
+    /// When to look for stuck sends next; `None` while nothing is in flight.
+    stuck_check_at: Option<Now>,
+    chores: Chores,
+    rng: Rng,
+}
+
+/// A read-only picture of a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    pub connections: usize,
+    pub subscriptions: usize,
+    pub patterns: usize,
+    pub cached_subjects: usize,
+    pub usage: Usage,
+    /// Requests to other accounts that wait for a response.
+    pub responses_awaited: usize,
+    /// Traced messages for which reports of other shards are missing.
+    pub traces_waiting: usize,
+    /// Traced messages whose event was not complete.
+    pub traces_cut_short: u64,
+    pub routed: Counters,
+    pub services: ServiceCounters,
+    pub tally: Tally,
+}
+
+impl Shard {
+    /// A shard on its ends of the lanes. `secrets` decide every choice it will make.
+    pub fn new(settings: impl Into<Arc<Settings>>, mesh: Mesh, mut secrets: Secrets) -> Shard {
+        let settings = settings.into();
+        let shards = mesh.peers().count() + 1;
+        let router = Router::new(
+            mesh,
+            Arc::clone(&settings.accounts),
+            settings.outbox,
+            settings.options.trace,
+            secrets.child(),
+        );
+        let services = Services::new(secrets.child());
+        let rng = Rng::from_seed(secrets.next_u64());
+        let homes = Homes::new(secrets);
+        let mut sessions = Sessions::new(settings, router, services, homes);
+        Streams(&mut sessions).update(None);
+        Shard {
+            sessions,
+            lane_times: Histogram::default(),
+            lane_memos: vec![Memo::default(); shards],
+            unpacking: None,
+            stuck_check_at: None,
+            chores: Chores::default(),
+            rng,
+        }
+    }
+
+    pub fn id(&self) -> ShardId {
+        self.sessions.router.mesh.shard()
+    }
+
+    /// Sets the wall clock.
+    pub fn set_wall_clock(&mut self, wall: WallClock) {
+        self.sessions.services.set_wall_clock(wall);
+        self.sessions.traces.set_wall_clock(wall);
+        self.sessions.status.wall = wall;
+    }
+
+    /// Numbers the events of this shard together with those of other threads.
+    pub fn number_events(&mut self, events: Sequence) {
+        self.sessions.traces.number_events(events.clone());
+        self.sessions.status.events = events;
+    }
+
+    /// Sets the time for everything that follows, until the next call.
+    pub fn set_now(&mut self, now: Now) {
+        self.sessions.now = now;
+        self.sessions.router.set_now(now);
+    }
+
+    /// Takes a new client in and greets it.
+    pub fn connect(
+        &mut self,
+        number: ClientNumber,
+        address: impl Into<PeerAddress>,
+    ) -> ConnectionId {
+        let address = address.into();
+        self.sessions
+            .add(|id, context| Session::plain_client(id, number, address, context))
+    }
+
+    /// Takes a new client in that has stages before its session: [`Shard::greet`] and
+    /// [`Shard::open`] follow.
+    pub fn admit(
+        &mut self,
+        number: ClientNumber,
+        address: impl Into<PeerAddress>,
+        kind: ConnectionType,
+    ) -> ConnectionId {
+        let address = address.into();
+        self.sessions
+            .add(|id, context| Session::client(id, number, address, kind, context))
+    }
+
+    /// Sends the first `INFO` to a client that was admitted.
+    pub fn greet(&mut self, id: ConnectionId, how: Greeting) {
+        self.sessions.step(id, |session, context| {
+            session.greet(how, context);
+            Ok(())
+        });
+    }
+
+    /// A proxy has told the address of its client.
+    pub fn relocate(&mut self, id: ConnectionId, address: SocketAddr) {
+        if let Some(session) = self.sessions.slots.get_mut(id) {
+            session.endpoint_mut().relocate(address);
+        }
+    }
+
+    /// Begins the session of a client that was admitted.
+    pub fn open(&mut self, id: ConnectionId, facts: ClientFacts) {
+        self.sessions
+            .step(id, |session, context| session.open(facts, context));
+        self.sessions.set_timer(id);
+    }
+
+    /// The other end of a connection.
+    pub fn endpoint(&self, id: ConnectionId) -> Option<&Endpoint> {
+        Some(self.sessions.slots.get(id)?.endpoint())
+    }
+
+    /// Logs something about a connection.
+    pub fn note(&mut self, id: ConnectionId, level: Level, text: &str) {
+        if level == Level::Debug && !self.sessions.log.debug {
+            return;
+        }
+        if let Some(session) = self.sessions.slots.get(id) {
+            let line = session.endpoint().line(text);
+            self.sessions.log.add(level, line);
+        }
+    }
+
+    /// Takes in a connection of the server itself, as a client of `account`.
+    pub fn host(&mut self, account: AccountId) -> ConnectionId {
+        self.sessions.add_internal(account)
+    }
+
+    /// Takes a client in only to tell it that there are too many.
+    pub fn turn_away(
+        &mut self,
+        number: ClientNumber,
+        address: impl Into<PeerAddress>,
+        kind: ConnectionType,
+        greeting: Option<Greeting>,
+    ) -> ConnectionId {
+        let id = self.admit(number, address, kind);
+        if let Some(how) = greeting {
+            self.greet(id, how);
+        }
+        self.sessions.close_as_too_many(id);
+        id
+    }
+
+    /// How much work may begin from now on, until the next call. Without one there is no limit.
+    pub fn grant(&mut self, steps: u32) {
+        self.sessions.router.grant(Budget::of(steps));
+    }
+
+    /// What is left of it.
+    pub fn budget(&self) -> Budget {
+        self.sessions.router.budget()
+    }
+
+    /// Takes the price of what its driver has done for a connection.
+    pub fn charge(&mut self, steps: usize) {
+        self.sessions.router.charge(steps);
+    }
+
+    /// Takes in bytes that a connection has sent; says how many. It takes all of them unless the
+    /// budget is spent. The driver hands in the rest again, before any later byte of the
+    /// connection.
+    pub fn receive(&mut self, id: ConnectionId, bytes: &[u8]) -> usize {
+        let mut taken = bytes.len();
+        self.sessions.step(id, |session, context| {
+            taken = session.receive(bytes, context)?;
+            Ok(())
+        });
+        self.sessions.settle();
+        if self.sessions.router.is_spent() && self.sessions.is_behind(id) {
+            self.sessions.wait_for_turn(id);
+        }
+        taken
+    }
+
+    /// The connection is gone: the peer has closed it, or the kernel reports an error.
+    pub fn hang_up(&mut self, id: ConnectionId, reason: CloseReason) {
+        if reason == CloseReason::ClientClosed {
+            // The peer may leave at once after its last message. A pause must not lose that
+            // message.
+            self.sessions.resume(id);
+            let intake = self.sessions.intake(id);
+            if intake.is_some_and(|intake| intake.hang_up(reason)) {
+                return;
+            }
+        }
+        self.sessions.close(id, reason);
+        self.sessions.settle();
+    }
+
+    /// The check of a connection has ended.
+    pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
+        self.sessions
+            .step(id, |session, context| session.checked(result, context));
+        self.sessions.read_on(id);
+        self.sessions.settle();
+    }
+
+    /// So many checks wait that this one would be too late.
+    pub fn unchecked(&mut self, id: ConnectionId) {
+        self.sessions.close(id, CloseReason::AuthenticationTimeout);
+        self.sessions.settle();
+    }
+
+    /// Does what is due.
+    pub fn run_timers(&mut self) {
+        let sessions = &mut self.sessions;
+        let now = sessions.now;
+        while !sessions.router.is_spent()
+            && let Some(due) = sessions.timers.next_due(now)
+        {
+            sessions.router.charge(price::LOOK_UP);
+            if due.counts {
+                sessions.step(due.id, |session, context| session.tick(context));
+                sessions.set_timer(due.id);
+            }
+        }
+        while !sessions.router.is_spent()
+            && let Some((until, id)) = sessions.waiting.next_paused(now)
+        {
+            sessions.router.charge(price::LOOK_UP);
+            let intake = sessions.intake(id);
+            if intake.is_some_and(|intake| intake.paused_until() == Some(until)) {
+                sessions.resume(id);
+            }
+        }
+        if self.stuck_check_at.is_some_and(|at| at <= now) {
+            self.stuck_check_at = sessions.close_stuck();
+        }
+        sessions.services.expire(&mut sessions.router);
+        sessions.router.give_back();
+        sessions.log.tell_repeats(now);
+        if let Some(lame_duck) = &mut self.chores.lame_duck
+            && lame_duck.close_due(sessions, &mut self.rng)
+        {
+            sessions.effects.push(Effect::Deserted);
+        }
+        sessions.settle();
+    }
+
+    /// Whether [`Shard::run_chores`] has something to do.
+    pub fn has_chores(&self) -> bool {
+        self.chores.are_unfinished(&self.sessions)
+    }
+
+    /// Goes on with long work, as far as the budget allows. Each chore makes a small step at least.
+    pub fn run_chores(&mut self) {
+        while self.has_chores() && !self.is_congested() {
+            self.chores.go_on(&mut self.sessions);
+            if self.sessions.router.is_spent() {
+                break;
+            }
+        }
+    }
+
+    /// When [`Shard::run_timers`] has something to do next.
+    pub fn deadline(&self) -> Option<Now> {
+        let Sessions {
+            router,
+            services,
+            timers,
+            waiting,
+            log,
+            now,
+            ..
+        } = &self.sessions;
+        let has_work = self.has_chores() || router.outboxes.has_resumes();
+        [
+            timers.deadline(),
+            waiting.pause_ends_at(),
+            has_work.then_some(*now),
+            self.stuck_check_at,
+            self.chores.lame_duck.as_ref().map(LameDuck::next_at),
+            services.deadline(),
+            router.give_back_at(),
+            log.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// The driver has closed the socket and holds nothing of the connection any more.
+    pub fn release(&mut self, id: ConnectionId) {
+        self.sessions.slots.socket_closed(id);
+        self.sessions.router.outboxes.close(id.slot);
+        self.sessions.settle();
+    }
+
+    /// What the driver has to do, oldest first.
+    pub fn take_effects(&mut self, into: &mut Vec<Effect>) {
+        self.sessions.take_effects(into);
+    }
+
+    /// Whether [`Shard::take_effects`] has something to give.
+    pub fn has_effects(&self) -> bool {
+        self.sessions.has_effects()
+    }
+
+    /// Lines for the log.
+    pub fn take_log(&mut self) -> Vec<Record> {
+        self.sessions.log.take()
+    }
+
+    pub fn has_log(&self) -> bool {
+        !self.sessions.log.is_empty()
+    }
+
+    /// Messages that have come from connections or gone to them, in all.
+    pub fn messages(&self) -> u64 {
+        let counters = &self.sessions.router.counters;
+        let of_links = counters.from_links.messages + counters.to_links.messages;
+        counters.published.messages + counters.delivered.messages + of_links
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        let Sessions {
+            router,
+            services,
+            traces,
+            ..
+        } = &self.sessions;
+        let interest = router.interest();
+        let of_server = self.sessions.internal_subscriptions(..);
+        Snapshot {
+            connections: self.sessions.client_count(),
+            subscriptions: interest.subscription_count() - of_server,
+            patterns: interest.pattern_count(),
+            cached_subjects: interest.cached_count(),
+            usage: interest.usage(),
+            responses_awaited: services.responses_awaited(),
+            traces_waiting: traces.waiting(),
+            traces_cut_short: traces.cut_short(),
+            routed: self.sessions.counters_of_clients(),
+            services: services.counters,
+            tally: self.sessions.history.tally,
+        }
+    }
+
+    /// Follows an order of the system services, or answers their question.
+    pub fn run(&mut self, command: &Command) -> Outcome {
+        self.sessions.run(command)
+    }
+
+    /// The consumers that were too slow lately, the last one at the end.
+    pub fn slow_consumers(&self) -> impl Iterator<Item = &SlowConsumer> {
+        self.sessions.history.slow_consumers.iter()
+    }
+
+    /// Takes over new settings. Chores bring them to the sessions that are here.
+    pub fn reload(&mut self, settings: impl Into<Arc<Settings>>) {
+        // The supervisor waits for the end of one reload before it begins another.
+        if let Some(mut unfinished) = self.chores.reloading.take() {
+            while unfinished.go_on(&mut self.sessions) {}
+        }
+        let settings: Arc<Settings> = settings.into();
+        if settings.info.topology != self.sessions.settings.info.topology {
+            self.chores.informing = Some(0);
+        }
+        self.chores.reloading = Some(Reloading::begin(settings, &mut self.sessions));
+        if let Some(at) = self.stuck_check_at {
+            let deadline = self.sessions.settings.write_deadline_min();
+            let soon = self.sessions.now.after(deadline / 8);
+            self.stuck_check_at = Some(at.min(soon));
+        }
+    }
+
+    /// Whether the last configuration, or the last limit on connections, has not reached all
+    /// sessions.
+    pub fn is_reloading(&self) -> bool {
+        self.chores.are_reloading()
+    }
+
+    /// Closes clients, the newest first, until there are no more than `clients_max`.
+    pub fn keep_at_most(&mut self, clients_max: usize) {
+        self.chores.surplus = Surplus::new(clients_max, &self.sessions);
+    }
+
+    /// Tells every client that the server is about to go, and begins to close them after the grace
+    /// period.
+    pub fn enter_lame_duck(&mut self) {
+        if self.chores.lame_duck.is_some() {
+            return;
+        }
+        let sessions = &mut self.sessions;
+        sessions.status.is_lame_duck = true;
+        let clients = u32::try_from(sessions.client_count()).unwrap_or(u32::MAX);
+        let options = &sessions.settings.options;
+        self.chores.lame_duck = Some(LameDuck::new(
+            sessions.now,
+            options.lame_duck_duration,
+            options.lame_duck_grace_period,
+            clients,
+        ));
+        if clients == 0 {
+            sessions.effects.push(Effect::Deserted);
+        }
+    }
+
+    /// Ends every session, but for those of streams: they may have something to write. The driver
+    /// goes on while [`Streams::have_files_out`].
+    pub fn shut_down(&mut self) {
+        // Nothing else is left to do, so nothing else has to wait.
+        self.sessions.router.grant(Budget::default());
+        let slots = &self.sessions.slots;
+        let clients = slots.clients().map(|client| client.id());
+        let outboxes = &self.sessions.router.outboxes;
+        let others = (0..slots.bound()).map(Slot);
+        let others = others.filter(|slot| !outboxes.is_read_here(*slot));
+        let all = clients.chain(others.map(|slot| slots.id_of(slot)));
+        for id in all.collect::<Vec<_>>() {
+            self.sessions.close(id, CloseReason::ServerShutdown);
+        }
+        Streams::of(self).stop();
+        // Without a limit, a stream would send all that its consumers want.
+        self.grant(CHORE_STEPS);
+        self.run_chores();
+        self.sessions.log.tell_repeats(Now::NEVER);
+        self.sessions.settle();
+    }
+
+    /// The outboxes, for tests.
+    pub fn outboxes(&self) -> &Outboxes {
+        &self.sessions.router.outboxes
+    }
+}
+
+#[cfg(test)]
+mod tests;

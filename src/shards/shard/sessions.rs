@@ -1,0 +1,512 @@
+//! The sessions of a shard, and everything that a session may touch. *Hot path:
+//! [`Sessions::step`].*
+//!
+//! Whatever happens to a connection becomes a step of its session. When the step is over,
+//! [`Sessions::settle`] sees to what it has left behind: deliveries to report, publishers to pause,
+//! connections that are too slow.
+//!
+//! Invariants
+//! - During a reload a session takes over the new settings before its next step
+//!   ([`Sessions::take_settings`]).
+//! - A session ends once. Its slot is free when the socket is closed and its last subscription has
+//!   ended ([`Slots`]).
+
+use super::Effect;
+use super::history::History;
+use super::homes::Homes;
+use super::members::{Member, Members};
+use super::slots::Slots;
+use super::timers::Timers;
+use super::waiting::Waiting;
+use crate::session::Session;
+use crate::session::close::CloseReason;
+use crate::session::role::{Context, Ending, Handled, Requests};
+use crate::session::settings::{Concerned, Settings};
+use crate::session::status::ServerStatus;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::log::Log;
+use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::mesh::{Carried, Mesh, Report, Ticket};
+use trunkline_routing::router::{Router, Sender};
+use trunkline_routing::services::Services;
+use trunkline_routing::tracing::{Connection, Traces};
+
+#[derive(Debug)]
+pub(super) struct Sessions {
+    pub(super) settings: Arc<Settings>,
+    /// During a reload: the settings that some sessions still follow.
+    pub(super) settings_before: Option<Arc<Settings>>,
+    /// The sessions for which the settings are not the same as those before.
+    pub(super) concerned: Concerned,
+    /// How many settings the shard has had.
+    pub(super) settings_number: u32,
+    pub(super) status: ServerStatus,
+    pub(super) router: Router,
+    pub(super) services: Services,
+    pub(super) traces: Traces,
+    pub(super) slots: Slots,
+    pub(super) members: Members,
+    pub(super) timers: Timers,
+    pub(super) waiting: Waiting,
+    pub(super) history: History,
+    /// The server's own connection, if it is here.
+    pub(super) internal_clients: BTreeMap<AccountId, Vec<ConnectionId>>,
+    pub(super) log: Log,
+    pub(super) now: Now,
+    /// What the driver has to do.
+    pub(super) effects: Vec<Effect>,
+    requests: Requests,
+    /// How often everything that was packed has found room on the lanes.
+    pushes: u64,
+    /// Outboxes that wait for the next such push.
+    held: Vec<Slot>,
+}
+
+/// Slots looked at in one slice of a chore.
+const SLOTS_AT_ONCE: u32 = 64;
+
+impl Sessions {
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        router: Router,
+        mut services: Services,
+        homes: Homes,
+    ) -> Sessions {
+        let options = &settings.options;
+        if options.cluster.is_some() && settings.system.is_some() {
+            services.join_cluster(&settings.info.server_name);
+        }
+        Sessions {
+            settings_before: None,
+            concerned: Concerned::All,
+            settings_number: 0,
+            status: ServerStatus::default(),
+            traces: Traces::new(router.mesh.shard()),
+            router,
+            services,
+            slots: Slots::default(),
+            members: Members::new(homes),
+            timers: Timers::default(),
+            waiting: Waiting::default(),
+            history: History::new(settings.closed_connections_max),
+            internal_clients: BTreeMap::new(),
+            log: Log::new(options.debug, options.trace),
+            now: Now::ZERO,
+            effects: Vec::new(),
+            requests: Requests::default(),
+            pushes: 0,
+            held: Vec::new(),
+            settings,
+        }
+    }
+
+    /// Gives a new connection a slot, an outbox and a session.
+    pub(super) fn add(
+        &mut self,
+        begin: impl FnOnce(ConnectionId, &mut Context<'_>) -> Session,
+    ) -> ConnectionId {
+        let id = self.slots.next_id();
+        self.router.outboxes.open(id.slot);
+        let session = begin(id, &mut self.context());
+        let is_client = session.describe().is_some();
+        self.history.tally.connected += u64::from(is_client);
+        self.timers.set(id, session.deadline());
+        self.members.join(id.slot, session.account());
+        self.slots.insert(session, self.settings_number);
+        id
+    }
+
+    /// Lets a session do something. If that fails, the connection is closed.
+    pub(super) fn step(
+        &mut self,
+        id: ConnectionId,
+        act: impl FnOnce(&mut Session, &mut Context<'_>) -> Handled,
+    ) {
+        if self.settings_before.is_some() {
+            self.take_settings(id);
+        }
+        let pushes = self.pushes;
+        let (slots, mut context) = self.split();
+        let Some(session) = slots.begin_step(id, pushes) else {
+            return;
+        };
+        if let Err(reason) = act(session, &mut context) {
+            self.close(id, reason);
+        }
+    }
+
+    pub(super) fn context(&mut self) -> Context<'_> {
+        self.split().1
+    }
+
+    /// The sessions, and what a session may use while it runs.
+    #[inline]
+    fn split(&mut self) -> (&mut Slots, Context<'_>) {
+        let context = Context {
+            router: &mut self.router,
+            services: &mut self.services,
+            traces: &mut self.traces,
+            settings: &self.settings,
+            status: &self.status,
+            log: &mut self.log,
+            requests: &mut self.requests,
+            now: self.now,
+        };
+        (&mut self.slots, context)
+    }
+
+    /// Ends a session. Its socket is closed once the outbox is empty.
+    pub(super) fn close(&mut self, id: ConnectionId, reason: CloseReason) {
+        self.close_with(id, reason.into());
+    }
+
+    pub(super) fn close_with(&mut self, id: ConnectionId, ending: Ending<'_>) {
+        if self.slots.get(id).is_none() {
+            return;
+        }
+        let reason = ending.reason;
+        if self.traces.has_journals() {
+            self.write_up_traces();
+        }
+        self.router.charge(price::SESSION);
+        self.remember(id, reason);
+        let Some(mut session) = self.slots.begin_closing(id) else {
+            return;
+        };
+        self.members.leave(id.slot);
+        let have_ended = session.end(ending, &mut self.context());
+        if reason.is_beyond_sending() {
+            self.router.outboxes.discard(id.slot);
+        } else {
+            self.router.outboxes.seal(id.slot);
+        }
+        if have_ended {
+            self.slots.subscriptions_ended(id);
+        } else {
+            self.waiting.end_later(session);
+        }
+        if self.router.outboxes.is_read_here(id.slot) {
+            // There is no socket for the driver to close.
+            self.slots.socket_closed(id);
+            self.router.outboxes.close(id.slot);
+            return;
+        }
+        self.effects.push(Effect::Close(id, reason));
+        if reason == CloseReason::MaximumPayloadExceeded {
+            self.effects.push(Effect::Drain(id));
+        }
+    }
+
+    /// Goes on with a session that has ended and still has subscriptions.
+    pub(super) fn end_subscriptions(&mut self) {
+        let Some(mut session) = self.waiting.next_ending() else {
+            return;
+        };
+        if session.end_subscriptions(&mut self.context()) {
+            self.slots.subscriptions_ended(session.id());
+        } else {
+            // Many that end at once take turns.
+            self.waiting.end_later(session);
+        }
+    }
+
+    /// Sees to what steps and deliveries have left behind. To be called after each of them. Most of
+    /// them leave nothing.
+    #[inline]
+    pub(super) fn settle(&mut self) {
+        if self.is_unsettled() {
+            self.settle_all();
+        }
+    }
+
+    fn is_unsettled(&self) -> bool {
+        let outboxes = &self.router.outboxes;
+        self.traces.has_journals()
+            || self.router.has_observed()
+            || self.router.has_spent()
+            || !self.requests.changed.is_empty()
+            || outboxes.has_overflowed()
+            || outboxes.has_pauses()
+            || outboxes.has_resumes()
+    }
+
+    #[inline(never)]
+    fn settle_all(&mut self) {
+        if self.traces.has_journals() {
+            self.write_up_traces();
+        }
+        if self.router.has_observed() {
+            self.report_deliveries();
+        }
+        while !self.router.is_spent()
+            && let Some(id) = self.router.next_spent()
+        {
+            self.end_spent(id);
+        }
+        while let Some(id) = self.requests.changed.pop() {
+            self.follow_change(id);
+        }
+        self.close_overflowed();
+        while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
+            self.pass_on(
+                publisher,
+                |sessions, id| sessions.pause(id, pause),
+                |mesh, shard, id| mesh.pause(shard, id, pause),
+            );
+        }
+        while let Some(publisher) = self.router.outboxes.next_resume() {
+            self.pass_on(publisher, Sessions::resume, Mesh::resume);
+        }
+    }
+
+    fn pass_on(
+        &mut self,
+        publisher: Sender,
+        here: impl FnOnce(&mut Sessions, ConnectionId),
+        there: impl FnOnce(&mut Mesh, ShardId, ConnectionId),
+    ) {
+        let Some(connection) = publisher.connection() else {
+            return;
+        };
+        if publisher.shard == self.router.mesh.shard() {
+            here(self, connection);
+        } else {
+            there(&mut self.router.mesh, publisher.shard, connection);
+        }
+    }
+
+    /// A session has another deadline, another account, or more to do than its turn allowed.
+    fn follow_change(&mut self, id: ConnectionId) {
+        if let Some(session) = self.slots.get(id) {
+            self.members.join(id.slot, session.account());
+            self.timers.set(id, session.deadline());
+        }
+        if self.is_behind(id) {
+            self.enqueue(id);
+        }
+    }
+
+    /// Sets the timer of a session for its present deadline.
+    pub(super) fn set_timer(&mut self, id: ConnectionId) {
+        if let Some(session) = self.slots.get(id) {
+            self.timers.set(id, session.deadline());
+        }
+    }
+
+    /// Reports what became of traced messages, while the connections that got them still exist.
+    #[cold]
+    fn write_up_traces(&mut self) {
+        let slots = &self.slots;
+        let connection = |slot| match slots.client_in(slot) {
+            Some(client) => Connection {
+                number: client.number().0,
+                name: client.name().to_owned(),
+                is_route: false,
+            },
+            None => {
+                let route = slots.in_slot(slot).and_then(Session::as_route);
+                route.map(|route| route.in_trace()).unwrap_or_default()
+            }
+        };
+        let (router, server) = (&mut self.router, &self.settings.info);
+        for journal in self.traces.take_journals() {
+            let event = self.traces.write_up(&journal, router, server, &connection);
+            if let Some(event) = event {
+                self.services.say_event(router, &event);
+            }
+        }
+    }
+
+    /// Delivers a traced message of another shard.
+    #[cold]
+    pub(super) fn receive_traced(&mut self, ticket: Ticket, carried: &Carried<'_>) {
+        let home = carried.publisher.shard;
+        let mut journal = self.traces.journal_for(home, ticket, self.now);
+        self.services
+            .receive_traced(&mut self.router, carried, &mut journal);
+        self.traces.keep(journal, &mut self.router);
+    }
+
+    /// Takes in what another shard reports of a traced message.
+    #[cold]
+    pub(super) fn hear_report(&mut self, report: Report<'_>) {
+        let server = &self.settings.info;
+        if let Some(event) = self.traces.hear(report, &self.router, server) {
+            self.services.say_event(&mut self.router, &event);
+        }
+    }
+
+    /// Reports deliveries to the sessions that need to know of them.
+    #[cold]
+    pub(super) fn report_deliveries(&mut self) {
+        for asked in self.router.take_asked() {
+            let bytes = asked.reply.len();
+            self.router
+                .charge(price::LOOK_UP + bytes / price::SUBJECT_BYTES);
+            if let Some(news) = self.news_for(asked.slot) {
+                news.requests.push(asked.reply);
+                continue;
+            }
+            self.step(self.slots.id_of(asked.slot), |session, context| {
+                session.note_request(&asked.reply, context);
+                Ok(())
+            });
+        }
+        for delivery in self.router.take_traced() {
+            if let Some(news) = self.news_for(delivery.slot) {
+                news.traced.push(delivery);
+                continue;
+            }
+            self.step(self.slots.id_of(delivery.slot), |session, context| {
+                session.trace_delivery(&delivery, context);
+                Ok(())
+            });
+        }
+    }
+
+    fn end_spent(&mut self, id: SubscriptionId) {
+        let slot = self.router.interest().subscription(id).slot;
+        self.step(self.slots.id_of(slot), |session, context| {
+            session.end_subscription(id, context);
+            Ok(())
+        });
+    }
+
+    /// Has a session take over the settings of a reload, if it has not.
+    #[cold]
+    pub(super) fn take_settings(&mut self, id: ConnectionId) {
+        let number = self.settings_number;
+        if self.slots.get(id).is_none() || !self.slots.take_settings(id, number) {
+            return;
+        }
+        let account = self.members.account(id.slot);
+        if self.concerned.first_from(account) != Some(account) {
+            return;
+        }
+        // All shards count the references to these settings: only a session that needs them does.
+        let Some(before) = self.settings_before.clone() else {
+            return;
+        };
+        self.step(id, |session, context| session.reload(&before, context));
+        if self.is_behind(id) {
+            self.wait_for_turn(id);
+        }
+        if let Some(session) = self.slots.get(id) {
+            self.timers.set_earlier(id, session.deadline());
+        }
+    }
+
+    /// Calls `act` for the sessions in the next slots from `from` on. Gives the slot to go on with,
+    /// if there are more. That is the slot of a session for which `act` says `false`: not done yet.
+    pub(super) fn for_some(
+        &mut self,
+        from: u32,
+        mut act: impl FnMut(&mut Sessions, ConnectionId) -> bool,
+    ) -> Option<u32> {
+        let bound = self.slots.bound();
+        let end = from.saturating_add(SLOTS_AT_ONCE);
+        for slot in from..end.min(bound) {
+            self.router.charge(price::OPERATION);
+            if let Some(session) = self.slots.in_slot(Slot(slot)) {
+                let id = session.id();
+                self.router.charge(price::LOOK_UP);
+                if !act(self, id) {
+                    return Some(slot);
+                }
+            }
+        }
+        (end < bound).then_some(end)
+    }
+
+    /// Calls `act` for the next sessions of some accounts, from `from` on. Returns the session to
+    /// go on with, if there are more. That is a session for which `act` returns `false`: it is not
+    /// done yet.
+    pub(super) fn visit_some(
+        &mut self,
+        accounts: &Concerned,
+        from: Member,
+        mut act: impl FnMut(&mut Sessions, ConnectionId) -> bool,
+    ) -> Option<Member> {
+        let mut next = from;
+        for _ in 0..SLOTS_AT_ONCE {
+            self.router.charge(price::OPERATION);
+            let member = self.members.first_from(next)?;
+            let (account, slot) = member;
+            let concerned = accounts.first_from(account)?;
+            if concerned != account {
+                next = (concerned, Slot::default());
+                continue;
+            }
+            self.router.charge(price::LOOK_UP);
+            if !act(self, self.slots.id_of(slot)) {
+                return Some(member);
+            }
+            next = (account, Slot(slot.0 + 1));
+        }
+        Some(next)
+    }
+
+    /// Clients whose sessions are not over.
+    pub(super) fn client_count(&self) -> usize {
+        self.history.tally.client_count()
+    }
+
+    /// Whether nothing may be sent to a connection now, because messages that its client has caused
+    /// wait for room on a lane. Then its outbox is sent when they have left.
+    pub(super) fn holds_back(&mut self, id: ConnectionId) -> bool {
+        let is_held = self.slots.is_current(id)
+            && self.slots.acted_after(id) == self.pushes
+            && self.router.mesh.is_congested();
+        if is_held {
+            self.held.push(id.slot);
+        }
+        is_held
+    }
+
+    /// Everything that was packed has found room on the lanes.
+    pub(super) fn all_pushed(&mut self) {
+        self.pushes += 1;
+        for slot in self.held.drain(..) {
+            self.router.outboxes.put_back(slot);
+        }
+        self.send_rests();
+    }
+
+    /// What the driver has to do, oldest first.
+    pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
+        for (id, check) in self.requests.checks.drain(..) {
+            self.effects.push(Effect::PauseReading(id));
+            self.effects.push(Effect::Check(id, check));
+        }
+        let changes = self.requests.account_changes.drain(..);
+        self.effects.extend(changes.map(Effect::AccountChanged));
+        self.members.homes.files_out += self.requests.files.len();
+        let files = self.requests.files.drain(..);
+        self.effects.extend(files.map(Effect::File));
+        let news = self.requests.links.drain(..);
+        self.effects
+            .extend(news.map(|(number, news)| Effect::Link(number, news)));
+        let compressions = self.requests.compressions.drain(..);
+        self.effects
+            .extend(compressions.map(|(id, is_on)| Effect::Compress(id, is_on)));
+        into.append(&mut self.effects);
+    }
+
+    /// Whether [`Sessions::take_effects`] has something to give.
+    pub(super) fn has_effects(&self) -> bool {
+        let Requests {
+            checks,
+            account_changes,
+            files,
+            links,
+            compressions,
+            ..
+        } = &self.requests;
+        let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
+        has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
+    }
+}

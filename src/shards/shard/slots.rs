@@ -1,0 +1,198 @@
+//! Which connection has which slot of a shard. *Hot path.*
+//!
+//! Invariants
+//! - A slot belongs to its connection until the driver has closed the socket and the last
+//!   subscription of the session has ended.
+//! - A [`ConnectionId`] from before finds nothing, because the next connection in the slot has
+//!   another `reuse` number.
+
+use crate::session::Session;
+use crate::session::description::Description;
+use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_configuration::base::slab::Slab;
+
+/// The connections of a shard, by slot.
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    entries: Slab<Entry>,
+    uses: Vec<Use>,
+}
+
+#[derive(Debug)]
+enum Entry {
+    Open(Session),
+    Closing(Closing),
+}
+
+/// A connection whose session is over.
+#[derive(Debug)]
+struct Closing {
+    has_socket: bool,
+    has_subscriptions: bool,
+}
+
+/// What is known of the present or the last connection in a slot.
+#[derive(Clone, Copy, Debug, Default)]
+struct Use {
+    /// How often the slot has been used before.
+    reuse: u32,
+    /// The number of the settings that its session follows.
+    settings: u32,
+    /// The last push of parcels before its session last did something.
+    acted_after: u64,
+}
+
+impl Slots {
+    /// The name of the next connection.
+    pub(super) fn next_id(&mut self) -> ConnectionId {
+        let slot = Slot(self.entries.next_key());
+        if self.uses.len() <= slot.index() {
+            self.uses.resize(slot.index() + 1, Use::default());
+        }
+        self.id_of(slot)
+    }
+
+    /// Gives [`Slots::next_id`] its session, which follows the settings of this number.
+    pub(super) fn insert(&mut self, session: Session, settings: u32) {
+        let id = session.id();
+        let slot = Slot(self.entries.insert(Entry::Open(session)));
+        assert_eq!(slot, id.slot, "the session has the name of its slot");
+        self.uses[slot.index()].settings = settings;
+    }
+
+    /// The session of a connection, unless it is over.
+    #[inline]
+    pub(super) fn get(&self, id: ConnectionId) -> Option<&Session> {
+        self.in_slot(id.slot).filter(|_| self.has_reuse_of(id))
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Session> {
+        if !self.has_reuse_of(id) {
+            return None;
+        }
+        match self.entries.get_mut(id.slot.0) {
+            Some(Entry::Open(session)) => Some(session),
+            Some(Entry::Closing(_)) | None => None,
+        }
+    }
+
+    /// The session of a connection that is about to do something. What follows from it leaves with
+    /// the next push of parcels.
+    #[inline]
+    pub(super) fn begin_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
+        if !self.has_reuse_of(id) {
+            return None;
+        }
+        let Some(Entry::Open(session)) = self.entries.get_mut(id.slot.0) else {
+            return None;
+        };
+        self.uses[id.slot.index()].acted_after = pushes;
+        Some(session)
+    }
+
+    /// The push after which the session of a connection last did something.
+    pub(super) fn acted_after(&self, id: ConnectionId) -> u64 {
+        self.uses[id.slot.index()].acted_after
+    }
+
+    /// The session in a slot, unless it is over.
+    pub(super) fn in_slot(&self, slot: Slot) -> Option<&Session> {
+        match self.entries.get(slot.0) {
+            Some(Entry::Open(session)) => Some(session),
+            Some(Entry::Closing(_)) | None => None,
+        }
+    }
+
+    /// The client in a slot, as the monitor shows it.
+    pub(super) fn client_in(&self, slot: Slot) -> Option<Description<'_>> {
+        self.in_slot(slot)?.describe()
+    }
+
+    /// The client of a connection, as the monitor shows it.
+    pub(super) fn client(&self, id: ConnectionId) -> Option<Description<'_>> {
+        self.get(id)?.describe()
+    }
+
+    /// All clients. That takes long when there are many.
+    pub(super) fn clients(&self) -> impl Iterator<Item = Description<'_>> {
+        (0..self.bound()).filter_map(|slot| self.client_in(Slot(slot)))
+    }
+
+    /// All slots in use lie below this one.
+    pub(super) fn bound(&self) -> u32 {
+        self.entries.bound()
+    }
+
+    /// The present connection in a slot, or the last or the next one.
+    pub(super) fn id_of(&self, slot: Slot) -> ConnectionId {
+        ConnectionId {
+            slot,
+            reuse: self.uses[slot.index()].reuse,
+        }
+    }
+
+    #[inline]
+    fn has_reuse_of(&self, id: ConnectionId) -> bool {
+        let last = self.uses.get(id.slot.index());
+        last.is_some_and(|last| last.reuse == id.reuse)
+    }
+
+    /// Whether the slot still belongs to this connection.
+    #[inline]
+    pub(super) fn is_current(&self, id: ConnectionId) -> bool {
+        self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some()
+    }
+
+    /// Notes that the session of a connection follows these settings; says whether it did not yet.
+    pub(super) fn take_settings(&mut self, id: ConnectionId, number: u32) -> bool {
+        let settings = &mut self.uses[id.slot.index()].settings;
+        std::mem::replace(settings, number) != number
+    }
+
+    /// Takes the session of a connection away: its slot is closing from now on.
+    pub(super) fn begin_closing(&mut self, id: ConnectionId) -> Option<Session> {
+        let entry = self.entries.get_mut(id.slot.0)?;
+        if !matches!(entry, Entry::Open(session) if session.id() == id) {
+            return None;
+        }
+        let closing = Entry::Closing(Closing {
+            has_socket: true,
+            has_subscriptions: true,
+        });
+        match std::mem::replace(entry, closing) {
+            Entry::Open(session) => Some(session),
+            Entry::Closing(_) => None,
+        }
+    }
+
+    /// The driver has closed the socket.
+    pub(super) fn socket_closed(&mut self, id: ConnectionId) {
+        assert!(self.is_current(id), "a slot is released once");
+        let closing = self.closing_mut(id);
+        assert!(closing.has_socket, "a slot is released once");
+        closing.has_socket = false;
+        self.free_if_unused(id);
+    }
+
+    /// The last subscription of a closing connection has ended.
+    pub(super) fn subscriptions_ended(&mut self, id: ConnectionId) {
+        self.closing_mut(id).has_subscriptions = false;
+        self.free_if_unused(id);
+    }
+
+    fn closing_mut(&mut self, id: ConnectionId) -> &mut Closing {
+        match self.entries.get_mut(id.slot.0) {
+            Some(Entry::Closing(closing)) => closing,
+            Some(Entry::Open(_)) | None => unreachable!("a session ends before its slot is free"),
+        }
+    }
+
+    fn free_if_unused(&mut self, id: ConnectionId) {
+        let closing = self.closing_mut(id);
+        if !closing.has_socket && !closing.has_subscriptions {
+            self.entries.remove(id.slot.0);
+            self.uses[id.slot.index()].reuse = id.reuse.wrapping_add(1);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Slow consumers: found, logged, closed, remembered. *Off the hot path.*
+//!
+//! The first log line is nats-server's. A second one says what most of the waiting bytes were. That
+//! is read from the outbox, so that deliveries need not note anything.
+
+use super::sessions::Sessions;
+use crate::session::close::CloseReason;
+use crate::session::role::Ending;
+use crate::session::slow_consumer::SlowConsumer;
+use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::Slot;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::duration::GoDuration;
+
+/// Slow consumers that a shard remembers.
+const REMEMBERED_MAX: usize = 64;
+
+/// The slow consumers that were closed last, oldest first.
+pub(super) type SlowConsumers = VecDeque<SlowConsumer>;
+
+impl Sessions {
+    /// Closes connections whose batch in flight has not moved for the write deadline. Says when to
+    /// look again; never, if nothing is in flight.
+    pub(super) fn close_stuck(&mut self) -> Option<Now> {
+        let mut any_in_flight = false;
+        let mut stuck = Vec::new();
+        for slot in (0..self.slots.bound()).map(Slot) {
+            let Some(since) = self.router.outboxes.stuck_since(slot) else {
+                continue;
+            };
+            any_in_flight = true;
+            let session = self.slots.in_slot(slot);
+            let deadline = session.and_then(|session| session.write_deadline(&self.settings));
+            if let Some(deadline) = deadline.filter(|deadline| self.now.since(since) >= *deadline) {
+                stuck.push((slot, deadline));
+            }
+        }
+        for (slot, deadline) in stuck {
+            let (chunks, bytes) = self.router.outboxes.backlog(slot);
+            let text = format!(
+                "Slow Consumer Detected: WriteDeadline of {} exceeded with {chunks} chunks of {bytes} total bytes.",
+                GoDuration(deadline)
+            );
+            let is_client = self.slots.client_in(slot).is_some();
+            self.history.tally.slow_consumers_deadline += u64::from(is_client);
+            self.close_slow(slot, &text, CloseReason::SlowConsumerWriteDeadline);
+            if self.router.is_spent() {
+                return Some(self.now);
+            }
+        }
+        any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
+    }
+
+    /// Closes connections for which more bytes wait than the limit allows, at least one. One
+    /// message can be too much for thousands, so those beyond the budget are a chore.
+    pub(super) fn close_overflowed(&mut self) {
+        // The event about one closed connection may be too much for another one.
+        while let Some(slot) = self.router.outboxes.next_overflowed() {
+            if self.router.outboxes.is_read_here(slot) {
+                let text = "JetStream is behind: it refuses messages until it has caught up";
+                self.log.add(Level::Warn, text.to_owned());
+                continue;
+            }
+            let max = self.settings.outbox.pending;
+            let text = format!("Slow Consumer Detected: MaxPending of {max} Exceeded");
+            let is_client = self.slots.client_in(slot).is_some();
+            self.history.tally.slow_consumers_pending += u64::from(is_client);
+            self.close_slow(slot, &text, CloseReason::SlowConsumerPendingBytes);
+            if self.router.is_spent() {
+                return;
+            }
+        }
+    }
+
+    fn close_slow(&mut self, slot: Slot, text: &str, reason: CloseReason) {
+        let id = self.slots.id_of(slot);
+        let freed = self.router.outboxes.pending(slot) / price::FREED_BYTES;
+        self.router.charge(price::SLOW_CONSUMER + freed);
+        let Some(client) = self.slots.client(id) else {
+            self.close(id, reason);
+            return;
+        };
+        let slow = SlowConsumer::new(client, reason, self.now, &self.router);
+        let account = self.settings.accounts.name(slow.account);
+        for line in [text, &slow.told(account)] {
+            self.log.add(Level::Info, client.line(line));
+        }
+        let ending = Ending {
+            reason,
+            slow: Some(&slow),
+        };
+        self.close_with(id, ending);
+        let remembered = &mut self.history.slow_consumers;
+        if remembered.len() >= REMEMBERED_MAX {
+            remembered.pop_front();
+        }
+        remembered.push_back(slow);
+    }
+}

@@ -1,0 +1,69 @@
+//! Clients beyond a new limit on connections. They are closed as a chore, the newest first. *Off
+//! the hot path.*
+
+use super::sessions::Sessions;
+use crate::session::close::CloseReason;
+use std::collections::BinaryHeap;
+use trunkline_configuration::base::ids::{ClientNumber, ConnectionId, Slot};
+use trunkline_configuration::base::log::Level;
+
+#[derive(Debug)]
+pub(super) struct Surplus {
+    /// How many clients may stay.
+    clients_max: usize,
+    /// Clients from this slot on have not been listed.
+    list_from: Option<u32>,
+    /// Clients with their slots, the newest first.
+    listed: BinaryHeap<(ClientNumber, Slot)>,
+}
+
+impl Surplus {
+    /// `None` if there are no more than `clients_max`.
+    pub(super) fn new(clients_max: usize, sessions: &Sessions) -> Option<Surplus> {
+        let is_surplus = sessions.client_count() > clients_max;
+        is_surplus.then(|| Surplus {
+            clients_max,
+            list_from: Some(0),
+            listed: BinaryHeap::new(),
+        })
+    }
+
+    /// Lists some more clients, or closes the newest. Says whether there is more to do.
+    pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
+        if let Some(from) = self.list_from {
+            let listed = &mut self.listed;
+            self.list_from = sessions.for_some(from, |sessions, id| {
+                if let Some(client) = sessions.slots.client(id) {
+                    listed.push((client.number(), id.slot));
+                }
+                true
+            });
+            return true;
+        }
+        if sessions.client_count() <= self.clients_max {
+            return false;
+        }
+        // Clients that came after the list was made were let in under the new limit.
+        let Some((number, slot)) = self.listed.pop() else {
+            return false;
+        };
+        let client = sessions.slots.client_in(slot);
+        if let Some(client) = client.filter(|client| client.number() == number) {
+            let id = client.id();
+            sessions.close_as_too_many(id);
+        }
+        true
+    }
+}
+
+impl Sessions {
+    /// Closes a client because there are more than the limit allows.
+    pub(super) fn close_as_too_many(&mut self, id: ConnectionId) {
+        if let Some(client) = self.slots.client(id) {
+            let text = "maximum connections exceeded";
+            let line = client.line(text);
+            self.log.add_seldom(self.now, Level::Error, text, line);
+        }
+        self.close(id, CloseReason::MaximumConnectionsExceeded);
+    }
+}

@@ -1,0 +1,561 @@
+//! Questions of the monitor, answered a page at a time. *Control path, between the steps of a
+//! turn.*
+//!
+//! Invariants
+//! - A page costs some 100 µs at most, however many connections and subscriptions there are. The
+//!   monitor asks for the next one with the cursor that came with the page. The shard remembers
+//!   nothing in between.
+//! - Connections and subscriptions keep their places. So each one that exists all the while is on
+//!   exactly one page.
+//! - No message costs anything for the monitor's sake.
+
+mod streams;
+mod subjects;
+
+use super::ended::Ended;
+use super::sessions::Sessions;
+use super::{Shard, Snapshot};
+use crate::session::description::Description;
+use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
+use crate::session::slow_consumer::SlowConsumer;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+pub use streams::{AccountStreams, StreamCursor};
+pub use subjects::{Below, Branch};
+use trunkline_configuration::base::histogram::Histogram;
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::limits::SURVEYED_COMPARED_BYTES;
+use trunkline_configuration::base::limits::{
+    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES,
+    SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
+};
+use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
+use trunkline_jetstream::api::ConsumerInfo;
+use trunkline_jetstream::home::StreamTotals;
+use trunkline_routing::interest::{Interest, Listed, SubscriptionId};
+use trunkline_routing::router::LinkTraffic;
+use trunkline_routing::router::Traffic;
+
+/// A question to a shard. `from` is where to begin: zero, or the cursor of the page before.
+#[derive(Clone, Debug)]
+pub enum SurveyQuery {
+    /// What the shard has counted.
+    Counts,
+    /// Sums over connections.
+    Sums { from: u32 },
+    /// What the shard has counted for each account.
+    Accounts { from: u32 },
+    /// Connections, with the figure that they are to be sorted by.
+    Connections {
+        from: u32,
+        wanted: Arc<WantedConnections>,
+    },
+    /// All about these connections, [`SURVEYED_RECORDS`] at most.
+    Records { of: Vec<ConnectionId> },
+    /// Connections that have ended, oldest first.
+    Closed { from: u64 },
+    /// Subscriptions that match, after the first `skip` of them.
+    Subscriptions {
+        from: SubscriptionId,
+        wanted: Arc<WantedSubscriptions>,
+        skip: usize,
+        take: usize,
+    },
+    /// The next tokens of subscribed subjects below a beginning.
+    Subjects {
+        from: SubscriptionId,
+        below: Arc<Below>,
+    },
+    /// The consumers that were too slow lately.
+    SlowConsumers,
+    /// Sums over the streams of each account.
+    StreamTotals { from: AccountId },
+    /// Streams by account and name.
+    Streams { from: StreamCursor },
+    /// Consumers of a stream by name, after this one.
+    Consumers {
+        account: AccountId,
+        stream: Box<str>,
+        after: Box<str>,
+    },
+}
+
+/// An answer, or a part of it. `next` is the cursor of the next page.
+#[derive(Debug)]
+pub enum SurveyPage {
+    Counts(Box<Counts>),
+    /// `ended` is the number of the next closed connection. Earlier ones are in no sum.
+    Sums {
+        sums: BTreeMap<AccountId, Sums>,
+        ended: u64,
+        next: Option<u32>,
+    },
+    /// Closed connections with numbers below `ended` are in these counts.
+    Accounts {
+        counts: Vec<AccountCounts>,
+        ended: u64,
+        next: Option<u32>,
+    },
+    Connections {
+        ranked: Vec<Ranked>,
+        of_account: usize,
+        next: Option<u32>,
+    },
+    Records(Vec<ConnectionRecord>),
+    /// `first` is the number of the first connection; the others follow.
+    Closed {
+        connections: Vec<Arc<ClosedConnection>>,
+        first: u64,
+        next: Option<u64>,
+    },
+    Subscriptions {
+        matching: usize,
+        records: Vec<SubscriptionRecord>,
+        next: Option<SubscriptionId>,
+    },
+    Subjects {
+        branches: Vec<Branch>,
+        /// Some of the subscriptions to the beginning itself, and how many there are.
+        here: Vec<SubscriptionRecord>,
+        ending_here: usize,
+        next: Option<SubscriptionId>,
+    },
+    /// The last one at the end.
+    SlowConsumers(Vec<SlowConsumer>),
+    StreamTotals {
+        totals: StreamTotals,
+        next: Option<AccountId>,
+    },
+    Streams {
+        accounts: Vec<AccountStreams>,
+        next: Option<StreamCursor>,
+    },
+    /// Fewer than `SURVEYED_CONSUMERS` are the last ones.
+    Consumers(Vec<ConsumerInfo>),
+}
+
+/// What a shard has counted, and how full its lanes are.
+#[derive(Clone, Debug, Default)]
+pub struct Counts {
+    pub snapshot: Snapshot,
+    pub lanes: Vec<LaneDepth>,
+    /// How long parcels were on their way here.
+    pub lane_times: Histogram,
+    pub in_lame_duck: bool,
+}
+
+/// One lane, seen from the shard that reads it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LaneDepth {
+    /// The shard that writes it.
+    pub peer: ShardId,
+    /// Parcels on the lane.
+    pub arrived: usize,
+    /// Parcels that wait for room on the lane in the other direction.
+    pub waiting: usize,
+}
+
+/// What a shard knows of an account without looking at its connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccountCounts {
+    pub account: AccountId,
+    pub subscriptions: usize,
+    pub ended: Ended,
+    pub routed: LinkTraffic,
+}
+
+/// Sums over connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sums {
+    pub connections: u64,
+    pub subscriptions: u64,
+    pub pending_bytes: u64,
+    pub received: Traffic,
+    pub sent: Traffic,
+    /// Connections by their pending bytes: the classes of [`PENDING_STEPS`], and one above.
+    pub pending: [u64; PENDING_STEPS.len() + 1],
+}
+
+/// The upper ends of the classes in [`Sums::pending`].
+pub const PENDING_STEPS: [usize; 7] = [0, 1 << 10, 16 << 10, 128 << 10, 1 << 20, 8 << 20, 64 << 20];
+
+/// Which connections are wanted. All conditions have to hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WantedConnections {
+    pub number: Option<ClientNumber>,
+    pub account: Option<AccountId>,
+    pub user: Option<Box<str>>,
+    /// That a search for this text in lower case finds ([`mentions`]).
+    pub mentioning: Option<Box<str>>,
+    pub rank: Rank,
+}
+
+/// What connections can be sorted by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Rank {
+    #[default]
+    Number,
+    Subscriptions,
+    Pending,
+    MessagesTo,
+    MessagesFrom,
+    BytesTo,
+    BytesFrom,
+    ActiveAt,
+    StartedAt,
+    RoundTrip,
+}
+
+impl Rank {
+    /// The figure of a connection, from its record.
+    pub fn of(self, record: &ConnectionRecord) -> u64 {
+        match self {
+            Rank::Number => record.number.0,
+            Rank::Subscriptions => record.subscriptions as u64,
+            Rank::Pending => record.pending_bytes as u64,
+            Rank::MessagesTo => record.sent.messages,
+            Rank::MessagesFrom => record.received.messages,
+            Rank::BytesTo => record.sent.bytes,
+            Rank::BytesFrom => record.received.bytes,
+            Rank::ActiveAt => record.active_at.nanos(),
+            Rank::StartedAt => record.started_at.nanos(),
+            Rank::RoundTrip => u64::try_from(record.rtt.as_nanos()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// A connection that is wanted, and the figure it is sorted by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ranked {
+    pub id: ConnectionId,
+    pub number: ClientNumber,
+    pub figure: u64,
+}
+
+/// Which subscriptions are wanted. All conditions have to hold.
+#[derive(Clone, Debug, Default)]
+pub struct WantedSubscriptions {
+    /// Of a connection in one of these slots.
+    pub slots: Option<HashSet<Slot>>,
+    pub account: Option<AccountId>,
+    /// That get messages of this subject.
+    pub subject: Option<Box<[u8]>>,
+    /// Whose pattern matches nothing that this pattern does not match.
+    pub within: Option<Box<[u8]>>,
+    /// Whose pattern matches some subject that this pattern matches.
+    pub meeting: Option<Box<[u8]>>,
+    /// Members of this queue group.
+    pub queue: Option<Box<[u8]>>,
+}
+
+impl WantedSubscriptions {
+    /// The bytes that are read to compare a subscription to this pattern.
+    fn compared_bytes(&self, pattern: &[u8]) -> usize {
+        let texts = [&self.subject, &self.within, &self.meeting].into_iter();
+        texts.flatten().map(|text| text.len() + pattern.len()).sum()
+    }
+}
+
+impl Shard {
+    /// Answers a question, or gives the next page of the answer.
+    pub fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
+        let survey = Survey {
+            shard: self,
+            sessions: &self.sessions,
+        };
+        survey.answer(survey_query)
+    }
+}
+
+/// A shard as the monitor sees it.
+struct Survey<'a> {
+    shard: &'a Shard,
+    sessions: &'a Sessions,
+}
+
+impl<'a> Survey<'a> {
+    fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
+        match survey_query {
+            SurveyQuery::Counts => SurveyPage::Counts(Box::new(self.counts())),
+            SurveyQuery::Sums { from } => self.sums(*from),
+            SurveyQuery::Accounts { from } => self.account_counts(*from),
+            SurveyQuery::Connections { from, wanted } => self.ranked(*from, wanted),
+            SurveyQuery::Records { of } => {
+                let ids = of.iter().take(SURVEYED_RECORDS);
+                let clients = ids.filter_map(|id| self.sessions.slots.client(*id));
+                let records = clients.map(|client| client.record(&self.sessions.router.outboxes));
+                SurveyPage::Records(records.collect())
+            }
+            SurveyQuery::Closed { from } => {
+                let first = self.sessions.history.closed.first_from(*from);
+                let (connections, next) = self
+                    .sessions
+                    .history
+                    .closed
+                    .from(first, SURVEYED_CONNECTIONS as usize);
+                SurveyPage::Closed {
+                    connections,
+                    first,
+                    next,
+                }
+            }
+            SurveyQuery::Subscriptions {
+                from,
+                wanted,
+                skip,
+                take,
+            } => self.subscriptions(*from, wanted, *skip, *take),
+            SurveyQuery::Subjects { from, below } => self.subjects(*from, below),
+            SurveyQuery::SlowConsumers => {
+                SurveyPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
+            }
+            SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
+            SurveyQuery::Streams { from } => self.streams(from),
+            SurveyQuery::Consumers {
+                account,
+                stream,
+                after,
+            } => self.consumers(*account, stream, after),
+        }
+    }
+
+    fn counts(&self) -> Counts {
+        let mesh = &self.sessions.router.mesh;
+        let lane = |peer| LaneDepth {
+            peer,
+            arrived: mesh.arrived(peer),
+            waiting: mesh.waiting_for(peer),
+        };
+        Counts {
+            snapshot: self.shard.snapshot(),
+            lanes: mesh.peers().map(lane).collect(),
+            lane_times: self.shard.lane_times,
+            in_lame_duck: self.shard.chores.lame_duck.is_some(),
+        }
+    }
+
+    fn sums(&self, from: u32) -> SurveyPage {
+        let mut by_account: BTreeMap<AccountId, Sums> = BTreeMap::new();
+        let (clients, next) = self.clients_from(from);
+        for client in clients {
+            let slot = client.id().slot;
+            let pending = self.sessions.router.outboxes.pending(slot);
+            let sums = by_account.entry(client.account()).or_default();
+            sums.connections += 1;
+            sums.subscriptions += client.subscription_count() as u64;
+            sums.pending_bytes += pending as u64;
+            sums.received.add(client.received());
+            sums.sent.add(self.sessions.router.outboxes.traffic(slot));
+            sums.pending[PENDING_STEPS.partition_point(|step| *step < pending)] += 1;
+        }
+        SurveyPage::Sums {
+            sums: by_account,
+            ended: self.sessions.history.closed.next_number(),
+            next,
+        }
+    }
+
+    fn account_counts(&self, from: u32) -> SurveyPage {
+        let accounts = &self.sessions.settings.accounts;
+        let accounts = accounts.iter_from(AccountId(from));
+        let ids = accounts.map(|(account, _)| account);
+        let counts = ids.take(SURVEYED_ACCOUNTS).map(|account| AccountCounts {
+            account,
+            subscriptions: self.sessions.subscriptions_of(account),
+            ended: self.sessions.history.ended.of(account),
+            routed: self.sessions.router.links.traffic_of(account),
+        });
+        let counts: Vec<AccountCounts> = counts.collect();
+        let is_full = counts.len() == SURVEYED_ACCOUNTS;
+        let last = counts.last().filter(|_| is_full);
+        let next = last.and_then(|last| last.account.0.checked_add(1));
+        SurveyPage::Accounts {
+            counts,
+            ended: self.sessions.history.closed.next_number(),
+            next,
+        }
+    }
+
+    fn ranked(&self, from: u32, wanted: &WantedConnections) -> SurveyPage {
+        let mut of_account = 0;
+        let mut ranked = Vec::new();
+        let (clients, next) = self.clients_from(from);
+        for client in clients {
+            if wanted
+                .account
+                .is_some_and(|account| account != client.account())
+            {
+                continue;
+            }
+            of_account += 1;
+            let is_number = wanted.number.is_none_or(|number| number == client.number());
+            let is_user = wanted
+                .user
+                .as_deref()
+                .is_none_or(|user| user == client.user());
+            let is_meant = wanted.mentioning.as_deref().is_none_or(|text| {
+                let names = [client.name(), client.user()];
+                mentions(text, client.number(), &names, client.address())
+            });
+            if is_number && is_user && is_meant {
+                ranked.push(Ranked {
+                    id: client.id(),
+                    number: client.number(),
+                    figure: self.figure(client, wanted.rank),
+                });
+            }
+        }
+        SurveyPage::Connections {
+            ranked,
+            of_account,
+            next,
+        }
+    }
+
+    fn figure(&self, client: Description<'_>, rank: Rank) -> u64 {
+        let outboxes = &self.sessions.router.outboxes;
+        let slot = client.id().slot;
+        match rank {
+            Rank::Number => client.number().0,
+            Rank::Subscriptions => client.subscription_count() as u64,
+            Rank::Pending => outboxes.pending(slot) as u64,
+            Rank::MessagesTo => outboxes.traffic(slot).messages,
+            Rank::MessagesFrom => client.received().messages,
+            Rank::BytesTo => outboxes.traffic(slot).bytes,
+            Rank::BytesFrom => client.received().bytes,
+            Rank::ActiveAt => client.active_at(outboxes).nanos(),
+            Rank::StartedAt => client.started_at().nanos(),
+            Rank::RoundTrip => u64::try_from(client.round_trip().as_nanos()).unwrap_or(u64::MAX),
+        }
+    }
+
+    /// The clients in the next slots, and the slot to go on with.
+    fn clients_from(&self, from: u32) -> (impl Iterator<Item = Description<'a>>, Option<u32>) {
+        let end = from.saturating_add(SURVEYED_CONNECTIONS);
+        let sessions = self.sessions;
+        let slots = &sessions.slots;
+        let bound = slots.bound();
+        let clients = (from..end.min(bound)).filter_map(|slot| slots.client_in(Slot(slot)));
+        (clients, (end < bound).then_some(end))
+    }
+
+    fn subscriptions(
+        &self,
+        from: SubscriptionId,
+        wanted: &WantedSubscriptions,
+        skip: usize,
+        take: usize,
+    ) -> SurveyPage {
+        let interest = self.sessions.router.interest();
+        let bound = interest.subscription_bound();
+        let end = from.saturating_add(SURVEYED_SUBSCRIPTIONS).min(bound);
+        let (mut matching, mut bytes, mut compared) = (0, 0, 0);
+        let mut found = Vec::new();
+        let mut next = (end < bound).then_some(end);
+        for (id, slot) in interest.subscriptions_in(from..end) {
+            if compared >= SURVEYED_COMPARED_BYTES {
+                next = Some(id);
+                break;
+            }
+            compared += wanted.compared_bytes(interest.wish_of(id).1);
+            if !self.is_wanted(id, slot, wanted) {
+                continue;
+            }
+            matching += 1;
+            if matching <= skip || matching - skip > take {
+                continue;
+            }
+            found.push(id);
+            bytes += interest.text_bytes(id);
+            if found.len() == SURVEYED_SUBSCRIPTION_RECORDS || bytes >= SURVEYED_SUBSCRIPTION_BYTES
+            {
+                next = (id + 1 < bound).then_some(id + 1);
+                break;
+            }
+        }
+        SurveyPage::Subscriptions {
+            matching,
+            records: self.sessions.subscription_records(found),
+            next,
+        }
+    }
+
+    fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &WantedSubscriptions) -> bool {
+        let is_of = |owner: Description<'_>| {
+            let account = wanted.account;
+            account.is_none_or(|account| account == owner.account())
+        };
+        wanted
+            .slots
+            .as_ref()
+            .is_none_or(|slots| slots.contains(&slot))
+            && self.sessions.slots.client_in(slot).is_some_and(is_of)
+            && wanted
+                .subject
+                .as_ref()
+                .is_none_or(|subject| reaches(self.sessions.router.interest(), id, subject))
+            && self.is_related(id, wanted)
+    }
+
+    /// Whether the pattern and the queue group of a subscription are wanted.
+    fn is_related(&self, id: SubscriptionId, wanted: &WantedSubscriptions) -> bool {
+        let interest = self.sessions.router.interest();
+        let pattern = interest.wish_of(id).1;
+        let holds = |wanted: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
+            wanted.as_ref().is_none_or(|wanted| relation(wanted))
+        };
+        holds(&wanted.within, &|outer| covers(outer, pattern))
+            && holds(&wanted.meeting, &|other| {
+                intersection(other, pattern).is_some()
+            })
+            && holds(&wanted.queue, &|queue| *interest.queue_of(id) == *queue)
+    }
+}
+
+impl Sessions {
+    /// Subscriptions of clients as the monitor shows them.
+    pub(super) fn subscription_records(&self, ids: Vec<SubscriptionId>) -> Vec<SubscriptionRecord> {
+        let listed = self.router.interest().list(ids);
+        let records = listed.iter().filter_map(|listed| {
+            let owner = self.slots.client_in(listed.slot)?;
+            Some(record_of(listed, owner))
+        });
+        records.collect()
+    }
+}
+
+impl Sums {
+    pub fn add(&mut self, other: &Sums) {
+        self.connections += other.connections;
+        self.subscriptions += other.subscriptions;
+        self.pending_bytes += other.pending_bytes;
+        self.received.add(other.received);
+        self.sent.add(other.sent);
+        for (sum, more) in self.pending.iter_mut().zip(other.pending) {
+            *sum += more;
+        }
+    }
+}
+
+fn reaches(interest: &Interest, id: SubscriptionId, subject: &[u8]) -> bool {
+    match (Pattern::new(interest.wish_of(id).1), Subject::new(subject)) {
+        (Some(pattern), Some(subject)) => pattern.matches(subject),
+        _ => false,
+    }
+}
+
+fn record_of(listed: &Listed<'_>, owner: Description<'_>) -> SubscriptionRecord {
+    SubscriptionRecord {
+        client: owner.number(),
+        account: owner.account(),
+        subject: listed.subject.into(),
+        queue: listed.queue.into(),
+        sid: listed.sid.into(),
+        delivered: listed.delivered,
+        imported: listed.imported,
+        limit: listed.limit,
+    }
+}
+
+#[cfg(test)]
+mod tests;

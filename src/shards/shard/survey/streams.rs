@@ -1,0 +1,100 @@
+//! The streams and consumers that live on a shard, some at a time. *Control path, between the steps
+//! of a turn.*
+
+use super::{Survey, SurveyPage};
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::limits::{
+    SURVEYED_ACCOUNTS, SURVEYED_CONSUMERS, SURVEYED_STREAMS,
+};
+use trunkline_jetstream::api::{ApiCounts, StreamInfo};
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::home::StreamTotals;
+
+/// Where a list of streams goes on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StreamCursor {
+    pub account: AccountId,
+    /// The last stream of this account that was listed; empty: none.
+    pub after: String,
+}
+
+/// Some streams of one account.
+#[derive(Debug)]
+pub struct AccountStreams {
+    pub account: AccountId,
+    /// Requests to the JetStream API since the start.
+    pub requests: ApiCounts,
+    /// Whether the account still reads what was there before a restart.
+    pub is_restoring: bool,
+    /// The first streams that are offline, each with the reason. The empty name stands for all.
+    pub offline: Vec<(String, &'static str)>,
+    pub streams: Vec<StreamInfo>,
+}
+
+impl Survey<'_> {
+    pub(super) fn stream_totals(&self, from: AccountId) -> SurveyPage {
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        let mut homes = homes.all_from(from, slots);
+        let mut totals = StreamTotals::default();
+        for (_, home) in homes.by_ref().take(SURVEYED_ACCOUNTS) {
+            totals.add(&home.totals());
+        }
+        let next = homes.next().map(|(account, _)| account);
+        SurveyPage::StreamTotals { totals, next }
+    }
+
+    /// An account without streams counts as one, so that the page stays short.
+    pub(super) fn streams(&self, from: &StreamCursor) -> SurveyPage {
+        let mut room = SURVEYED_STREAMS;
+        let mut accounts = Vec::new();
+        let mut after = from.after.as_str();
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        for (account, home) in homes.all_from(from.account, slots) {
+            if room == 0 {
+                let after = String::new();
+                let next = Some(StreamCursor { account, after });
+                return SurveyPage::Streams { accounts, next };
+            }
+            let streams = home.streams_after(after, room, self.moment());
+            let is_full = streams.len() == room;
+            room -= streams.len().max(1);
+            let last = streams.last().filter(|_| is_full);
+            let next = last.map(|last| StreamCursor {
+                account,
+                after: last.config.name.clone(),
+            });
+            let offline = home.offline_streams().take(SURVEYED_STREAMS);
+            accounts.push(AccountStreams {
+                account,
+                requests: home.requests(),
+                is_restoring: home.is_restoring(),
+                offline: offline.map(|(name, why)| (name.to_owned(), why)).collect(),
+                streams,
+            });
+            if next.is_some() {
+                return SurveyPage::Streams { accounts, next };
+            }
+            after = "";
+        }
+        let next = None;
+        SurveyPage::Streams { accounts, next }
+    }
+
+    pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> SurveyPage {
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        let home = homes.of(account, slots);
+        let consumers = home.map_or_else(Vec::new, |home| {
+            home.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
+        });
+        SurveyPage::Consumers(consumers)
+    }
+
+    fn moment(&self) -> Moment {
+        let now = self.sessions.now;
+        let wall = self.sessions.status.wall.at(now);
+        Moment {
+            now,
+            wall: u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! One shard, driven by hand: bytes and times go in, and bytes for its clients come out.
+
+mod drains;
+mod endings;
+mod homes;
+mod info;
+mod lame_duck;
+mod logins;
+mod memory;
+mod pings;
+mod reload;
+
+use super::{Effect, Shard};
+use crate::session::settings::Settings;
+use std::net::SocketAddr;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{ClientNumber, ConnectionId};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::config::Options;
+use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_routing::auth::NonceKey;
+use trunkline_routing::mesh::{self, Mesh};
+
+/// A shard without peers, and its driver.
+#[derive(Debug)]
+struct Driven {
+    shard: Shard,
+    now: Now,
+    connected: u64,
+    effects: Vec<Effect>,
+}
+
+impl Driven {
+    fn new(options: &Options) -> Driven {
+        let info = ServerInfo::new(options, "TEST");
+        let settings =
+            Settings::new(options, info, NonceKey::new([0; 32])).expect("valid accounts");
+        let mesh = mesh::build(1, 16).pop().expect("a mesh of one");
+        Driven::on(mesh, settings)
+    }
+
+    /// Two shards with lanes for so many parcels.
+    fn pair(parcels: usize) -> [Driven; 2] {
+        let options = Options::default();
+        let info = ServerInfo::new(&options, "TEST");
+        let settings =
+            Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts");
+        let mut lanes = mesh::build(2, parcels).into_iter();
+        let mut next = || Driven::on(lanes.next().expect("two"), settings.clone());
+        [next(), next()]
+    }
+
+    fn on(mesh: Mesh, settings: Settings) -> Driven {
+        Driven {
+            shard: Shard::new(settings, mesh, Secrets::from_seed(1)),
+            now: Now::ZERO,
+            connected: 0,
+            effects: Vec::new(),
+        }
+    }
+
+    /// A connection that has had its first `INFO`.
+    fn connect(&mut self) -> ConnectionId {
+        self.connected += 1;
+        let address = SocketAddr::from(([127, 0, 0, 1], 7));
+        let id = self.shard.connect(ClientNumber(self.connected), address);
+        assert!(self.heard(id).starts_with("INFO {"), "it is greeted");
+        id
+    }
+
+    /// A client that is let in.
+    fn join(&mut self, connect: &str) -> ConnectionId {
+        let id = self.connect();
+        self.say(id, &format!("CONNECT {connect}\r\nPING\r\n"));
+        assert_eq!(self.heard(id), "PONG\r\n");
+        id
+    }
+
+    fn say(&mut self, id: ConnectionId, text: &str) {
+        self.shard.receive(id, text.as_bytes());
+        self.finish_turn();
+    }
+
+    /// Lets time pass, timer by timer.
+    fn wait(&mut self, time: Duration) {
+        let until = self.now.after(time);
+        while let Some(at) = self.shard.deadline().filter(|at| *at <= until) {
+            self.now = self.now.max(at);
+            self.shard.set_now(self.now);
+            self.shard.run_timers();
+            self.finish_turn();
+        }
+        self.now = until;
+        self.shard.set_now(until);
+    }
+
+    fn finish_turn(&mut self) {
+        let now = self.now;
+        self.shard.push_parcels(|| now);
+        self.shard.take_effects(&mut self.effects);
+    }
+
+    /// What the client has got since the last call.
+    fn heard(&mut self, id: ConnectionId) -> String {
+        let mut bytes = Vec::new();
+        while !self.shard.sends().holds_back(id)
+            && let Some(batch) = self.shard.sends().take_batch(id)
+        {
+            bytes.extend(batch.slices(0).flatten());
+            self.shard.sends().batch_progressed(id, batch.len());
+            self.shard.sends().batch_finished(id, batch);
+        }
+        String::from_utf8(bytes).expect("text")
+    }
+}
+
+const QUIET: &str = r#"{"verbose":false,"pedantic":false}"#;

@@ -1,0 +1,33 @@
+//! The time limit for logging in.
+
+use super::Driven;
+use std::time::Duration;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::{Auth, Secret};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A client may send `CONNECT` again. Its next `PING` is far away then.
+#[test]
+fn a_second_connect_has_the_time_limit_too() {
+    let mut driven = Driven::new(&Options {
+        // The comparison with a bcrypt hash is an effect. Here it ends when the test says so.
+        auth: Auth::Token(Secret::new("$2a$04$hash")),
+        auth_timeout: 2 * SECOND,
+        ping_interval: 120 * SECOND,
+        ..Options::default()
+    });
+    let connect = "CONNECT {\"auth_token\":\"t\",\"verbose\":false}\r\n";
+    let id = driven.connect();
+    driven.say(id, connect);
+    driven
+        .shard
+        .checked(id, trunkline_routing::auth::CheckResult::Password(true));
+    driven.wait(3 * SECOND);
+    assert_eq!(driven.heard(id), "PING\r\n");
+    driven.say(id, connect);
+    driven.wait(SECOND);
+    assert_eq!(driven.heard(id), "");
+    driven.wait(SECOND);
+    assert_eq!(driven.heard(id), "-ERR 'Authentication Timeout'\r\n");
+}

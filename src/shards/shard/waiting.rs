@@ -1,0 +1,138 @@
+//! Sessions that cannot go on at present: paused publishers, sessions with more to do than a turn
+//! allows, and sessions that have ended but still have subscriptions.
+
+use super::Effect;
+use super::moving::Transit;
+use super::sessions::Sessions;
+use crate::session::Session;
+use crate::session::intake::Intake;
+use std::collections::VecDeque;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_routing::mesh::Pause;
+
+/// Queues of sessions, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    /// Paused publishers and the end of their pause, in the order of these ends. Some of these
+    /// sessions may have been resumed already.
+    paused: VecDeque<(Now, ConnectionId)>,
+    behind: VecDeque<ConnectionId>,
+    ending: VecDeque<Session>,
+    /// Connections that are between this shard and another one.
+    pub(super) transit: Transit,
+}
+
+impl Waiting {
+    /// When the next pause ends.
+    pub(super) fn pause_ends_at(&self) -> Option<Now> {
+        self.paused.front().map(|(until, _)| *until)
+    }
+
+    /// A session whose pause is over, and when it ended.
+    pub(super) fn next_paused(&mut self, now: Now) -> Option<(Now, ConnectionId)> {
+        let is_over = self.pause_ends_at().is_some_and(|until| until <= now);
+        is_over.then(|| self.paused.pop_front()).flatten()
+    }
+
+    /// Whether a session could go on with a budget.
+    pub(super) fn has_work(&self) -> bool {
+        !self.behind.is_empty() || !self.ending.is_empty()
+    }
+
+    pub(super) fn end_later(&mut self, session: Session) {
+        self.ending.push_back(session);
+    }
+
+    pub(super) fn next_ending(&mut self) -> Option<Session> {
+        self.ending.pop_front()
+    }
+}
+
+impl Sessions {
+    /// Pauses a publisher because its messages cannot be sent as fast as they come.
+    pub(super) fn pause(&mut self, id: ConnectionId, pause: Pause) {
+        let until = self.now.after(pause.duration());
+        let Some(intake) = self.intake(id) else {
+            return;
+        };
+        let has_begun = intake.pause(until);
+        if has_begun || pause == Pause::Long && intake.prolong_pause(until) {
+            let paused = &mut self.waiting.paused;
+            paused.insert(
+                paused.partition_point(|(end, _)| *end <= until),
+                (until, id),
+            );
+        }
+        if has_begun {
+            self.history.tally.pauses += 1;
+            tell_reader(self, id, Effect::PauseReading);
+        }
+    }
+
+    /// Ends the pause of a publisher, if a consumer has asked for one.
+    pub(super) fn resume(&mut self, id: ConnectionId) {
+        let intake = self.intake(id);
+        if intake.is_some_and(|intake| intake.paused_until().is_some()) {
+            self.go_on(id);
+        }
+    }
+
+    /// Lets a session handle the bytes that came during a pause.
+    fn go_on(&mut self, id: ConnectionId) {
+        self.step(id, |session, context| session.resume(context));
+        self.read_on(id);
+    }
+
+    /// Reads from a connection again, unless its session has to wait for something else.
+    pub(super) fn read_on(&mut self, id: ConnectionId) {
+        match self.intake(id) {
+            Some(intake) if intake.is_behind() => self.enqueue(id),
+            Some(intake) if intake.is_open() => tell_reader(self, id, Effect::ResumeReading),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Whether a session could go on if it had a budget.
+    pub(super) fn is_behind(&mut self, id: ConnectionId) -> bool {
+        self.intake(id).is_some_and(|intake| intake.is_behind())
+    }
+
+    /// Reads no more from a connection until its session has caught up.
+    pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
+        self.effects.push(Effect::PauseReading(id));
+        self.enqueue(id);
+    }
+
+    /// Lets a session go on in its turn if it is behind.
+    pub(super) fn enqueue(&mut self, id: ConnectionId) {
+        if self.intake(id).is_some_and(Intake::enqueue) {
+            self.waiting.behind.push_back(id);
+        }
+    }
+
+    /// Lets the session go on that has waited longest for its turn.
+    pub(super) fn catch_up(&mut self) {
+        let Some(id) = self.waiting.behind.pop_front() else {
+            return;
+        };
+        if let Some(intake) = self.intake(id) {
+            intake.dequeue();
+            // A consumer may have asked for a pause meanwhile. Then the session goes on after that.
+            if intake.is_behind() {
+                self.go_on(id);
+            }
+        }
+    }
+
+    pub(super) fn intake(&mut self, id: ConnectionId) -> Option<&mut Intake> {
+        self.slots.get_mut(id)?.intake()
+    }
+}
+
+/// Tells the driver whether to read from a connection, if it has a socket.
+fn tell_reader(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
+    if !sessions.router.outboxes.is_read_here(id.slot) {
+        sessions.effects.push(what(id));
+    }
+}
