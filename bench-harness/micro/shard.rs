@@ -104,11 +104,7 @@ impl Broker {
         for shard in &mut self.shards {
             shard.drain_lanes(|| Now::NEVER);
             shard.push_parcels(|| Now::ZERO);
-            while let Some(id) = shard
-                .sends()
-                .next_heavy()
-                .or_else(|| shard.sends().next_dirty())
-            {
+            while let Some(id) = shard.next_heavy().or_else(|| shard.next_dirty()) {
                 send(shard, id);
             }
         }
@@ -116,10 +112,10 @@ impl Broker {
 }
 
 fn send(shard: &mut Shard, id: ConnectionId) {
-    while let Some(batch) = shard.sends().take_batch(id) {
+    while let Some(batch) = shard.take_batch(id) {
         let len = black_box(&batch).len();
-        shard.sends().batch_progressed(id, len);
-        shard.sends().batch_finished(id, batch);
+        shard.batch_progressed(id, len);
+        shard.batch_finished(id, batch);
     }
 }
 

@@ -61,10 +61,10 @@ fn say_in_steps(shard: &mut Shard, id: ConnectionId, bytes: &[u8], steps: u32) -
 
 fn heard(shard: &mut Shard, id: ConnectionId) -> Vec<u8> {
     let mut heard = Vec::new();
-    while let Some(batch) = shard.sends().take_batch(id) {
+    while let Some(batch) = shard.take_batch(id) {
         heard.extend(batch.slices(0).flatten());
-        shard.sends().batch_progressed(id, batch.len());
-        shard.sends().batch_finished(id, batch);
+        shard.batch_progressed(id, batch.len());
+        shard.batch_finished(id, batch);
     }
     heard
 }
@@ -267,8 +267,8 @@ fn a_publisher_of_another_shard_waits_while_its_large_messages_are_sent_in_slice
         to.drain_lanes(|| read_clock(&mut now));
     };
     let send_some = |shard: &mut Shard| {
-        shard.sends().grant(BYTES);
-        while let Some(id) = shard.sends().next_dirty() {
+        shard.grant_sends(BYTES);
+        while let Some(id) = shard.next_dirty() {
             heard(shard, id);
         }
         subscribers
@@ -462,7 +462,7 @@ fn nothing_is_pending_for_a_closed_socket_while_its_subscriptions_end() {
     assert!(shard.pending(id) > 0);
     shard.release(id);
     assert!(shard.has_chores(), "its slot is still taken");
-    assert_eq!((shard.pending(id), shard.sends().next_dirty()), (0, None));
+    assert_eq!((shard.pending(id), shard.next_dirty()), (0, None));
 }
 
 #[test]

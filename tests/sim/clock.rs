@@ -15,7 +15,7 @@ impl World {
         core.turn_began = self.now;
         core.shard.set_now(self.now);
         let bytes = self.knobs.steps(&mut self.rngs.kernel);
-        core.shard.sends().grant(bytes as usize);
+        core.shard.grant_sends(bytes as usize);
     }
 
     /// Begins a drain, unless the turn goes on with an earlier one.

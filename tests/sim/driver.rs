@@ -265,10 +265,10 @@ impl World {
                     if done < batch.len() {
                         connection.in_flight = Some((batch, done));
                     } else {
-                        shard.sends().batch_finished(connection.id, batch);
+                        shard.batch_finished(connection.id, batch);
                     }
                 } else {
-                    shard.sends().batch_finished(connection.id, batch);
+                    shard.batch_finished(connection.id, batch);
                     if !connection.saw_end {
                         // The driver learns of a broken pipe before it has looked at earlier bytes.
                         let reason = CloseReason::WriteError;
@@ -385,7 +385,7 @@ impl World {
         if self.cores[index].shard.has_heavy_parcel() {
             self.push(index);
         }
-        while let Some(id) = self.cores[index].shard.sends().next_heavy() {
+        while let Some(id) = self.cores[index].shard.next_heavy() {
             self.push(index);
             if self.cores[index].shard.may_send() {
                 self.send(index, id);
@@ -400,7 +400,7 @@ impl World {
             self.work.held_sends += u64::from(core.shard.has_dirty());
             return false;
         }
-        let Some(id) = core.shard.sends().next_dirty() else {
+        let Some(id) = core.shard.next_dirty() else {
             return false;
         };
         self.send(index, id);
@@ -415,11 +415,11 @@ impl World {
             unreachable!("a shard names its own connections");
         };
         let is_impatient = self.mutant == Mutant::SendWhileAnnouncementsWait;
-        if shard.sends().holds_back(id) && !is_impatient {
+        if shard.holds_back(id) && !is_impatient {
             self.work.held_back += 1;
             return;
         }
-        let Some(batch) = shard.sends().take_batch(id) else {
+        let Some(batch) = shard.take_batch(id) else {
             return;
         };
         assert!(connection.in_flight.is_none(), "one batch at a time");
@@ -430,11 +430,11 @@ impl World {
             0
         };
         if done == batch.len() {
-            shard.sends().batch_finished(id, batch);
+            shard.batch_finished(id, batch);
         } else {
             self.work.partial_sends += 1;
             connection.in_flight = Some((batch, done));
-            shard.sends().batch_delayed();
+            shard.batch_delayed();
         }
     }
 
@@ -510,7 +510,7 @@ impl World {
                 continue;
             }
             if let Some((batch, _)) = connection.in_flight.take() {
-                shard.sends().batch_finished(id, batch);
+                shard.batch_finished(id, batch);
             }
             let put_in = shard.outboxes().traffic(id.slot).messages;
             self.totals.into_outboxes += put_in;

@@ -24,12 +24,12 @@ fn a_batch_that_was_given_up_is_not_pending() {
     let mut room = Room::new(1);
     let id = room.join(0, true);
     let shard = &mut room.shards[0];
-    assert_eq!(shard.sends().next_dirty(), Some(id));
-    let batch = shard.sends().take_batch(id).expect("INFO");
-    shard.sends().batch_finished(id, batch);
+    assert_eq!(shard.next_dirty(), Some(id));
+    let batch = shard.take_batch(id).expect("INFO");
+    shard.batch_finished(id, batch);
     shard.hang_up(id, CloseReason::WriteError);
-    while let Some(id) = shard.sends().next_dirty() {
-        assert!(shard.sends().take_batch(id).is_none());
+    while let Some(id) = shard.next_dirty() {
+        assert!(shard.take_batch(id).is_none());
     }
     assert_eq!(shard.pending(id), 0);
 }

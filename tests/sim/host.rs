@@ -12,8 +12,8 @@ use trunkline::mesh;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::settings::Settings;
-use trunkline::shard::moving::{MovedSession, Moves, Rest};
-use trunkline::shard::{Effect, Routes, Shard, Streams};
+use trunkline::shard::moving::{MovedSession, Rest};
+use trunkline::shard::{Effect, Shard};
 
 /// In the place of a socket's shard.
 const UNDER_WAY: usize = usize::MAX;
@@ -110,7 +110,7 @@ impl Host {
     /// Takes in a link to another server.
     pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
         let Link { number, home } = facts.link;
-        let id = Routes::of(&mut self.shards[home.index()]).adopt(facts);
+        let id = self.shards[home.index()].adopt_link(facts);
         self.plug(socket, home.index(), id, number);
     }
 
@@ -185,7 +185,7 @@ impl Host {
             return;
         }
         let shard = &mut self.shards[socket.shard];
-        if Moves::of(shard).find(socket.number, to) == Ok(socket.id) {
+        if shard.find_movable(socket.number, to) == Ok(socket.id) {
             socket.moving = Moving::To(to);
         }
     }
@@ -198,7 +198,7 @@ impl Host {
     /// One turn, as docs/architecture.md has it.
     pub(crate) fn turn(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
         self.shards[index].set_now(now);
-        self.shards[index].sends().grant(SEND_BYTES);
+        self.shards[index].grant_sends(SEND_BYTES);
         self.grant(index, rngs);
         let shard = &mut self.shards[index];
         let puts_off_bytes = shard.puts_off_bytes();
@@ -227,10 +227,10 @@ impl Host {
         while let Some(mail) = self.mailboxes[index].pop_front() {
             let shard = &mut self.shards[index];
             match mail {
-                Mail::Files(done) => Streams::of(shard).file_done(done),
-                Mail::Rest(rest) => Moves::of(shard).complete(rest),
+                Mail::Files(done) => shard.file_done(done),
+                Mail::Rest(rest) => shard.complete_move(rest),
                 Mail::Connection(client, session) => {
-                    let id = Moves::of(shard).arrive(session).expect("equal settings");
+                    let id = shard.arrive(session).expect("equal settings");
                     let socket = &mut self.sockets[client];
                     (socket.shard, socket.id) = (index, id);
                     socket.is_reading = true;
@@ -265,7 +265,7 @@ impl Host {
         let taken = shard.receive(*id, &to_server.make_contiguous()[..some as usize]);
         to_server.drain(..taken);
         let index = self.sockets[client].shard;
-        while let Some(heavy) = self.shards[index].sends().next_heavy() {
+        while let Some(heavy) = self.shards[index].next_heavy() {
             self.shards[index].push_parcels(|| now);
             if self.shards[index].may_send() {
                 self.send(index, heavy);
@@ -284,7 +284,7 @@ impl Host {
             if socket.shard != index || !shard.may_send() {
                 continue;
             }
-            match Moves::of(shard).depart(socket.id, to) {
+            match shard.depart(socket.id, to) {
                 Ok(session) => {
                     socket.moving = Moving::Arriving;
                     // No shard has it until it has arrived.
@@ -299,7 +299,7 @@ impl Host {
 
     fn send_all(&mut self, index: usize) {
         while self.shards[index].may_send()
-            && let Some(id) = self.shards[index].sends().next_dirty()
+            && let Some(id) = self.shards[index].next_dirty()
         {
             self.send(index, id);
         }
@@ -311,14 +311,14 @@ impl Host {
         let Some(socket) = sockets.find(|socket| socket.shard == index && socket.id == id) else {
             unreachable!("a shard names its own connections");
         };
-        if !shard.sends().holds_back(id)
-            && let Some(batch) = shard.sends().take_batch(id)
+        if !shard.holds_back(id)
+            && let Some(batch) = shard.take_batch(id)
         {
             for slice in batch.slices(0) {
                 socket.to_client.extend_from_slice(slice);
             }
-            shard.sends().batch_progressed(id, batch.len());
-            shard.sends().batch_finished(id, batch);
+            shard.batch_progressed(id, batch.len());
+            shard.batch_finished(id, batch);
         }
     }
 

@@ -10,7 +10,7 @@ use super::world::World;
 use std::collections::VecDeque;
 use trunkline::base::ids::{ClientNumber, ShardId};
 use trunkline::session::moving::Immovable;
-use trunkline::shard::moving::{MovedSession, Moves, Rest};
+use trunkline::shard::moving::{MovedSession, Rest};
 
 /// How far the move of a connection is, as its driver knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +54,7 @@ impl World {
         }
         let connection = &mut connections[rng.below(count) as usize];
         let client = ClientNumber(connection.client as u64 + 1);
-        if connection.moving == Moving::No && Moves::of(shard).find(client, to) == Ok(connection.id)
-        {
+        if connection.moving == Moving::No && shard.find_movable(client, to) == Ok(connection.id) {
             connection.moving = Moving::Stopping(to);
             self.work.moves_begun += 1;
         }
@@ -81,7 +80,7 @@ impl World {
             if connection.in_flight.is_some() || !shard.may_send() {
                 continue;
             }
-            match Moves::of(shard).depart(connection.id, to) {
+            match shard.depart(connection.id, to) {
                 Ok(session) => {
                     place -= 1;
                     let mut connection = connections.swap_remove(place);
@@ -118,8 +117,7 @@ impl World {
                 ..
             } = &mut self.cores[index];
             match mail {
-                Mail::Connection(session, mut connection) => match Moves::of(shard).arrive(session)
-                {
+                Mail::Connection(session, mut connection) => match shard.arrive(session) {
                     Ok(id) => {
                         connection.id = id;
                         connection.moving = match self.mutant {
@@ -142,7 +140,7 @@ impl World {
                         .iter_mut()
                         .for_each(|connection| connection.moving = Moving::No);
                 }
-                Mail::Rest(rest) => Moves::of(shard).complete(rest),
+                Mail::Rest(rest) => shard.complete_move(rest),
             }
             self.obey(index);
         }

@@ -66,9 +66,9 @@ impl Room {
     /// What the client is sent.
     fn heard(&mut self) -> String {
         let mut heard = Vec::new();
-        while let Some(batch) = self.shard.sends().take_batch(self.id) {
+        while let Some(batch) = self.shard.take_batch(self.id) {
             heard.extend(batch.as_one_slice().expect("small").to_vec());
-            self.shard.sends().batch_finished(self.id, batch);
+            self.shard.batch_finished(self.id, batch);
         }
         String::from_utf8(heard).expect("text")
     }

@@ -58,11 +58,11 @@ impl Room {
     pub(crate) fn heard(&mut self, shard: usize, id: ConnectionId) -> String {
         let shard = &mut self.shards[shard];
         let mut text = String::new();
-        while let Some(batch) = shard.sends().take_batch(id) {
+        while let Some(batch) = shard.take_batch(id) {
             let bytes: Vec<u8> = batch.slices(0).flatten().copied().collect();
             text += &String::from_utf8_lossy(&bytes);
-            shard.sends().batch_progressed(id, bytes.len());
-            shard.sends().batch_finished(id, batch);
+            shard.batch_progressed(id, bytes.len());
+            shard.batch_finished(id, batch);
         }
         text
     }

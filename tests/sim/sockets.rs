@@ -31,7 +31,7 @@ pub(crate) fn transfer(
     let bytes = batch.slices(done).flatten().take(count);
     wire.to_client.extend(bytes);
     if count > 0 {
-        shard.sends().batch_progressed(id, count);
+        shard.batch_progressed(id, count);
     }
     done + count
 }

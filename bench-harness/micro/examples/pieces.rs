@@ -68,9 +68,9 @@ fn shard_with(connections: u64) -> Result<Shard, Box<dyn Error>> {
             "CONNECT {{\"verbose\":false,\"name\":\"one of many\",\"lang\":\"rust\"}}\r\nSUB held.{number} 1\r\nPING\r\n"
         );
         shard.receive(id, says.as_bytes());
-        while let Some(batch) = shard.sends().take_batch(id) {
-            shard.sends().batch_progressed(id, batch.len());
-            shard.sends().batch_finished(id, batch);
+        while let Some(batch) = shard.take_batch(id) {
+            shard.batch_progressed(id, batch.len());
+            shard.batch_finished(id, batch);
         }
     }
     Ok(shard)

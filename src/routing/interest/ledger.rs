@@ -8,10 +8,6 @@ use super::{Interest, Layer, NONE, PatternId};
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::subject::Pattern;
 
-/// The subscriptions of the whole server, as one shard knows them.
-#[derive(Clone, Copy, Debug)]
-pub struct Ledger<'a>(pub &'a Interest);
-
 /// Subscriptions of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
@@ -35,11 +31,11 @@ pub struct Cursor {
 const STEP_BYTES: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 256;
 
-impl Ledger<'_> {
+impl Interest {
     /// The members of a queue group. For plain subscriptions: in how many shards and layers there
     /// are any.
-    pub fn weight(self, entry: Entry<'_>) -> u32 {
-        let Interest { patterns, own, .. } = self.0;
+    pub fn ledger_weight(&self, entry: Entry<'_>) -> u32 {
+        let Interest { patterns, own, .. } = self;
         let Some(pattern) = Pattern::new(entry.pattern) else {
             return 0;
         };
@@ -58,25 +54,24 @@ impl Ledger<'_> {
 
     /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
     /// `false` at the end.
-    pub fn step(self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
-        let interest = self.0;
-        if let Some(account) = interest.responding.get(cursor.responding) {
+    pub fn walk_ledger(&self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
+        if let Some(account) = self.responding.get(cursor.responding) {
             cursor.responding += 1;
             let entry = Entry {
                 account: *account,
-                pattern: &[&interest.responses, &b">"[..]].concat(),
+                pattern: &[&self.responses, &b">"[..]].concat(),
                 queue: b"",
             };
             found(entry, 1);
             return true;
         }
         let id = cursor.pattern;
-        if id >= interest.patterns.bound() {
+        if id >= self.patterns.bound() {
             return false;
         }
         cursor.pattern += 1;
         let groups_left = cursor.groups_left.take();
-        let wanted = interest.patterns.get(id);
+        let wanted = self.patterns.get(id);
         if let Some(wanted) = wanted.filter(|wanted| !wanted.layer().is_links()) {
             let plain = Entry {
                 account: wanted.layer().account(),
@@ -86,17 +81,17 @@ impl Ledger<'_> {
             if groups_left.is_none() && (wanted.plain != NONE || !wanted.shards.is_empty()) {
                 found(plain, 1);
             }
-            let (groups, mut bytes) = (interest.own.groups.ids_of(id), 0);
+            let (groups, mut bytes) = (self.own.groups.ids_of(id), 0);
             let left = groups_left.unwrap_or(usize::MAX).min(groups.len());
             for (place, group) in groups[..left].iter().enumerate().rev() {
                 if bytes >= STEP_BYTES {
                     (cursor.pattern, cursor.groups_left) = (id, Some(place + 1));
                     break;
                 }
-                let queue = &*interest.own.groups.get(*group).name;
+                let queue = &*self.own.groups.get(*group).name;
                 bytes += ENTRY_BYTES + plain.pattern.len() + queue.len();
                 let entry = Entry { queue, ..plain };
-                found(entry, self.weight(entry));
+                found(entry, self.ledger_weight(entry));
             }
         }
         true

@@ -13,7 +13,7 @@ use super::{Outboxes, Router, Traffic};
 use crate::account::Accounts;
 use crate::auth::Permissions;
 use crate::cluster::Share;
-use crate::interest::{Cursor, Entry, Ledger, LinkInterest, RemoteWish, TooMuch, Wants};
+use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
@@ -135,7 +135,7 @@ impl Links {
         of_account.received.count_run(count, size);
     }
 
-    /// Whether [`Linking::take_back_one`] has something to do.
+    /// Whether [`Router::take_back_faded`] has something to do.
     pub fn has_fading(&self) -> bool {
         !self.fading.is_empty()
     }
@@ -168,15 +168,11 @@ impl Links {
     }
 }
 
-/// The router, for what concerns links.
-#[derive(Debug)]
-pub struct Linking<'a>(pub &'a mut Router);
-
-impl Linking<'_> {
+impl Router {
     /// Appends something other than a message.
-    pub fn write(&mut self, slot: Slot, line: &[u8]) {
-        if let Some(link) = self.0.links.get(slot) {
-            link.write(&mut self.0.outboxes, |into| into.extend_from_slice(line));
+    pub fn write_to_link(&mut self, slot: Slot, line: &[u8]) {
+        if let Some(link) = self.links.get(slot) {
+            link.write(&mut self.outboxes, |into| into.extend_from_slice(line));
         }
     }
 
@@ -185,19 +181,19 @@ impl Linking<'_> {
     ///
     /// # Errors
     /// If the pattern or the group is one too many.
-    pub fn want(
+    pub fn set_link_interest(
         &mut self,
         wanted: &mut LinkInterest,
         wish: &RemoteWish<'_>,
         weight: u32,
     ) -> Result<bool, TooMuch> {
-        let Router { interest, mesh, .. } = self.0;
+        let Router { interest, mesh, .. } = self;
         wanted.set(interest, wish, weight, &mut |wants| mesh.announce(wants))
     }
 
     /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
-    pub fn end_some(&mut self, wanted: &mut LinkInterest) -> bool {
-        let Router { interest, mesh, .. } = self.0;
+    pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
+        let Router { interest, mesh, .. } = self;
         while wanted.end_one(interest, &mut |wants| mesh.announce(wants))
             && !interest.budget.is_spent()
         {}
@@ -206,7 +202,7 @@ impl Linking<'_> {
 
     /// Tells a link of the next pattern of this server, unless `is_skipped`. Takes it back if only
     /// the permissions `before` have imported it. Returns `false` at the end.
-    pub fn tell_next(
+    pub fn tell_link_next(
         &mut self,
         slot: Slot,
         cursor: &mut Cursor,
@@ -218,12 +214,12 @@ impl Linking<'_> {
             links,
             outboxes,
             ..
-        } = self.0;
+        } = self;
         let Some(link) = links.get(slot) else {
             return false;
         };
         let mut steps = price::OPERATION;
-        let has_more = Ledger(interest).step(cursor, |entry, weight| {
+        let has_more = interest.walk_ledger(cursor, |entry, weight| {
             steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
             if link.terms.imports(entry.pattern) {
                 if !is_skipped(entry) {
@@ -243,34 +239,34 @@ impl Linking<'_> {
     }
 
     /// Takes back some interest that has ended on another shard.
-    pub fn take_back_one(&mut self) {
-        if let Some((change, _)) = self.0.links.fading.pop_first() {
-            let weight = self.weight_of(change.entry());
-            self.tell_all(change.entry(), weight);
+    pub fn take_back_faded(&mut self) {
+        if let Some((change, _)) = self.links.fading.pop_first() {
+            let weight = self.weight_on_links(change.entry());
+            self.tell_links(change.entry(), weight);
         }
     }
 
     /// Tells the links of the changes that [`Links::note`] has noted.
     #[inline]
-    pub(super) fn tell_noted(&mut self) {
-        while let Some((change, has_ended)) = self.0.links.noted.pop() {
-            self.tell_own(&change, has_ended);
+    pub(super) fn tell_links_noted(&mut self) {
+        while let Some((change, has_ended)) = self.links.noted.pop() {
+            self.tell_links_own(&change, has_ended);
         }
     }
 
     #[inline(never)]
-    fn tell_own(&mut self, change: &Change, has_ended: bool) {
+    fn tell_links_own(&mut self, change: &Change, has_ended: bool) {
         let entry = change.entry();
-        let holders = Ledger(&self.0.interest).weight(entry);
-        self.0.charge(price::SUBSCRIPTION);
+        let holders = self.interest.ledger_weight(entry);
+        self.charge(price::SUBSCRIPTION);
         let weight = on_link(entry, holders);
-        let is_news = match self.0.links.take_fading(change) {
+        let is_news = match self.links.take_fading(change) {
             Some(told) => told != weight,
             // Of plain subscriptions, only the first and the last one are news.
             None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
         };
         if is_news {
-            self.tell_all(entry, weight);
+            self.tell_links(entry, weight);
         }
     }
 
@@ -283,42 +279,42 @@ impl Linking<'_> {
             pattern: wants.pattern,
             queue: wants.queue,
         };
-        let is_concerned = self.0.links.are_concerned_by(wants);
-        is_concerned.then(|| self.weight_of(entry))
+        let is_concerned = self.links.are_concerned_by(wants);
+        is_concerned.then(|| self.weight_on_links(entry))
     }
 
-    /// Tells the links what another shard has announced. `before` is [`Linking::weight_before`].
+    /// Tells the links what another shard has announced. `before` is [`Router::weight_before`].
     #[inline(never)]
-    pub(super) fn tell_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
+    pub(super) fn tell_links_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
         let change = Change::of(wants);
-        let weight = self.weight_of(change.entry());
-        let told = self.0.links.take_fading(&change).unwrap_or(before);
+        let weight = self.weight_on_links(change.entry());
+        let told = self.links.take_fading(&change).unwrap_or(before);
         if told == weight {
             return;
         }
         if wants.weight > 0 {
-            return self.tell_all(change.entry(), weight);
+            return self.tell_links(change.entry(), weight);
         }
-        if self.0.links.fading.len() >= FADING_MAX {
-            self.take_back_one();
+        if self.links.fading.len() >= FADING_MAX {
+            self.take_back_faded();
         }
-        self.0.links.fading.insert(change, told);
+        self.links.fading.insert(change, told);
     }
 
     #[inline(never)]
-    fn weight_of(&mut self, entry: Entry<'_>) -> u32 {
-        self.0.charge(price::SUBSCRIPTION / 2);
-        on_link(entry, Ledger(&self.0.interest).weight(entry))
+    fn weight_on_links(&mut self, entry: Entry<'_>) -> u32 {
+        self.charge(price::SUBSCRIPTION / 2);
+        on_link(entry, self.interest.ledger_weight(entry))
     }
 
     /// Writes one line of interest to each link that has the account.
-    pub(super) fn tell_all(&mut self, entry: Entry<'_>, weight: u32) {
+    pub(super) fn tell_links(&mut self, entry: Entry<'_>, weight: u32) {
         let Router {
             interest,
             links,
             outboxes,
             ..
-        } = self.0;
+        } = self;
         for link in links
             .iter()
             .filter(|link| link.terms.imports(entry.pattern))
@@ -416,7 +412,9 @@ impl Change {
     }
 }
 
-/// A [`Ledger::weight`] as links are told it: any number of plain subscriptions is 1.
+/// An [`Interest::ledger_weight`] as links are told it: any number of plain subscriptions is 1.
+///
+/// [`Interest::ledger_weight`]: crate::interest::Interest::ledger_weight
 fn on_link(entry: Entry<'_>, weight: u32) -> u32 {
     match entry.queue {
         b"" => weight.min(1),

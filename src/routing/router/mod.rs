@@ -64,7 +64,7 @@ use trunkline_configuration::subject::{Pattern, PatternSet};
 pub use crate::mesh::Sender;
 pub use batch::Batch;
 pub use delivering::Copy;
-pub use links::{LinkTerms, LinkTraffic, Linking, Links, OpenLink};
+pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};
@@ -177,7 +177,7 @@ impl Router {
             mesh.announce(wants);
             links.note(wants);
         });
-        Linking(self).tell_noted();
+        self.tell_links_noted();
         result
     }
 
@@ -229,7 +229,7 @@ impl Router {
                 links.note(wants);
             }
         });
-        Linking(self).tell_noted();
+        self.tell_links_noted();
     }
 
     /// Lets a subscription end with its `max`-th delivery. It has had fewer.
@@ -344,7 +344,7 @@ impl Router {
             pattern,
             queue,
         };
-        Linking(self).tell_all(entry, 1);
+        self.tell_links(entry, 1);
     }
 
     /// Notes what another shard has announced.
@@ -366,11 +366,11 @@ impl Router {
             return self.note_pull(&wants);
         }
         let checked = Pattern::new(pattern).expect("shards announce patterns they have checked");
-        let before = Linking(self).weight_before(&wants);
+        let before = self.weight_before(&wants);
         self.interest
             .peer_wants(peer, layer, checked, queue, weight);
         if let Some(before) = before {
-            Linking(self).tell_of_peer(&wants, before);
+            self.tell_links_of_peer(&wants, before);
         }
     }
 

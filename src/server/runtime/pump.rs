@@ -1,8 +1,8 @@
 //! The turn of a shard, from top to bottom: [`Pump::turn`]. *Hot path.*
 //!
 //! Each shard's thread runs one pump as a glommio task. A turn moves bytes between the kernel and
-//! the shard, in the order that `trunkline_shards::shard` asks for. A turn without work is followed by an
-//! idle period: the pump spins, lingers or sleeps.
+//! the shard, in the order that `trunkline_shards::shard` asks for. A turn without work is followed
+//! by an idle period: the pump spins, lingers or sleeps.
 //!
 //! | file | what |
 //! |---|---|
@@ -54,7 +54,7 @@ use trunkline_configuration::base::log::{Level, Record};
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_routing::auth::Check;
 use trunkline_routing::cluster::LinkNews;
-use trunkline_shards::shard::{Effect, Shard, Streams};
+use trunkline_shards::shard::{Effect, Shard};
 
 /// Accepted connections that one turn begins.
 const NEWCOMERS_MAX: usize = 32;
@@ -158,10 +158,10 @@ impl Pump {
         Ok(())
     }
 
-    fn is_over(&mut self) -> bool {
+    fn is_over(&self) -> bool {
         let has_left = self.newcomers.is_empty() && self.io.sockets.are_all_closed();
         // Streams may still have messages that wait for the disk.
-        self.io.is_stopping && has_left && !Streams::of(&mut self.io.shard).have_files_out()
+        self.io.is_stopping && has_left && !self.io.shard.has_files_out()
     }
 
     /// One turn. Gives whether there is more to do at once.
@@ -201,7 +201,7 @@ impl Pump {
             self.io.flush(lingers);
         }
         self.moving.send_mail(&self.io.bells, self.io.is_stopping);
-        self.io.shard.sends().end_borrowing();
+        self.io.shard.end_borrowing();
 
         // Leave the sockets ready for the next turn.
         self.io.rearm_receives();

@@ -35,7 +35,7 @@ use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::mesh;
 use trunkline_shards::session::settings::Settings;
-use trunkline_shards::shard::{Shard, Streams, home_of};
+use trunkline_shards::shard::{Shard, home_of};
 
 /// The running shards, and the channels to and from them.
 pub(super) struct Spawned {
@@ -140,7 +140,7 @@ pub(super) fn spawn(
                 restored,
             } in streams
             {
-                Streams::of(&mut shard).restore_or_warn(&directory, restored);
+                shard.restore_stream_or_warn(&directory, restored);
             }
             shard
         };

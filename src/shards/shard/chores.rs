@@ -19,13 +19,11 @@
 //! - Unfinished work does no harm. Nothing is delivered to a session that has ended, nor to a
 //!   subscription that has had its last message.
 
-use super::homes::Streams;
 use super::lame_duck::LameDuck;
 use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
 use trunkline_configuration::base::budget::price;
-use trunkline_routing::router::Linking;
 
 /// Long work for all sessions, as far as any is unfinished.
 #[derive(Debug, Default)]
@@ -58,13 +56,13 @@ impl Chores {
 
     /// Makes a small step of each chore.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
-        Streams(sessions).tell_of_clients();
+        sessions.tell_homes_of_clients();
         match sessions.router.outboxes.next_unread() {
-            Some(slot) => Streams(sessions).hand_in(slot),
+            Some(slot) => sessions.hand_in(slot),
             None => sessions.catch_up(),
         }
         sessions.end_subscriptions();
-        Linking(&mut sessions.router).take_back_one();
+        sessions.router.take_back_faded();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading

@@ -1,7 +1,6 @@
 //! What the system services have a shard do, or ask it, beside what the monitor asks. *Control
 //! path, between the steps of a turn.*
 
-use super::routes::Routes;
 use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::session::close::CloseReason;
@@ -96,10 +95,10 @@ impl Sessions {
                 self.close_if_surplus(*id);
                 Outcome::Done
             }
-            Command::FlushRoutes => Outcome::Flushing(Routes(self).flush()),
-            Command::Routes => Outcome::Routes(Routes(self).records()),
+            Command::FlushRoutes => Outcome::Flushing(self.flush_routes()),
+            Command::Routes => Outcome::Routes(self.route_records()),
             Command::RouteSubscriptions(number, from) => {
-                let (page, next) = Routes(self).subscriptions(*number, *from);
+                let (page, next) = self.route_subscriptions(*number, *from);
                 Outcome::RouteSubscriptions(page, next)
             }
             Command::Wanted(subjects) => {

@@ -80,61 +80,24 @@ impl Homes {
     }
 }
 
-/// The streams of a shard.
-#[derive(Debug)]
-pub struct Streams<'a>(pub(super) &'a mut Sessions);
-
-impl Streams<'_> {
-    pub fn of(shard: &mut Shard) -> Streams<'_> {
-        Streams(&mut shard.sessions)
-    }
-
+impl Shard {
     /// Takes in a stream that was there before a restart. [`home_of`] says which shard gets it.
     /// This comes before the first turn. If its account has no JetStream now, or is not known yet,
     /// the stream waits for that.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files stay as they are.
-    pub fn restore(
+    pub fn restore_stream(
         &mut self,
         directory: &Arc<StreamDirectory>,
         restored: Restored,
     ) -> Result<Claimed, &'static str> {
-        let sessions = &mut *self.0;
-        let accounts = &sessions.settings.accounts;
-        let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
-        let mut homes = sessions.members.homes.by_account.iter();
-        let home = homes.find_map(|(id, home)| has_name(id).then_some(*home));
-        let Some(home) = home else {
-            let waiting = sessions
-                .members
-                .homes
-                .waiting
-                .entry(directory.account.clone());
-            waiting.or_default().push((Arc::clone(directory), restored));
-            return Err("its account has no JetStream");
-        };
-        let mut result = Ok(Claimed::Alone);
-        sessions.step(home, |session, context| {
-            result = session.restore_stream(directory, restored, context);
-            Ok(())
-        });
-        sessions.enqueue(home);
-        result
+        self.sessions.restore_stream(directory, restored)
     }
 
-    /// As [`Streams::restore`]. What is wrong becomes a line in the log.
-    pub fn restore_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
-        let what = match self.restore(directory, restored) {
-            Ok(Claimed::Alone) => return,
-            Ok(Claimed::Shared) => {
-                "shares subjects with another stream: update or delete one of them".to_owned()
-            }
-            Err(why) => format!("is left out, and its files stay: {why}"),
-        };
-        let (stream, account) = (&directory.stream, &directory.account);
-        let text = format!("Stream {stream:?} of account {account:?} {what}");
-        self.0.log.add(Level::Warn, text);
+    /// As [`Shard::restore_stream`]. What is wrong becomes a line in the log.
+    pub fn restore_stream_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
+        self.sessions.restore_stream_or_warn(directory, restored);
     }
 
     /// The work of an [`Effect::File`] is done.
@@ -142,7 +105,7 @@ impl Streams<'_> {
     /// [`Effect::File`]: super::Effect::File
     pub fn file_done(&mut self, done: FileDone) {
         let id = done.home;
-        let homes = &mut self.0.members.homes;
+        let homes = &mut self.sessions.members.homes;
         homes.files_out -= 1;
         if id == NO_HOME {
             let directory = homes.purged.remove(&done.stream);
@@ -154,39 +117,40 @@ impl Streams<'_> {
                 };
                 homes.failed_purges.insert(directory.account.clone());
                 // It waits for its account again, or goes to the home that has begun meanwhile.
-                self.restore_or_warn(&directory, Restored::Offline(Box::new(unopened)));
+                self.sessions
+                    .restore_stream_or_warn(&directory, Restored::Offline(Box::new(unopened)));
             }
             return;
         }
-        self.0
+        self.sessions
             .step(id, |session, context| session.file_done(done, context));
-        self.0.enqueue(id);
-        self.0.settle();
+        self.sessions.enqueue(id);
+        self.sessions.settle();
     }
 
     /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
     /// exist.
-    pub fn purge_some(&mut self, account: &str) -> Purging {
-        let id = self.0.settings.accounts.named(account.as_bytes());
-        let homes = &self.0.members.homes;
+    pub fn purge_some_streams(&mut self, account: &str) -> Purging {
+        let id = self.sessions.settings.accounts.named(account.as_bytes());
+        let homes = &self.sessions.members.homes;
         let home = id.and_then(|id| homes.by_account.get(&id).copied());
         let mut purging = self.purge_waiting(account);
         if let (Purging::Done, Some(home)) = (purging, home) {
-            self.0.step(home, |session, context| {
+            self.sessions.step(home, |session, context| {
                 if let Session::Home(home) = session {
                     purging = home.purge_some(context);
                 }
                 Ok(())
             });
-            self.0.enqueue(home);
+            self.sessions.enqueue(home);
         }
-        self.0.settle();
+        self.sessions.settle();
         purging
     }
 
     /// The same for the streams that wait for a home.
     fn purge_waiting(&mut self, account: &str) -> Purging {
-        let homes = &mut self.0.members.homes;
+        let homes = &mut self.sessions.members.homes;
         if homes.failed_purges.remove(account) {
             return Purging::Failed;
         }
@@ -217,69 +181,107 @@ impl Streams<'_> {
             stream,
             order,
         });
-        self.0.context().requests.files.extend(works);
+        self.sessions.context().requests.files.extend(works);
         Purging::More
     }
 
     /// The server is about to stop: homes answer the pull requests that wait.
-    pub fn shut_down(&mut self) {
-        let homes = self.0.members.homes.by_account.values();
+    pub fn shut_down_streams(&mut self) {
+        let homes = self.sessions.members.homes.by_account.values();
         for home in homes.copied().collect::<Vec<_>>() {
-            self.0.step(home, |session, context| {
+            self.sessions.step(home, |session, context| {
                 if let Session::Home(home) = session {
                     home.shut_down(context);
                 }
                 Ok(())
             });
-            self.0.enqueue(home);
+            self.sessions.enqueue(home);
         }
-        self.0.settle();
+        self.sessions.settle();
     }
 
     /// The server stops: homes write what would wait for more to write with it.
-    pub(super) fn stop(&mut self) {
-        let homes = self.0.members.homes.by_account.values();
+    pub(super) fn stop_homes(&mut self) {
+        let homes = self.sessions.members.homes.by_account.values();
         for home in homes.copied().collect::<Vec<_>>() {
-            self.0.step(home, |session, context| {
+            self.sessions.step(home, |session, context| {
                 session.stop(context);
                 Ok(())
             });
-            self.0.enqueue(home);
+            self.sessions.enqueue(home);
         }
     }
 
     /// Whether the driver has work on files that it has not reported.
-    pub fn have_files_out(&self) -> bool {
-        self.0.members.homes.files_out > 0
+    pub fn has_files_out(&self) -> bool {
+        self.sessions.members.homes.files_out > 0
+    }
+}
+
+impl Sessions {
+    fn restore_stream(
+        &mut self,
+        directory: &Arc<StreamDirectory>,
+        restored: Restored,
+    ) -> Result<Claimed, &'static str> {
+        let accounts = &self.settings.accounts;
+        let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
+        let mut homes = self.members.homes.by_account.iter();
+        let home = homes.find_map(|(id, home)| has_name(id).then_some(*home));
+        let Some(home) = home else {
+            let waiting = self.members.homes.waiting.entry(directory.account.clone());
+            waiting.or_default().push((Arc::clone(directory), restored));
+            return Err("its account has no JetStream");
+        };
+        let mut result = Ok(Claimed::Alone);
+        self.step(home, |session, context| {
+            result = session.restore_stream(directory, restored, context);
+            Ok(())
+        });
+        self.enqueue(home);
+        result
+    }
+
+    fn restore_stream_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
+        let what = match self.restore_stream(directory, restored) {
+            Ok(Claimed::Alone) => return,
+            Ok(Claimed::Shared) => {
+                "shares subjects with another stream: update or delete one of them".to_owned()
+            }
+            Err(why) => format!("is left out, and its files stay: {why}"),
+        };
+        let (stream, account) = (&directory.stream, &directory.account);
+        let text = format!("Stream {stream:?} of account {account:?} {what}");
+        self.log.add(Level::Warn, text);
     }
 
     /// Begins the homes that the settings want here, and lets the others rest. Looks at these
     /// accounts only, or at all.
-    pub(super) fn update(&mut self, changed: Option<&BTreeSet<AccountId>>) {
-        let accounts = &self.0.settings.accounts;
-        let server = server_of(&self.0.settings).map(Rc::new);
+    pub(super) fn update_homes(&mut self, changed: Option<&BTreeSet<AccountId>>) {
+        let accounts = &self.settings.accounts;
+        let server = server_of(&self.settings).map(Rc::new);
         let all = || accounts.iter().map(|(id, _)| id).collect();
         let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
         for id in ids {
-            let account = self.0.settings.accounts.get(id);
+            let account = self.settings.accounts.get(id);
             let wanted = account.filter(|account| self.is_home_of(&account.name));
             let wanted = wanted.and_then(|account| {
                 let terms = (account.jetstream?, server.clone()?);
                 Some((&account.name, terms))
             });
-            match (wanted, self.0.members.homes.by_account.get(&id).copied()) {
+            match (wanted, self.members.homes.by_account.get(&id).copied()) {
                 (Some((name, (limits, server))), None) => {
-                    let seed = self.0.members.homes.secrets.next_u64();
+                    let seed = self.members.homes.secrets.next_u64();
                     let home = Home::new(name, server, limits, seed);
                     self.begin_home(id, home);
                 }
                 (wanted, Some(home)) => {
                     let terms = wanted.map(|(_, terms)| terms);
-                    self.0.step(home, |session, context| {
+                    self.step(home, |session, context| {
                         session.serve_account(terms, context);
                         Ok(())
                     });
-                    self.0.enqueue(home);
+                    self.enqueue(home);
                 }
                 (None, None) => {}
             }
@@ -287,52 +289,42 @@ impl Streams<'_> {
     }
 
     fn begin_home(&mut self, account: AccountId, home: Home) {
-        let id = self
-            .0
-            .add(|id, context| Session::home(id, account, home, context));
-        self.0.members.homes.by_account.insert(account, id);
-        self.0.router.watch_account(account, true);
-        self.0.enqueue(id);
-        let name = self.0.settings.accounts.name(account);
-        for (directory, restored) in self
-            .0
-            .members
-            .homes
-            .waiting
-            .remove(name)
-            .unwrap_or_default()
-        {
-            self.restore_or_warn(&directory, restored);
+        let id = self.add(|id, context| Session::home(id, account, home, context));
+        self.members.homes.by_account.insert(account, id);
+        self.router.watch_account(account, true);
+        self.enqueue(id);
+        let name = self.settings.accounts.name(account);
+        for (directory, restored) in self.members.homes.waiting.remove(name).unwrap_or_default() {
+            self.restore_stream_or_warn(&directory, restored);
         }
     }
 
     fn is_home_of(&self, account: &str) -> bool {
-        let mesh = &self.0.router.mesh;
+        let mesh = &self.router.mesh;
         home_of(account, mesh.peers().count() + 1) == mesh.shard()
     }
 
     /// Tells homes that clients of their accounts have begun or ended subscriptions.
-    pub(super) fn tell_of_clients(&mut self) {
-        while let Some(account) = self.0.router.next_changed_account() {
-            if let Some(id) = self.0.members.homes.by_account.get(&account).copied() {
-                self.0.step(id, |session, _| {
+    pub(super) fn tell_homes_of_clients(&mut self) {
+        while let Some(account) = self.router.next_changed_account() {
+            if let Some(id) = self.members.homes.by_account.get(&account).copied() {
+                self.step(id, |session, _| {
                     session.clients_changed();
                     Ok(())
                 });
-                self.0.enqueue(id);
+                self.enqueue(id);
             }
         }
     }
 
     /// Gives a session without a socket the next messages of its outbox.
     pub(super) fn hand_in(&mut self, slot: Slot) {
-        let Some(batch) = self.0.router.outboxes.take(slot) else {
+        let Some(batch) = self.router.outboxes.take(slot) else {
             return;
         };
-        let id = self.0.slots.id_of(slot);
-        self.0
-            .step(id, |session, context| session.take_in(batch, context));
-        self.0.enqueue(id);
+        let id = self.slots.id_of(slot);
+        self.step(id, |session, context| session.take_in(batch, context));
+        self.enqueue(id);
     }
 }
 

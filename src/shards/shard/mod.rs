@@ -8,7 +8,7 @@
 //!    while [`Shard::puts_off_bytes`] is not handed in before the next drain;
 //! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
 //! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], each outbox of
-//!    [`Sends::next_dirty`] once. [`Sends::grant`] says how many bytes a turn sends.
+//!    [`Shard::next_dirty`] once. [`Shard::grant_sends`] says how many bytes a turn sends.
 //!
 //! Invariants
 //! - Reap before drain, drain before ingest, parcels before sends. So a subscription counts on
@@ -71,13 +71,11 @@ use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
 use homes::Homes;
-pub use homes::{Streams, home_of};
+pub use homes::home_of;
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use moving::Rest;
 use reload::Reloading;
-pub use routes::Routes;
-pub use sends::Sends;
 use sessions::Sessions;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -115,7 +113,7 @@ pub enum Effect {
     ResumeReading(ConnectionId),
     /// Do this check, which takes long, and say [`Shard::checked`] or [`Shard::unchecked`].
     Check(ConnectionId, Check),
-    /// Give this to [`moving::Moves::complete`] of that shard, to which its connection has moved.
+    /// Give this to [`Shard::complete_move`] of that shard, to which its connection has moved.
     SendRest(ShardId, Box<Rest>),
     /// A connection has come from another shard with everything that belongs to it. Read again.
     Arrived(ConnectionId),
@@ -123,7 +121,7 @@ pub enum Effect {
     Deserted,
     /// An account has one client more or less.
     AccountChanged(Change),
-    /// Do this work on a file, and say [`Streams::file_done`]. Linked orders are done in this
+    /// Do this work on a file, and say [`Shard::file_done`]. Linked orders are done in this
     /// order.
     File(FileWork),
     /// Tell the membership of the cluster about the link with this number.
@@ -183,7 +181,7 @@ impl Shard {
         let rng = Rng::from_seed(secrets.next_u64());
         let homes = Homes::new(secrets);
         let mut sessions = Sessions::new(settings, router, services, homes);
-        Streams(&mut sessions).update(None);
+        sessions.update_homes(None);
         Shard {
             sessions,
             lane_times: Histogram::default(),
@@ -557,7 +555,7 @@ impl Shard {
     }
 
     /// Ends every session, but for those of streams: they may have something to write. The driver
-    /// goes on while [`Streams::have_files_out`].
+    /// goes on while [`Shard::has_files_out`].
     pub fn shut_down(&mut self) {
         // Nothing else is left to do, so nothing else has to wait.
         self.sessions.router.grant(Budget::default());
@@ -570,7 +568,7 @@ impl Shard {
         for id in all.collect::<Vec<_>>() {
             self.sessions.close(id, CloseReason::ServerShutdown);
         }
-        Streams::of(self).stop();
+        self.stop_homes();
         // Without a limit, a stream would send all that its consumers want.
         self.grant(CHORE_STEPS);
         self.run_chores();

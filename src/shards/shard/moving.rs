@@ -5,8 +5,8 @@
 //! shard. So the old shard keeps its subscriptions and its outbox for a moment:
 //!
 //! 1. The session leaves when everything that the old shard has packed is on the lanes
-//!    ([`Moves::depart`]).
-//! 2. The new shard subscribes for it ([`Moves::arrive`]), and sends a [`Move`] to all other
+//!    ([`Shard::depart`]).
+//! 2. The new shard subscribes for it ([`Shard::arrive`]), and sends a [`Move`] to all other
 //!    shards.
 //! 3. Each shard that takes in the `Move` passes it on to the old and to the new shard. On its
 //!    lanes, this separates the messages that the connection gets from its old shard from those
@@ -107,23 +107,19 @@ pub struct Rest {
     news: News,
 }
 
-/// The moves of a shard, for its driver.
-#[derive(Debug)]
-pub struct Moves<'a>(&'a mut Sessions);
-
-impl Moves<'_> {
-    pub fn of(shard: &mut Shard) -> Moves<'_> {
-        Moves(&mut shard.sessions)
-    }
-
+impl Shard {
     /// The connection of a client that is to move to another shard.
     ///
     /// # Errors
     /// When it cannot move. It may be able to later if it is only busy.
-    pub fn find(&self, client: ClientNumber, to: ShardId) -> Result<ConnectionId, Immovable> {
-        let found = self.0.numbered(client);
+    pub fn find_movable(
+        &self,
+        client: ClientNumber,
+        to: ShardId,
+    ) -> Result<ConnectionId, Immovable> {
+        let found = self.sessions.numbered(client);
         let id = found.ok_or(Immovable::NoSuchClient)?.id();
-        match self.0.check_move(id, to) {
+        match self.sessions.check_move(id, to) {
             Ok(_) | Err(Immovable::Busy) => Ok(id),
             Err(why) => Err(why),
         }
@@ -133,14 +129,14 @@ impl Moves<'_> {
     ///
     /// # Errors
     /// When it cannot move now.
-    pub fn weigh(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
-        let subscriptions = self.0.check_move(id, to)?;
+    pub fn weigh_move(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
+        let subscriptions = self.sessions.check_move(id, to)?;
         Ok(subscriptions.len())
     }
 
     /// Takes the session of a connection away from this shard, after [`Shard::push_parcels`]. The
     /// driver has nothing of the connection in flight, and receives nothing from it. It gives the
-    /// session to [`Moves::arrive`] on the other shard.
+    /// session to [`Shard::arrive`] on the other shard.
     ///
     /// # Errors
     /// When the connection cannot move now.
@@ -149,7 +145,7 @@ impl Moves<'_> {
         id: ConnectionId,
         to: ShardId,
     ) -> Result<Box<MovedSession>, Immovable> {
-        self.0.depart(id, to)
+        self.sessions.depart(id, to)
     }
 
     /// Takes in a session of another shard. The driver reads nothing for it before
@@ -159,20 +155,20 @@ impl Moves<'_> {
     /// Gives the session back if it has newer settings than this shard. The driver tries again
     /// after the next reload.
     pub fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
-        let arrived = self.0.arrive(moved);
-        self.0.settle();
+        let arrived = self.sessions.arrive(moved);
+        self.sessions.settle();
         arrived
     }
 
     /// The rest of the outbox of such a session has come ([`Effect::SendRest`]).
-    pub fn complete(&mut self, rest: Box<Rest>) {
+    pub fn complete_move(&mut self, rest: Box<Rest>) {
         let id = rest.to;
-        let mut arrived = self.0.waiting.transit.arrived.iter_mut();
+        let mut arrived = self.sessions.waiting.transit.arrived.iter_mut();
         if let Some(arrived) = arrived.find(|arrived| arrived.id == id) {
             arrived.rest = Some(rest);
         }
-        self.0.serve_arrived(id);
-        self.0.settle();
+        self.sessions.serve_arrived(id);
+        self.sessions.settle();
     }
 }
 

@@ -23,9 +23,7 @@
 //!
 //! [`Shard::is_reloading`]: super::Shard::is_reloading
 
-use super::homes::Streams;
 use super::members::Member;
-use super::routes::Routes;
 use super::sessions::Sessions;
 use crate::session::settings::{Concerned, Settings};
 use std::sync::Arc;
@@ -76,8 +74,8 @@ impl Reloading {
         (sessions.log.debug, sessions.log.trace) = (options.debug, options.trace);
         let router = &mut sessions.router;
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
-        Streams(sessions).update(has_same_jetstream.then_some(&changed));
-        Routes(sessions).note_accounts(&changed);
+        sessions.update_homes(has_same_jetstream.then_some(&changed));
+        sessions.tell_routes_of_accounts(&changed);
         Reloading {
             phase: Phase::Settings(Member::default()),
             concerned,

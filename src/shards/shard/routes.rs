@@ -13,101 +13,92 @@ use trunkline_routing::cluster::{LinkFacts, LinkOrder};
 /// Patterns that one page of a link's subscriptions looks at.
 const PATTERNS_AT_ONCE: u32 = 512;
 
-/// The links of a shard.
-#[derive(Debug)]
-pub struct Routes<'a>(pub(super) &'a mut Sessions);
-
-impl Routes<'_> {
-    pub fn of(shard: &mut Shard) -> Routes<'_> {
-        Routes(&mut shard.sessions)
-    }
-
+impl Shard {
     /// Takes in a connection whose handshake is over. The first subscriptions of this server are
     /// written before any byte of the other server is read.
-    pub fn adopt(&mut self, facts: LinkFacts) -> ConnectionId {
-        let id = self.0.add(|id, context| Session::route(id, facts, context));
-        self.0.step(id, |session, context| session.tick(context));
-        self.0.set_timer(id);
-        self.0.settle();
+    pub fn adopt_link(&mut self, facts: LinkFacts) -> ConnectionId {
+        let id = self
+            .sessions
+            .add(|id, context| Session::route(id, facts, context));
+        self.sessions
+            .step(id, |session, context| session.tick(context));
+        self.sessions.set_timer(id);
+        self.sessions.settle();
         id
     }
 
     /// Follows an order of the membership, unless the link has ended.
-    pub fn follow(&mut self, number: ClientNumber, order: &LinkOrder) {
-        if let Some(id) = self.numbered(number) {
-            self.step(id, |route, context| route.follow(order, context));
-            self.0.settle();
+    pub fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
+        if let Some(id) = self.sessions.numbered_link(number) {
+            self.sessions
+                .step_route(id, |route, context| route.follow(order, context));
+            self.sessions.settle();
         }
     }
+}
 
+impl Sessions {
     /// Tells all links of accounts that are new or have changed.
-    pub(super) fn note_accounts(&mut self, changed: &BTreeSet<AccountId>) {
-        let links = self.0.router.links.iter();
+    pub(super) fn tell_routes_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
+        let links = self.router.links.iter();
         for id in links.map(|link| link.id).collect::<Vec<_>>() {
-            self.step(id, |route, context| {
+            self.step_route(id, |route, context| {
                 route.note_accounts(changed.iter().copied(), context);
                 Ok(())
             });
-            if let Some(session) = self.0.slots.get(id) {
-                self.0.timers.set_earlier(id, session.deadline());
+            if let Some(session) = self.slots.get(id) {
+                self.timers.set_earlier(id, session.deadline());
             }
         }
     }
 
     /// Begins a flush of each link. Returns the links, and the ends of their flushes.
-    pub(super) fn flush(&mut self) -> Vec<(ClientNumber, u64)> {
-        let links = self
-            .0
-            .router
-            .links
-            .iter()
-            .map(|link| (link.id, link.number));
+    pub(super) fn flush_routes(&mut self) -> Vec<(ClientNumber, u64)> {
+        let links = self.router.links.iter().map(|link| (link.id, link.number));
         let mut ends = Vec::new();
         for (id, number) in links.collect::<Vec<_>>() {
-            self.step(id, |route, context| {
+            self.step_route(id, |route, context| {
                 ends.push((number, route.flush(context)));
                 Ok(())
             });
         }
-        self.0.settle();
+        self.settle();
         ends
     }
 
-    pub(super) fn records(&self) -> Vec<RouteRecord> {
-        let router = &self.0.router;
-        let routes = router.links.iter().filter_map(|link| self.get(link.id));
+    pub(super) fn route_records(&self) -> Vec<RouteRecord> {
+        let router = &self.router;
+        let routes = router.links.iter().filter_map(|link| self.route(link.id));
         routes.map(|route| route.record(router)).collect()
     }
 
     /// A page of the subscriptions behind a link, and where the next page begins.
-    pub(super) fn subscriptions(
+    pub(super) fn route_subscriptions(
         &mut self,
         number: ClientNumber,
         from: u32,
     ) -> (Vec<RemoteSubscription>, Option<u32>) {
-        self.0
-            .router
-            .charge(PATTERNS_AT_ONCE as usize * price::PICK);
-        let route = self.numbered(number).and_then(|id| self.get(id));
-        let page = route.map(|route| route.subscriptions(from, PATTERNS_AT_ONCE, &self.0.router));
+        self.router.charge(PATTERNS_AT_ONCE as usize * price::PICK);
+        let route = self.numbered_link(number).and_then(|id| self.route(id));
+        let page = route.map(|route| route.subscriptions(from, PATTERNS_AT_ONCE, &self.router));
         page.unwrap_or_default()
     }
 
-    fn numbered(&self, number: ClientNumber) -> Option<ConnectionId> {
-        let mut links = self.0.router.links.iter();
+    fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
+        let mut links = self.router.links.iter();
         Some(links.find(|link| link.number == number)?.id)
     }
 
-    fn get(&self, id: ConnectionId) -> Option<&Route> {
-        self.0.slots.get(id)?.as_route()
+    fn route(&self, id: ConnectionId) -> Option<&Route> {
+        self.slots.get(id)?.as_route()
     }
 
-    fn step(
+    fn step_route(
         &mut self,
         id: ConnectionId,
         act: impl FnOnce(&mut Route, &mut Context<'_>) -> Handled,
     ) {
-        self.0.step(id, |session, context| {
+        self.step(id, |session, context| {
             session
                 .as_route_mut()
                 .map_or(Ok(()), |route| act(route, context))

@@ -4,30 +4,12 @@
 //! connection that no longer exists, only gives the memory back.
 
 use super::Shard;
-use super::homes::Streams;
-use super::sessions::Sessions;
 use bytes::Bytes;
 use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::ConnectionId;
 use trunkline_routing::router::Batch;
 
-/// The outboxes of a shard, for the driver that sends them.
-#[derive(Debug)]
-pub struct Sends<'a> {
-    sessions: &'a mut Sessions,
-    stuck_check_at: &'a mut Option<Now>,
-}
-
 impl Shard {
-    #[inline]
-    pub fn sends(&mut self) -> Sends<'_> {
-        Sends {
-            sessions: &mut self.sessions,
-            stuck_check_at: &mut self.stuck_check_at,
-        }
-    }
-
     pub fn has_dirty(&self) -> bool {
         self.sessions.router.outboxes.dirty_count() > 0
     }
@@ -45,12 +27,10 @@ impl Shard {
             0
         }
     }
-}
 
-impl Sends<'_> {
     /// Sets the budget for the sends of a new turn, in bytes. What is beyond it stays dirty.
     #[inline]
-    pub fn grant(&mut self, bytes: usize) {
+    pub fn grant_sends(&mut self, bytes: usize) {
         self.sessions.router.outboxes.grant(bytes);
     }
 
@@ -60,7 +40,7 @@ impl Sends<'_> {
     }
 
     /// The next bytes for [`Shard::receive`] are in this receive buffer. Large messages can be sent
-    /// from there, until [`Sends::end_borrowing`].
+    /// from there, until [`Shard::end_borrowing`].
     pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
         self.sessions.router.outboxes.set_receive_buffer(buffer);
     }
@@ -90,13 +70,13 @@ impl Sends<'_> {
             if !self.sessions.router.outboxes.is_read_here(slot) {
                 return Some(self.sessions.slots.id_of(slot));
             }
-            Streams(self.sessions).hand_in(slot);
+            self.sessions.hand_in(slot);
         }
     }
 
     /// Whether nothing may be sent to a connection now, because messages that its client has caused
     /// wait for room on a lane. Its outbox is dirty again once they have left. Ask before each
-    /// [`Sends::take_batch`].
+    /// [`Shard::take_batch`].
     pub fn holds_back(&mut self, id: ConnectionId) -> bool {
         self.sessions.holds_back(id)
     }

@@ -104,12 +104,12 @@ impl Driven {
     /// What the client has got since the last call.
     fn heard(&mut self, id: ConnectionId) -> String {
         let mut bytes = Vec::new();
-        while !self.shard.sends().holds_back(id)
-            && let Some(batch) = self.shard.sends().take_batch(id)
+        while !self.shard.holds_back(id)
+            && let Some(batch) = self.shard.take_batch(id)
         {
             bytes.extend(batch.slices(0).flatten());
-            self.shard.sends().batch_progressed(id, batch.len());
-            self.shard.sends().batch_finished(id, batch);
+            self.shard.batch_progressed(id, batch.len());
+            self.shard.batch_finished(id, batch);
         }
         String::from_utf8(bytes).expect("text")
     }

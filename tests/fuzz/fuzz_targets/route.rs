@@ -18,7 +18,7 @@ use trunkline::mesh;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::close::CloseReason;
 use trunkline::session::settings::Settings;
-use trunkline::shard::{Routes, Shard};
+use trunkline::shard::{Shard};
 use trunkline::wire::s2::S2;
 use trunkline::wire::stages::Reader;
 
@@ -99,10 +99,10 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
     }
     assert_eq!(shard.snapshot().patterns, patterns);
     let mut heard = Vec::new();
-    while let Some(batch) = shard.sends().take_batch(client) {
+    while let Some(batch) = shard.take_batch(client) {
         heard.extend(batch.slices(0).flatten());
-        shard.sends().batch_progressed(client, batch.len());
-        shard.sends().batch_finished(client, batch);
+        shard.batch_progressed(client, batch.len());
+        shard.batch_finished(client, batch);
     }
     let mut rest = &heard[..];
     while !rest.is_empty() {
@@ -113,7 +113,7 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
 
 fn link(shard: &mut Shard, slot: RouteSlot) -> ConnectionId {
     let is_pooled = slot == RouteSlot::Pooled(0);
-    Routes::of(shard).adopt(LinkFacts {
+    shard.adopt_link(LinkFacts {
         link: Link {
             number: ClientNumber(u64::from(is_pooled)),
             home: ShardId(0),

@@ -311,13 +311,13 @@ impl World {
         };
         let mut left = bytes;
         while left > 0 {
-            let Some(batch) = self.shard.sends().take_batch(id) else {
+            let Some(batch) = self.shard.take_batch(id) else {
                 break;
             };
             let sent: Vec<u8> = batch.slices(0).flatten().copied().collect();
             assert_eq!(sent.len(), batch.len());
-            self.shard.sends().batch_progressed(id, sent.len());
-            self.shard.sends().batch_finished(id, batch);
+            self.shard.batch_progressed(id, sent.len());
+            self.shard.batch_finished(id, batch);
             left = left.saturating_sub(sent.len());
             peer.heard.extend_from_slice(&sent);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::jetstream::home::superseded;
 use trunkline::session::settings::Settings;
-use trunkline::shard::{Shard, Streams, home_of};
+use trunkline::shard::{Shard, home_of};
 
 #[derive(Debug)]
 pub(super) struct Server {
@@ -81,7 +81,7 @@ impl Server {
 
     fn restore(&mut self, (directory, restored): Found) -> Option<String> {
         let home = home_of(&directory.account, self.host.shards.len()).index();
-        let result = Streams::of(&mut self.host.shards[home]).restore(&directory, restored);
+        let result = self.host.shards[home].restore_stream(&directory, restored);
         let why = result.err()?;
         Some(format!("{} is left out: {why}", directory.stream))
     }

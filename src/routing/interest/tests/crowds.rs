@@ -320,7 +320,7 @@ fn the_groups_of_a_pattern_are_listed_in_parts_while_others_go() {
     ids.reverse();
     let (mut cursor, mut listed, mut steps) = (Cursor::default(), BTreeSet::new(), 0);
     let mut note = |entry: Entry<'_>, _| _ = listed.insert(entry.queue.to_vec());
-    while Ledger(&interest).step(&mut cursor, &mut note) {
+    while interest.walk_ledger(&mut cursor, &mut note) {
         steps += 1;
         interest.unsubscribe(ids.pop().expect("more"), &mut |_| {});
     }

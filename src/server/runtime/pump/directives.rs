@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::limits::BUDGET_UNLIMITED;
-use trunkline_shards::shard::moving::Moves;
-use trunkline_shards::shard::{Routes, Streams};
 
 /// Directives that one turn follows.
 const DIRECTIVES_MAX: usize = 16;
@@ -81,7 +79,7 @@ impl Pump {
             Directive::Checked(id, result) => shard.checked(id, result),
             Directive::FilesDone(works) => {
                 for done in works {
-                    Streams::of(shard).file_done(done);
+                    shard.file_done(done);
                 }
             }
             Directive::Reload(reload) => self.reload(*reload),
@@ -99,11 +97,11 @@ impl Pump {
             }
             Directive::Host(socket, account) => uncounted::host(&mut self.io, socket, account),
             Directive::Link(link) => uncounted::link(&mut self.io, *link),
-            Directive::Order(number, order) => Routes::of(shard).follow(number, &order),
+            Directive::Order(number, order) => shard.follow_link_order(number, &order),
             Directive::Run(request) => (request.reply)(shard.run(&request.command)),
             Directive::Move(request) => self.moving.begin(&mut self.io, request),
             Directive::TakeOver(connection) => self.moving.take_over(&mut self.io, *connection),
-            Directive::Complete(rest) => Moves::of(shard).complete(rest),
+            Directive::Complete(rest) => shard.complete_move(rest),
             Directive::Answer(request) => {
                 (request.reply)(shard.answer(&request.survey_query), &self.io.pulse);
                 // A page is the work of a whole turn, and the next one may be asked for already.
@@ -113,10 +111,10 @@ impl Pump {
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::PurgeAccount(account, reply) => {
                 // The request may have been given up.
-                let _ = reply.send(Streams::of(shard).purge_some(&account));
+                let _ = reply.send(shard.purge_some_streams(&account));
             }
             Directive::StopStreams(sender) => {
-                Streams::of(shard).shut_down();
+                shard.shut_down_streams();
                 self.mailbox.stopping_streams = Some(sender);
             }
             Directive::ShutDown => {

@@ -16,7 +16,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ConnectionId, ShardId};
 use trunkline_configuration::base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_shards::session::moving::Immovable;
-use trunkline_shards::shard::moving::{MovedSession, Moves};
+use trunkline_shards::shard::moving::MovedSession;
 
 /// A connection that is busy for so long stays. Its client waits meanwhile.
 const WAIT_MAX: Duration = Duration::from_millis(250);
@@ -71,7 +71,7 @@ impl Moving {
     /// Begins to move a connection to another shard.
     pub(super) fn begin(&mut self, io: &mut ShardIo, request: MoveRequest) {
         let MoveRequest { client, to, reply } = request;
-        match Moves::of(&mut io.shard).find(client, to) {
+        match io.shard.find_movable(client, to) {
             Ok(id) => self.begin_with(io, id, to, WAIT_MAX, reply),
             Err(why) => reply.say(Err(why)),
         }
@@ -82,7 +82,7 @@ impl Moving {
     pub(super) fn relieve(&mut self, io: &mut ShardIo, moves: Vec<(ConnectionId, ShardId)>) {
         let mut left = MOVED_SUBSCRIPTIONS_MAX;
         for (id, to) in moves {
-            if let Ok(weight) = Moves::of(&mut io.shard).weigh(id, to)
+            if let Ok(weight) = io.shard.weigh_move(id, to)
                 && weight <= left
             {
                 left -= weight;
@@ -168,7 +168,7 @@ impl Moving {
             transport,
             mut unread,
         } = connection;
-        match Moves::of(&mut io.shard).arrive(session) {
+        match io.shard.arrive(session) {
             Ok(id) => {
                 let socket = io.sockets.insert(id, transport);
                 socket.is_arriving = true;
@@ -206,7 +206,7 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
     if socket.is_receiving || socket.in_flight.is_some() {
         return Err(Immovable::Busy);
     }
-    let session = Moves::of(&mut io.shard).depart(id, to)?;
+    let session = io.shard.depart(id, to)?;
     let mut unread = std::mem::take(&mut socket.waiting);
     // Receive buffers stay on this shard.
     while let Some((index, lent)) = unread.take_last_lent(&mut io.inbox) {

@@ -109,11 +109,11 @@ impl ShardIo {
                     let may_be_large = self.ring.bytes(&lent).len() >= SHARED_TAIL_BYTES;
                     if may_be_large {
                         let buffer = self.ring.share(&lent);
-                        self.shard.sends().set_receive_buffer(Some(buffer));
+                        self.shard.set_receive_buffer(Some(buffer));
                     }
                     let taken = self.shard.receive(id, self.ring.bytes(&lent));
                     if may_be_large {
-                        self.shard.sends().set_receive_buffer(None);
+                        self.shard.set_receive_buffer(None);
                     }
                     if lent.skip(taken) {
                         self.put_back(id, Part::Received(Received::Lent(lent)));

@@ -42,7 +42,7 @@ impl ShardIo {
         if self.shard.has_heavy_parcel() {
             self.push_parcels();
         }
-        while let Some(id) = self.shard.sends().next_heavy() {
+        while let Some(id) = self.shard.next_heavy() {
             // Before each send: what it says may be based on an announcement in a parcel.
             self.push_parcels();
             if !self.shard.may_send() {
@@ -66,9 +66,9 @@ impl ShardIo {
         if !self.shard.may_send() {
             return;
         }
-        let loads = self.shard.sends().dirty_count() + self.stages_to_send.len();
+        let loads = self.shard.dirty_count() + self.stages_to_send.len();
         let may_defer = lingers || loads > FEW_LOADS;
-        while let Some(id) = self.shard.sends().next_dirty() {
+        while let Some(id) = self.shard.next_dirty() {
             self.send(id, may_defer);
         }
         while let Some(id) = self.stages_to_send.pop() {
@@ -84,10 +84,10 @@ impl ShardIo {
         if socket.transport.stages.is_some() {
             return self.send_staged(id, may_defer);
         }
-        if self.shard.sends().holds_back(id) {
+        if self.shard.holds_back(id) {
             return;
         }
-        let Some(batch) = self.shard.sends().take_batch(id) else {
+        let Some(batch) = self.shard.take_batch(id) else {
             return;
         };
         self.moved += batch.len();
@@ -106,7 +106,7 @@ impl ShardIo {
         let Some(stages) = &mut socket.transport.stages else {
             return;
         };
-        let batch = if self.shard.sends().holds_back(id) {
+        let batch = if self.shard.holds_back(id) {
             None
         } else if socket.deflated_in_turn == self.pulse.turns && !self.codec.may_deflate() {
             self.staging.next_turn.push(id);
@@ -114,9 +114,9 @@ impl ShardIo {
         } else {
             if stages.would_deflate(&self.codec) {
                 socket.deflated_in_turn = self.pulse.turns;
-                self.shard.sends().cut_next_batch(id);
+                self.shard.cut_next_batch(id);
             }
-            self.shard.sends().take_batch(id)
+            self.shard.take_batch(id)
         };
         let Some(mut batch) = batch else {
             if stages.owe_bytes() {
@@ -135,7 +135,7 @@ impl ShardIo {
             .seal(batch.slices(0), batch.len(), &mut self.codec, &mut bytes)
             .is_err()
         {
-            self.shard.sends().batch_finished(id, batch);
+            self.shard.batch_finished(id, batch);
             self.shard.note(id, Level::Error, "TLS keys are worn out");
             return self.shard.hang_up(id, CloseReason::WriteError);
         }
@@ -172,7 +172,7 @@ impl ShardIo {
                     sent: 0,
                     in_kernel: true,
                 });
-                self.shard.sends().batch_delayed();
+                self.shard.batch_delayed();
             }
             None => self.send_now(id, load, 0),
         }
@@ -186,7 +186,7 @@ impl ShardIo {
         };
         let progress = load.progress(skip, sent);
         if sent > 0 {
-            self.shard.sends().batch_progressed(id, progress.of_batch);
+            self.shard.batch_progressed(id, progress.of_batch);
         }
         let Some(sent) = progress.rest_from else {
             return self.finished(id, load);
@@ -200,7 +200,7 @@ impl ShardIo {
             in_kernel: false,
         });
         self.ring.watch_writable(socket.descriptor(), id);
-        self.shard.sends().batch_delayed();
+        self.shard.batch_delayed();
     }
 
     /// A socket has room again.
@@ -211,7 +211,7 @@ impl ShardIo {
         let Some(in_flight) = socket.in_flight.take_if(|load| !load.in_kernel) else {
             return;
         };
-        if self.shard.sends().may_send_rest(id) {
+        if self.shard.may_send_rest(id) {
             self.send_now(id, in_flight.load, in_flight.sent);
         } else {
             // The ring reports it again in the next turn.
@@ -228,7 +228,7 @@ impl ShardIo {
         match result {
             Ok(taken) => {
                 let progress = load.progress(sent, taken);
-                self.shard.sends().batch_progressed(id, progress.of_batch);
+                self.shard.batch_progressed(id, progress.of_batch);
                 match progress.rest_from {
                     None => self.finished(id, load),
                     Some(sent) => self.send_now(id, load, sent),
@@ -243,7 +243,7 @@ impl ShardIo {
     #[inline]
     fn finished(&mut self, id: ConnectionId, load: Load) {
         match load {
-            Load::Plain(batch) => self.shard.sends().batch_finished(id, batch),
+            Load::Plain(batch) => self.shard.batch_finished(id, batch),
             Load::Framed { head, batch } => self.finished_staged(id, head, Some(batch)),
             Load::Staged { bytes, batch } => self.finished_staged(id, bytes, batch),
         }
@@ -251,7 +251,7 @@ impl ShardIo {
 
     fn finished_staged(&mut self, id: ConnectionId, mut bytes: Vec<u8>, batch: Option<Batch>) {
         if let Some(batch) = batch {
-            self.shard.sends().batch_finished(id, batch);
+            self.shard.batch_finished(id, batch);
         }
         if self.staging.spare.len() < SPARE && bytes.capacity() <= SPARE_BYTES_MAX {
             bytes.clear();

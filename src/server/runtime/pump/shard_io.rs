@@ -104,7 +104,7 @@ impl ShardIo {
         self.pulse.turn_begins(self.now);
         self.shard.set_now(self.now);
         self.shard.grant(CHORE_STEPS);
-        self.shard.sends().grant(SEND_BYTES);
+        self.shard.grant_sends(SEND_BYTES);
         self.codec.begin_turn();
         self.stages_to_send.append(&mut self.staging.next_turn);
     }

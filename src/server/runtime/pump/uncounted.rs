@@ -6,7 +6,6 @@ use crate::runtime::inbox::{Kept, Part};
 use crate::runtime::socket::Transport;
 use std::os::fd::OwnedFd;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
-use trunkline_shards::shard::Routes;
 
 /// Takes in the server's own connection.
 pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
@@ -21,7 +20,7 @@ pub(super) fn link(io: &mut ShardIo, link: NewLink) {
     if io.is_stopping {
         return;
     }
-    let id = Routes::of(&mut io.shard).adopt(link.facts);
+    let id = io.shard.adopt_link(link.facts);
     let mut transport = Transport::new(link.socket);
     transport.stages = link.stages;
     transport.is_link = true;

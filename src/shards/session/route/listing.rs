@@ -9,7 +9,7 @@ use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::interest::{Cursor, Entry};
-use trunkline_routing::router::{LinkTerms, Linking, Router};
+use trunkline_routing::router::{LinkTerms, Router};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
@@ -77,7 +77,7 @@ impl Listing {
                 verdicts(before) == [true; 2] || is_literal && verdicts(now) == [false; 2]
             }
         };
-        let has_more = Linking(router).tell_next(slot, &mut self.cursor, before, is_skipped);
+        let has_more = router.tell_link_next(slot, &mut self.cursor, before, is_skipped);
         router.charge(steps);
         has_more
     }

@@ -37,9 +37,7 @@ use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep}
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp, delivery};
 use trunkline_routing::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::interest::{Audience, Memo, Scope};
-use trunkline_routing::router::{
-    Linking, OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched,
-};
+use trunkline_routing::router::{OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched};
 use trunkline_routing::services::is_measured;
 use wishes::{Ignored, Wishes};
 
@@ -543,7 +541,7 @@ impl Route {
     }
 
     fn send(&self, line: &[u8], context: &mut Context<'_>) {
-        Linking(context.router).write(self.endpoint.id.slot, line);
+        context.router.write_to_link(self.endpoint.id.slot, line);
     }
 
     fn report(&self, news: LinkNews, context: &mut Context<'_>) {

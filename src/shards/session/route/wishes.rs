@@ -16,7 +16,7 @@ use trunkline_configuration::base::ids::{AccountId, Slot};
 use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
 use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
-use trunkline_routing::router::{Linking, Router};
+use trunkline_routing::router::Router;
 
 /// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
 const ENTRY_BYTES: usize = 128;
@@ -159,7 +159,7 @@ impl Wishes {
         if is_full && self.applied.weight(router.interest(), wish) == 0 {
             return Err(TOO_MANY_BYTES);
         }
-        let was_there = Linking(router).want(&mut self.applied, wish, weight);
+        let was_there = router.set_link_interest(&mut self.applied, wish, weight);
         let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
         for sum in [own, &mut self.bytes] {
             *sum += bytes * usize::from(weight > 0);
@@ -259,7 +259,7 @@ impl Wishes {
         {
             router.charge(price::OPERATION * origins.weights.len());
         }
-        Linking(router).end_some(&mut self.applied) && self.kept.is_empty()
+        router.end_some_link_interest(&mut self.applied) && self.kept.is_empty()
     }
 }
 

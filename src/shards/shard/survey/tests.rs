@@ -52,10 +52,10 @@ fn say(shard: &mut Shard, id: ConnectionId, text: &str) {
 
 /// What a driver does at the end of a turn, without a socket.
 fn flush(shard: &mut Shard) {
-    while let Some(id) = shard.sends().next_dirty() {
-        while let Some(batch) = shard.sends().take_batch(id) {
-            shard.sends().batch_progressed(id, batch.len());
-            shard.sends().batch_finished(id, batch);
+    while let Some(id) = shard.next_dirty() {
+        while let Some(batch) = shard.take_batch(id) {
+            shard.batch_progressed(id, batch.len());
+            shard.batch_finished(id, batch);
         }
     }
     let mut effects = Vec::new();
@@ -685,8 +685,8 @@ fn the_internal_connection_has_no_write_deadline() {
     flush(&mut shard);
     for id in [own, client] {
         shard.receive(id, b"SUB a 1\r\nPING\r\n");
-        assert!(shard.sends().take_batch(id).is_some(), "an answer");
-        shard.sends().batch_delayed();
+        assert!(shard.take_batch(id).is_some(), "an answer");
+        shard.batch_delayed();
     }
     for _ in 0..3 {
         let at = shard.deadline().expect("stuck sends are checked");

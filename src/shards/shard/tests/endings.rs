@@ -40,7 +40,7 @@ fn the_end_of_a_slow_connection_resumes_its_publisher() {
     assert_eq!(driven.heard(reader), "", "its publisher is paused");
     driven.shard.hang_up(slow, CloseReason::WriteError);
     driven.finish_turn();
-    while let Some(id) = driven.shard.sends().next_dirty() {
+    while let Some(id) = driven.shard.next_dirty() {
         driven.heard(id);
     }
     assert!(!driven.shard.has_output() && !driven.shard.has_effects());
