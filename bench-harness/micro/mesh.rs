@@ -9,7 +9,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::limits::LANE_PARCELS;
 use trunkline::interest::Scope;
-use trunkline::mesh::{self, Item, Mesh, Routing, Sender};
+use trunkline::lanes::{self, Item, Lanes, Routing, Sender};
 use trunkline::protocol::message::Run;
 use trunkline::protocol::parser::{self, Limits, LineMemo};
 
@@ -22,14 +22,14 @@ const LIMITS: Limits = Limits {
 const PUSH_EVERY: usize = 50;
 
 pub(crate) struct Crossing {
-    left: Mesh,
-    right: Mesh,
+    left: Lanes,
+    right: Lanes,
     text: Vec<u8>,
 }
 
 impl Crossing {
     fn new(payload_bytes: usize) -> Crossing {
-        let mut ends = mesh::build(2, LANE_PARCELS);
+        let mut ends = lanes::build(2, LANE_PARCELS);
         let (Some(right), Some(left)) = (ends.pop(), ends.pop()) else {
             unreachable!("two were asked for");
         };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::secrets::Secrets;
 use trunkline::interest::{Memo, Scope, Wish};
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::protocol::message::Run;
 use trunkline::protocol::parser::{self, Limits, LineMemo};
 use trunkline::router::{OutboxLimits, Published, Publisher, Router, Sender};
@@ -39,9 +39,9 @@ pub(crate) struct Publishing {
 
 impl Publishing {
     fn new(payload_bytes: usize, subscribers: u32, queue: &[u8]) -> Publishing {
-        let mesh = mesh::build(1, 1).pop().expect("one shard");
+        let lanes = lanes::build(1, 1).pop().expect("one shard");
         let mut router = Router::new(
-            mesh,
+            lanes,
             Arc::default(),
             OUTBOX_LIMITS,
             false,

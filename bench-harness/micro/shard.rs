@@ -15,7 +15,7 @@ use trunkline::base::ids::{ClientNumber, ConnectionId, Slot};
 use trunkline::base::limits::LANE_PARCELS;
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
@@ -34,10 +34,10 @@ pub(crate) struct Broker {
 impl Broker {
     /// Shards, and a publisher on the first one.
     pub(crate) fn new(shards: u8) -> Broker {
-        let lanes = mesh::build(shards, LANE_PARCELS);
-        let shards = lanes
+        let ends = lanes::build(shards, LANE_PARCELS);
+        let shards = ends
             .into_iter()
-            .map(|mesh| Shard::new(settings(), mesh, Secrets::from_seed(7)));
+            .map(|lanes| Shard::new(settings(), lanes, Secrets::from_seed(7)));
         let mut broker = Broker {
             shards: shards.collect(),
             publisher: ConnectionId {

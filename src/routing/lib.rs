@@ -8,7 +8,7 @@
 //! | [`auth`] | users, compiled: who a client is |
 //! | [`interest`] | who wants what, as one shard knows it, and the answers it remembers |
 //! | [`cluster`] | the other servers of the cluster, and which links lead to them |
-//! | [`mesh`] | lanes to the other shards, and the parcels that travel on them |
+//! | [`lanes`] | lanes to the other shards, and the parcels that travel on them |
 //! | [`router`] | publish to fanout to deliveries; outboxes |
 //! | [`tracing`] | message traces: where a message went |
 //! | [`services`] | messages that go on into another account, and their responses |
@@ -18,7 +18,7 @@ pub mod account;
 pub mod auth;
 pub mod cluster;
 pub mod interest;
-pub mod mesh;
+pub mod lanes;
 pub mod router;
 pub mod services;
 pub mod tracing;

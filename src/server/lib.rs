@@ -12,13 +12,13 @@
 //! | [`monitor`] | HTTP monitoring: pages and metrics from what the shards answer |
 //! | [`system`] | the services of the system account, from what the monitor knows |
 //! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
-//! | [`gateway`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
+//! | [`http`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
 //! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`top`] | the view of `trunkline top`: it uses no other room |
 #![deny(unsafe_code)]
 
-pub mod gateway;
+pub mod http;
 pub mod logger;
 pub mod lookup;
 pub mod monitor;
@@ -31,5 +31,9 @@ pub mod top;
 pub use trunkline_configuration::{base, claims, config, model, subject};
 pub use trunkline_jetstream as jetstream;
 pub use trunkline_protocols::{events, protocol, wire};
-pub use trunkline_routing::{account, auth, cluster, interest, mesh, router, services, tracing};
-pub use trunkline_shards::{registry, session, shard};
+pub use trunkline_routing::{account, auth, cluster, interest, lanes, router, services, tracing};
+pub use trunkline_shards::{account_loader, session, shard};
+
+// Other paths to the same modules, for code outside this repository.
+#[doc(hidden)]
+pub use self::{account_loader as registry, http as gateway, lanes as mesh};

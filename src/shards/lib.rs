@@ -7,9 +7,9 @@
 //! |---|---|
 //! | [`session`] | protocol state of one peer, one file per role |
 //! | [`shard`] | the state machine of one core, sans-IO |
-//! | [`registry`] | operator mode: which accounts are loaded, and what their tokens make of them |
+//! | [`account_loader`] | operator mode: the loaded accounts, and what their tokens make of them |
 #![forbid(unsafe_code)]
 
-pub mod registry;
+pub mod account_loader;
 pub mod session;
 pub mod shard;

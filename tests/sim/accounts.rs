@@ -1,5 +1,5 @@
-//! Operator mode: accounts come, change and go, while clients log in and publish. The registry,
-//! the resolver and three shards act in random order. One seed is one run.
+//! Operator mode: accounts come, change and go, while clients log in and publish. The account
+//! loader, the resolver and three shards act in random order. One seed is one run.
 //!
 //! Account `n` publishes on `s<n>`. It may export that, and import the same of the others.
 //!
@@ -17,12 +17,12 @@ use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use trunkline::account_loader::{AccountLoader, Fetch, Outcome};
 use trunkline::auth::{Check, CheckResult};
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::config::Options;
 use trunkline::model::{Auth, Resolver, Trust, TrustedAccount};
-use trunkline::registry::{Fetch, Outcome, Registry};
 use trunkline::session::settings::Settings;
 use trunkline::shard::Effect;
 
@@ -59,7 +59,7 @@ struct Past {
 struct Run {
     rng: Rng,
     room: Room,
-    registry: Registry<Place>,
+    loader: AccountLoader<Place>,
     settings: Arc<Settings>,
     stored: [Option<Stored>; ACCOUNTS],
     past: [Past; ACCOUNTS],
@@ -71,7 +71,7 @@ struct Run {
     clients: Vec<Client>,
     /// Messages that have crossed from one account to another.
     crossings: usize,
-    /// The mutant: the registry does not hear of new tokens.
+    /// The mutant: the account loader does not hear of new tokens.
     loses_updates: bool,
 }
 
@@ -117,12 +117,12 @@ impl Run {
             ..Options::default()
         };
         let settings = settings_of(&options);
-        let mut registry = Registry::new(&options);
-        registry.set_now(ISSUED_AT);
+        let mut loader = AccountLoader::new(&options);
+        loader.set_now(ISSUED_AT);
         Run {
             rng: Rng::from_seed(seed),
             room: Room::of(SHARDS, &settings),
-            registry,
+            loader,
             settings: Arc::new(settings),
             stored: Default::default(),
             past: Default::default(),
@@ -179,9 +179,9 @@ impl Run {
         let text = token(&operator(), &subject, "account", claims, json!({}));
         let trust = self.settings.options.trust().expect("operators");
         let token = trust.verify(&key(account), &text).expect("a valid token");
-        match self.registry.is_in_use(token.key()) && !self.loses_updates {
-            true => self.registry.update(Arc::clone(&token)),
-            false => self.registry.forget_miss(token.key()),
+        match self.loader.is_in_use(token.key()) && !self.loses_updates {
+            true => self.loader.update(Arc::clone(&token)),
+            false => self.loader.forget_miss(token.key()),
         }
         self.stored[account] = Some(Stored {
             token,
@@ -193,7 +193,7 @@ impl Run {
 
     fn remove(&mut self, account: usize) {
         self.stored[account] = None;
-        self.registry.remove(&key(account));
+        self.loader.remove(&key(account));
         self.remember(account);
         for client in &mut self.clients {
             client.may_be_closed |= client.account == account;
@@ -245,14 +245,14 @@ impl Run {
         if !self.fetches.is_empty() {
             let index = self.below(self.fetches.len());
             let (fetch, token) = self.fetches.swap_remove(index);
-            self.registry
+            self.loader
                 .fetched(&fetch, token.ok_or_else(|| "missing".to_owned()));
         }
     }
 
     /// What the supervisor does: one change at a time, and logins go on when all shards have it.
     fn supervise(&mut self) {
-        for fetch in self.registry.take_fetches() {
+        for fetch in self.loader.take_fetches() {
             let mut tokens = self.stored.iter().flatten().map(|stored| &stored.token);
             let token = tokens.find(|token| token.key() == fetch.key).cloned();
             self.fetches.push((fetch, token));
@@ -264,7 +264,7 @@ impl Run {
         for ((shard, id), outcome) in self.waiters.drain(..) {
             self.room.shards[shard].checked(id, CheckResult::Account(outcome));
         }
-        let changes = self.registry.take_changes(&self.settings.options);
+        let changes = self.loader.take_changes(&self.settings.options);
         if !changes.are_none() {
             let next = self
                 .settings
@@ -286,7 +286,7 @@ impl Run {
         self.room.shards[shard].take_effects(&mut effects);
         for effect in effects {
             match effect {
-                Effect::Check(id, Check::Account(key)) => self.registry.want(&key, (shard, id)),
+                Effect::Check(id, Check::Account(key)) => self.loader.want(&key, (shard, id)),
                 Effect::Close(id, _) => {
                     for client in &mut self.clients {
                         client.is_open &= client.place != (shard, id);

@@ -12,18 +12,18 @@ use trunkline::base::limits::{
 };
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::session::close::CloseReason;
 use trunkline::shard::{Effect, Shard};
 
 fn shard() -> Shard {
-    let lanes = mesh::build(1, 8).into_iter().next().expect("one");
+    let lanes = lanes::build(1, 8).into_iter().next().expect("one");
     Shard::new(plain_settings(), lanes, Secrets::from_seed(1))
 }
 
 fn pair() -> [Shard; 2] {
-    let lanes = mesh::build(2, 8).into_iter();
-    let shards = lanes.map(|mesh| Shard::new(plain_settings(), mesh, Secrets::from_seed(1)));
+    let ends = lanes::build(2, 8).into_iter();
+    let shards = ends.map(|lanes| Shard::new(plain_settings(), lanes, Secrets::from_seed(1)));
     shards.collect::<Vec<_>>().try_into().expect("two")
 }
 
@@ -181,7 +181,7 @@ fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
     const CLIENTS: usize = 100;
     let mut settings = plain_settings();
     settings.outbox.pending = 1000;
-    let lanes = mesh::build(1, 8).remove(0);
+    let lanes = lanes::build(1, 8).remove(0);
     let mut shard = Shard::new(settings, lanes, Secrets::from_seed(1));
     for number in 1..=CLIENTS as u64 {
         let id = join(&mut shard, number);
@@ -368,7 +368,7 @@ fn a_connection_has_a_limit_of_equal_subscriptions() {
 
 #[test]
 fn a_connection_gets_no_more_of_a_run_than_its_outbox_takes() {
-    let lanes = mesh::build(1, 8).into_iter().next().expect("one");
+    let lanes = lanes::build(1, 8).into_iter().next().expect("one");
     let mut settings = plain_settings();
     settings.outbox.pending = 1 << 20;
     let mut shard = Shard::new(settings, lanes, Secrets::from_seed(1));
@@ -409,7 +409,7 @@ fn the_signature_of_a_proxy_costs_a_check_for_each_trusted_key() {
         trusted_proxies: keys.collect(),
         ..Options::default()
     };
-    let lanes = mesh::build(1, 8).into_iter().next().expect("one");
+    let lanes = lanes::build(1, 8).into_iter().next().expect("one");
     let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
     let id = join(&mut shard, 1);
     shard.grant(1 << 20);

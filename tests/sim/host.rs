@@ -8,7 +8,7 @@ use trunkline::base::clock::{Now, WallClock};
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
 use trunkline::cluster::{Link, LinkFacts};
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::settings::Settings;
@@ -78,13 +78,13 @@ impl Host {
     pub(crate) fn begin(&mut self, settings: &Settings, shards: u8, now: Now, rngs: &mut Rngs) {
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
         self.mailboxes = (0..shards).map(|_| VecDeque::new()).collect();
-        let shard = |mesh| {
+        let shard = |lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
-            let mut shard = Shard::new(settings.clone(), mesh, secrets);
+            let mut shard = Shard::new(settings.clone(), lanes, secrets);
             shard.set_now(now);
             shard
         };
-        self.shards = mesh::build(shards, parcels)
+        self.shards = lanes::build(shards, parcels)
             .into_iter()
             .map(shard)
             .collect();
@@ -109,9 +109,9 @@ impl Host {
 
     /// Takes in a link to another server.
     pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
-        let Link { number, home } = facts.link;
-        let id = self.shards[home.index()].adopt_link(facts);
-        self.plug(socket, home.index(), id, number);
+        let Link { number, shard } = facts.link;
+        let id = self.shards[shard.index()].adopt_link(facts);
+        self.plug(socket, shard.index(), id, number);
     }
 
     fn plug(&mut self, socket: usize, shard: usize, id: ConnectionId, number: ClientNumber) {

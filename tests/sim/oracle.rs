@@ -159,7 +159,7 @@ struct Route {
     request: u64,
     /// The accounts on its way.
     via: Vec<usize>,
-    home: usize,
+    origin: usize,
     reply: String,
 }
 
@@ -287,7 +287,7 @@ impl Oracle {
                 way: Way::Passing,
             }));
             places.push(Place {
-                account: route.home,
+                account: route.origin,
                 name: route.reply.clone(),
                 way: Way::Response {
                     request: route.request,
@@ -384,7 +384,7 @@ impl Oracle {
             let route = Route {
                 request: number,
                 via: via.clone(),
-                home: self.peers[message.client].account,
+                origin: self.peers[message.client].account,
                 reply: message.reply.clone(),
             };
             self.replies.insert(delivery.reply.clone(), route);

@@ -9,7 +9,7 @@ use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::limits::UNPROVEN_BYTES_MAX;
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::model::{Auth, Secret};
 use trunkline::session::close::CloseReason;
 use trunkline::shard::{Effect, Shard};
@@ -29,7 +29,7 @@ impl Room {
             auth_timeout: TIME,
             ..Options::default()
         };
-        let lanes = mesh::build(1, 8).into_iter().next().expect("one");
+        let lanes = lanes::build(1, 8).into_iter().next().expect("one");
         let mut shard = Shard::new(settings_of(&options), lanes, Secrets::from_seed(1));
         shard.set_now(Now::ZERO);
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));

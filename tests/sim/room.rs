@@ -9,7 +9,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::histogram::Histogram;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::secrets::Secrets;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
 use trunkline::shard::survey::{SurveyPage, SurveyQuery};
@@ -31,10 +31,10 @@ impl Room {
     }
 
     pub(crate) fn of(count: u8, settings: &Settings) -> Room {
-        let lanes = mesh::build(count, 8).into_iter();
-        let shard = |mesh| Shard::new(settings.clone(), mesh, Secrets::from_seed(1));
+        let ends = lanes::build(count, 8).into_iter();
+        let shard = |lanes| Shard::new(settings.clone(), lanes, Secrets::from_seed(1));
         Room {
-            shards: lanes.map(shard).collect(),
+            shards: ends.map(shard).collect(),
             joined: 0,
             now: Now::ZERO,
         }

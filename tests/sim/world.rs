@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::secrets::Secrets;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::shard::Shard;
 
 #[derive(Debug)]
@@ -50,15 +50,15 @@ impl World {
     pub(crate) fn new(seed: u64, mutant: Mutant) -> World {
         let mut rngs = Rngs::new(seed);
         let knobs = Knobs::new(&mut rngs.faults, mutant);
-        let lanes = mesh::build(knobs.shards, knobs.lane_parcels);
+        let ends = lanes::build(knobs.shards, knobs.lane_parcels);
         let mut settings = settings(&knobs);
         if mutant == Mutant::NoLimit {
             settings.outbox.pending *= 64;
         }
         let reloads = Reloads::new(&settings, knobs.shards);
-        let cores = lanes.into_iter().map(|mesh| {
+        let cores = ends.into_iter().map(|lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
-            Core::new(Shard::new(settings.clone(), mesh, secrets), mutant)
+            Core::new(Shard::new(settings.clone(), lanes, secrets), mutant)
         });
         World {
             cores: cores.collect(),

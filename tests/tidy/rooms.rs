@@ -44,7 +44,7 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it decides which servers get links, sans-IO; `peering` drives it",
     ),
     (
-        &["mesh", "router"],
+        &["lanes", "router"],
         "they bring messages from a publisher to outboxes and lanes; they do not know sessions",
     ),
     (
@@ -64,7 +64,7 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it is one core's state machine, sans-IO: the simulator must be able to drive it without a kernel",
     ),
     (
-        &["registry"],
+        &["account_loader"],
         "it makes accounts of tokens for the settings of shards; it fetches nothing itself",
     ),
     (
@@ -76,7 +76,7 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "it drives shards; orders for it come as directives",
     ),
     (
-        &["monitor", "system", "lookup", "gateway", "peering"],
+        &["monitor", "system", "lookup", "http", "peering"],
         "they read snapshots and emit directives",
     ),
     (
@@ -94,7 +94,7 @@ pub(crate) const WITHIN_A_LINE: &[(&str, &str, &str)] = &[
     ),
     (
         "router",
-        "mesh",
+        "lanes",
         "a delivery to another shard is an item in the open parcel of its lane",
     ),
     (

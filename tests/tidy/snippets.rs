@@ -18,8 +18,8 @@ fn assert_found(faults: &[String], expected: &[&str]) {
 fn arrows_that_point_up_are_found() {
     let upward = "use crate::session::client::Client;\nuse crate::base::ids::ShardId;\n";
     assert_found(
-        &arrows(&source("src/routing/mesh/mod.rs", upward)),
-        &["mod.rs:1: `mesh` must not use `session`"],
+        &arrows(&source("src/routing/lanes/mod.rs", upward)),
+        &["mod.rs:1: `lanes` must not use `session`"],
     );
     let grouped =
         "use crate::{\n    base::ids,\n    runtime::{probe, thread},\n    shard::Shard,\n};\n";
@@ -48,13 +48,13 @@ fn within_a_line_only_listed_uses_are_allowed() {
     assert_found(
         &arrows(&source(
             "src/routing/router/mod.rs",
-            "use crate::mesh::Mesh;",
+            "use crate::lanes::Lanes;",
         )),
         &[],
     );
     assert_found(
         &arrows(&source(
-            "src/routing/mesh/mod.rs",
+            "src/routing/lanes/mod.rs",
             "use crate::router::Router;",
         )),
         &["`router`"],
@@ -213,10 +213,10 @@ fn an_unlisted_decision_is_found() {
 
 #[test]
 fn an_unexplained_room_is_found() {
-    let lib = "//! | [`base`] | ids |\npub mod base;\npub mod mesh;\n";
+    let lib = "//! | [`base`] | ids |\npub mod base;\npub mod lanes;\n";
     assert_found(
         &rooms_are_explained(&source("src/lib.rs", lib)),
-        &["`mesh`"],
+        &["`lanes`"],
     );
 }
 

@@ -15,7 +15,7 @@ use trunkline::base::ids::ClientNumber;
 use trunkline::base::limits::{LANE_PARCELS, SURVEYED_RECORDS};
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
@@ -57,10 +57,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn shard_with(connections: u64) -> Result<Shard, Box<dyn Error>> {
-    let mesh = mesh::build(1, LANE_PARCELS).pop().ok_or("no shard")?;
+    let lanes = lanes::build(1, LANE_PARCELS).pop().ok_or("no shard")?;
     let info = ServerInfo::new(&Options::default(), "PIECES");
     let settings = Settings::new(&Options::default(), info, NonceKey::new([0; 32]))?;
-    let mut shard = Shard::new(settings, mesh, Secrets::from_seed(7));
+    let mut shard = Shard::new(settings, lanes, Secrets::from_seed(7));
     for number in 1..=connections {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.connect(ClientNumber(number), address);

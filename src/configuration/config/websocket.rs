@@ -1,6 +1,6 @@
 //! How the server speaks WebSocket and HTTP with clients.
 //!
-//! *Control path.* Pure. `config::file` reads the blocks; `wire::websocket` and `gateway` work by
+//! *Control path.* Pure. `config::file` reads the blocks; `wire::websocket` and `http` work by
 //! them.
 
 use super::host_port::HostPort;

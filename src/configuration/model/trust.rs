@@ -1,7 +1,7 @@
 //! Operator mode: accounts are those that trusted operators have signed, and users show tokens that
 //! their accounts have signed.
 //!
-//! *Control path.* `registry` knows the accounts that are in use.
+//! *Control path.* `account_loader` knows the accounts that are in use.
 
 use super::{AllowResponses, Permissions, Places, Secret, SubjectRules};
 use crate::claims::{

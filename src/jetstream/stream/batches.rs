@@ -8,7 +8,7 @@ use super::checked::Checked;
 use super::checks::{Examination, Origin, Rollup, SEARCH_STEPS};
 use super::counters;
 use super::displaced::Arrival;
-use super::headers::{Name, Wishes, without_level};
+use super::headers::{Name, PublishHeaders, without_level};
 use super::publish::{Accepted, HEADERS_BYTES_MAX, Room};
 use super::view::View;
 use super::{Publication, Stream};
@@ -171,14 +171,14 @@ impl Stream {
     pub(super) fn take_batched(
         &mut self,
         message: &Publication<'_>,
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         room: &Room,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
-        let id = wishes.get(Name::BatchId).unwrap_or_default();
+        let id = publish_headers.get(Name::BatchId).unwrap_or_default();
         let place = Place::read(message.headers);
         let is_stored = !place.as_ref().is_ok_and(|place| place.end == End::Empty);
-        self.check_batched(message, wishes, is_stored, room)?;
+        self.check_batched(message, publish_headers, is_stored, room)?;
         if !self.config.allow_atomic {
             return Err(errors::ATOMIC_PUBLISH_DISABLED);
         }
@@ -265,7 +265,7 @@ impl Stream {
     pub(super) fn check_batched(
         &self,
         message: &Publication<'_>,
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         is_stored: bool,
         room: &Room,
     ) -> Result<(), ApiError> {
@@ -277,18 +277,21 @@ impl Stream {
         }
         let bytes = message.headers.len() + message.payload.len();
         // The later checks refuse a rollup that is not valid.
-        let rollup =
-            wishes
-                .get(Name::Rollup)
-                .map(|value| match value.eq_ignore_ascii_case(b"all") {
-                    true => Rollup::All,
-                    false => Rollup::Subject,
-                });
+        let rollup = publish_headers.get(Name::Rollup).map(|value| {
+            match value.eq_ignore_ascii_case(b"all") {
+                true => Rollup::All,
+                false => Rollup::Subject,
+            }
+        });
         let arrival = is_stored.then(|| Arrival {
             subject: message.subject.as_bytes(),
             bytes: message.payload.len() as u64,
-            rollup: rollup.or_else(|| wishes.has(Name::Schedule).then_some(Rollup::Subject)),
-            ends: wishes.ended_schedule(),
+            rollup: rollup.or_else(|| {
+                publish_headers
+                    .has(Name::Schedule)
+                    .then_some(Rollup::Subject)
+            }),
+            ends: publish_headers.ended_schedule(),
         });
         self.admit(arrival.as_slice(), room)?;
         self.check_size(bytes)
@@ -298,13 +301,13 @@ impl Stream {
     pub(super) fn examine_batched<'a>(
         &self,
         message: &Publication<'a>,
-        wishes: &'a Wishes<'a>,
+        publish_headers: &'a PublishHeaders<'a>,
         view: &mut View,
         time: u64,
     ) -> Result<Checked<'a>, ApiError> {
         let examination = Examination {
             message,
-            wishes,
+            publish_headers,
             config: &self.config,
             log: &self.log,
             schedules: &self.schedules,
@@ -312,12 +315,12 @@ impl Stream {
                 .search_end
                 .get_or_insert_with(|| self.log.meter.after(SEARCH_STEPS)),
         };
-        let (id, window) = (wishes.get(Name::Id), self.config.duplicate_window);
+        let (id, window) = (publish_headers.get(Name::Id), self.config.duplicate_window);
         let first = id.and_then(|id| self.ids.find(id, window, self.time.wall));
         let (rollup, has_schedule) = view.check(&examination, first.is_some())?;
         let subject = message.subject.as_bytes();
-        let value = self.counted(subject, wishes, view.value(subject))?;
-        let mut checked = self.checked(message, wishes, rollup, has_schedule);
+        let value = self.counted(subject, publish_headers, view.value(subject))?;
+        let mut checked = self.checked(message, publish_headers, rollup, has_schedule);
         if let Some(value) = &value {
             checked.payload = Cow::Owned(counters::payload(&value.text(), &self.log.meter));
             self.check_stored_size(&checked.message(time))?;
@@ -332,10 +335,12 @@ impl Stream {
     /// does not leave a part.
     fn store_batch(&mut self, batch: &Batch, id: &[u8], room: &Room) -> Result<Accepted, ApiError> {
         let letters = batch.letters.iter();
-        let wishes: Vec<Wishes<'_>> = letters.map(|letter| Wishes::of(&letter.headers)).collect();
+        let publish_headers: Vec<PublishHeaders<'_>> = letters
+            .map(|letter| PublishHeaders::of(&letter.headers))
+            .collect();
         let time = self.time.wall.max(self.state().last_time);
         let (mut view, mut all) = (View::default(), Vec::new());
-        for (letter, wishes) in batch.letters.iter().zip(&wishes) {
+        for (letter, publish_headers) in batch.letters.iter().zip(&publish_headers) {
             let Some(subject) = Subject::new(&letter.subject) else {
                 return Err(errors::ATOMIC_PUBLISH_INCOMPLETE);
             };
@@ -345,11 +350,11 @@ impl Stream {
                 headers: &letter.headers,
                 payload: &letter.payload,
             };
-            if wishes.has(Name::ExpectedLastId) {
+            if publish_headers.has(Name::ExpectedLastId) {
                 let header = "Nats-Expected-Last-Msg-Id";
                 return Err(errors::ATOMIC_PUBLISH_UNSUPPORTED_HEADER.with(header));
             }
-            all.push(self.examine_batched(&message, wishes, &mut view, time)?);
+            all.push(self.examine_batched(&message, publish_headers, &mut view, time)?);
             if view.bytes > (batch.bytes + counters::BATCH_BYTES_MAX) as u64 {
                 return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
             }

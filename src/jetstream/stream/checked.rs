@@ -2,7 +2,7 @@
 
 use super::checks::Rollup;
 use super::displaced::Arrival;
-use super::headers::{self, Name, Wishes};
+use super::headers::{self, Name, PublishHeaders};
 use super::job::Job;
 use super::lifetimes::Lifetime;
 use super::purge::Purge;
@@ -19,7 +19,7 @@ pub(super) struct Checked<'a> {
     subject: Subject<'a>,
     headers: Cow<'a, [u8]>,
     pub(super) payload: Cow<'a, [u8]>,
-    wishes: &'a Wishes<'a>,
+    publish_headers: &'a PublishHeaders<'a>,
     /// `None`: its header cannot be read.
     pub(super) lifetime: Option<Lifetime>,
     rollup: Option<Rollup>,
@@ -45,7 +45,7 @@ impl Checked<'_> {
             subject: self.subject.as_bytes(),
             bytes: storage.message_bytes(&self.message(0)),
             rollup: self.rollup,
-            ends: self.wishes.ended_schedule(),
+            ends: self.publish_headers.ended_schedule(),
         })
     }
 }
@@ -55,12 +55,12 @@ impl Stream {
     pub(super) fn checked<'a>(
         &self,
         message: &Publication<'a>,
-        wishes: &'a Wishes<'a>,
+        publish_headers: &'a PublishHeaders<'a>,
         mut rollup: Option<Rollup>,
         has_schedule: bool,
     ) -> Checked<'a> {
-        let mut headers = headers::stored(message.headers, wishes);
-        let mut lifetime = match wishes.get(Name::Ttl) {
+        let mut headers = headers::stored(message.headers, publish_headers);
+        let mut lifetime = match publish_headers.get(Name::Ttl) {
             Some(value) => Lifetime::read(value),
             None => Some(Lifetime::Unlimited),
         };
@@ -82,7 +82,7 @@ impl Stream {
             subject: message.subject,
             headers,
             payload: Cow::Borrowed(message.payload),
-            wishes,
+            publish_headers,
             lifetime,
             rollup,
             has_schedule,
@@ -103,7 +103,7 @@ impl Stream {
             false => self.log.skip(),
         };
         self.last_id.clear();
-        if let Some(id) = checked.wishes.get(Name::Id) {
+        if let Some(id) = checked.publish_headers.get(Name::Id) {
             self.last_id.extend_from_slice(id);
             if self.config.duplicate_window != Nanos::ZERO {
                 self.ids.insert(id, sequence, new.time);
@@ -124,11 +124,11 @@ impl Stream {
             let purge = Purge::before(sequence, filter);
             self.begin(Job::Purge(Box::new(purge)));
         }
-        self.end_schedule(checked.wishes);
+        self.end_schedule(checked.publish_headers);
         if checked.is_wanted {
             match checked.has_schedule {
                 true => self.begin_schedule(sequence, new.headers, new.time),
-                false => self.supersede_schedule(subject, checked.wishes),
+                false => self.supersede_schedule(subject, checked.publish_headers),
             }
         }
         if let Some(copy) = copy {

@@ -3,7 +3,7 @@
 
 use super::Publication;
 use super::counters::Number;
-use super::headers::{Name, Wishes};
+use super::headers::{Name, PublishHeaders};
 use super::lifetimes::Lifetime;
 use super::schedules::{self, Schedules};
 use super::subject_walk::still_matches;
@@ -18,7 +18,7 @@ use trunkline_configuration::subject::{Pattern, is_pedantic_publish};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Examination<'a> {
     pub(super) message: &'a Publication<'a>,
-    pub(super) wishes: &'a Wishes<'a>,
+    pub(super) publish_headers: &'a PublishHeaders<'a>,
     pub(super) config: &'a StreamConfig,
     pub(super) log: &'a Log,
     pub(super) schedules: &'a Schedules,
@@ -79,8 +79,8 @@ impl Examination<'_> {
 
     /// Refuses messages for features that the stream does not have, and for other streams.
     pub(super) fn features(&self) -> Result<(), ApiError> {
-        let wishes = self.wishes;
-        if let Some(increment) = wishes.get(Name::Increment) {
+        let publish_headers = self.publish_headers;
+        if let Some(increment) = publish_headers.get(Name::Increment) {
             if Number::read(increment).is_none() {
                 return Err(errors::MESSAGE_INCR_INVALID);
             }
@@ -90,16 +90,19 @@ impl Examination<'_> {
             if !self.message.payload.is_empty() {
                 return Err(errors::MESSAGE_INCR_PAYLOAD);
             }
-            if NOT_FOR_COUNTERS.iter().any(|name| wishes.has(*name)) {
+            if NOT_FOR_COUNTERS
+                .iter()
+                .any(|name| publish_headers.has(*name))
+            {
                 return Err(errors::MESSAGE_INCR_INVALID);
             }
         }
-        let expected = wishes.get(Name::ExpectedStream);
+        let expected = publish_headers.get(Name::ExpectedStream);
         if expected.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(errors::STREAM_NOT_MATCH);
         }
         // Invalid ones are noticed later.
-        let lifetime = wishes.get(Name::Ttl).and_then(Lifetime::read);
+        let lifetime = publish_headers.get(Name::Ttl).and_then(Lifetime::read);
         if lifetime.is_some() && !self.config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
         }
@@ -108,10 +111,10 @@ impl Examination<'_> {
 
     /// Compares the sequences that the client expects. These are compare-and-set.
     fn sequences(&self) -> Result<(), ApiError> {
-        let wishes = self.wishes;
+        let publish_headers = self.publish_headers;
         let wrong = |last: Sequence| Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
-        let pattern = wishes.get(Name::ExpectedLastSubjectSequenceSubject);
-        if let Some(expected) = wishes.number(Name::ExpectedLastSubjectSequence) {
+        let pattern = publish_headers.get(Name::ExpectedLastSubjectSequenceSubject);
+        if let Some(expected) = publish_headers.number(Name::ExpectedLastSubjectSequence) {
             let pattern = pattern.unwrap_or(self.message.subject.as_bytes());
             let last = self.last_matching(pattern)?;
             if last != expected {
@@ -120,7 +123,7 @@ impl Examination<'_> {
         } else if pattern.is_some() {
             return Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID);
         }
-        let Some(expected) = wishes.number(Name::ExpectedLastSequence) else {
+        let Some(expected) = publish_headers.number(Name::ExpectedLastSequence) else {
             return Ok(());
         };
         match self.log.state().last {
@@ -167,7 +170,7 @@ impl Examination<'_> {
 
     /// Which older messages it replaces.
     pub(super) fn rollup(&self, origin: Origin) -> Result<Option<Rollup>, ApiError> {
-        let Some(value) = self.wishes.get(Name::Rollup) else {
+        let Some(value) = self.publish_headers.get(Name::Rollup) else {
             return Ok(None);
         };
         let refuse = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
@@ -184,18 +187,18 @@ impl Examination<'_> {
 
     /// Whether the message has a schedule.
     pub(super) fn schedule(&self) -> Result<bool, ApiError> {
-        if self.wishes.has(Name::Schedule) {
+        if self.publish_headers.has(Name::Schedule) {
             self.log.meter.count(price::SCHEDULE);
         }
-        schedules::check(self.message, self.wishes, self.config)
+        schedules::check(self.message, self.publish_headers, self.config)
     }
 
     /// Refuses messages that only the scheduler and streams with sources may store. A client may
     /// end a schedule.
     pub(super) fn scheduler(&self) -> Result<(), ApiError> {
-        let wishes = self.wishes;
-        let scheduler = wishes.get(Name::Scheduler);
-        if let Some(next) = wishes.get(Name::ScheduleNext) {
+        let publish_headers = self.publish_headers;
+        let scheduler = publish_headers.get(Name::Scheduler);
+        if let Some(next) = publish_headers.get(Name::ScheduleNext) {
             let is_other = |subject: &&[u8]| {
                 *subject != self.message.subject.as_bytes() && is_pedantic_publish(subject)
             };
@@ -210,7 +213,7 @@ impl Examination<'_> {
         } else if scheduler.is_some() {
             return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
         }
-        match wishes.has(Name::Source) {
+        match publish_headers.has(Name::Source) {
             true => Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED),
             false => Ok(()),
         }

@@ -3,7 +3,7 @@
 //! The value is the payload of the subject's last message. If that has to be read from a file, the
 //! messages for the stream wait, in order.
 
-use super::headers::{Name, Wishes};
+use super::headers::{Name, PublishHeaders};
 use super::job::Rest;
 use super::publish::Room;
 use super::{Publication, Stream};
@@ -238,13 +238,13 @@ impl Stream {
     pub(super) fn counted(
         &self,
         subject: &[u8],
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         in_batch: Option<&Number>,
     ) -> Result<Option<Number>, ApiError> {
         if !self.config.allow_msg_counter {
             return Ok(None);
         }
-        let increment = wishes.get(Name::Increment).and_then(Number::read);
+        let increment = publish_headers.get(Name::Increment).and_then(Number::read);
         let increment = increment.ok_or(errors::MESSAGE_INCR_MISSING)?;
         let value = match (in_batch, self.log.subject(subject)) {
             (Some(value), _) => value,

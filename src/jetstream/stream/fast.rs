@@ -8,7 +8,7 @@
 //! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
 
 use super::checks::Origin;
-use super::headers::{Name, Wishes, without_level};
+use super::headers::{Name, PublishHeaders, without_level};
 use super::publish::{Accepted, Room};
 use super::view::View;
 use super::{Publication, Stream};
@@ -106,12 +106,12 @@ const EVERY: u64 = 10;
 #[inline]
 pub(super) fn reply_of<'a>(
     message: &Publication<'a>,
-    wishes: &Wishes<'_>,
+    publish_headers: &PublishHeaders<'_>,
 ) -> Option<Cow<'a, [u8]>> {
     if message.reply.ends_with(SUFFIX) {
         return Some(Cow::Borrowed(message.reply));
     }
-    original_reply(wishes.requester?, message.reply).map(Cow::Owned)
+    original_reply(publish_headers.requester?, message.reply).map(Cow::Owned)
 }
 
 /// The same for a message that has come through a service import.
@@ -183,13 +183,18 @@ impl Stream {
         &mut self,
         message: &Publication<'_>,
         reply: &[u8],
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         room: &Room,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         let tag = Tag::read(reply);
         let steers = |tag: &Tag<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
-        self.check_batched(message, wishes, !tag.as_ref().is_some_and(steers), room)?;
+        self.check_batched(
+            message,
+            publish_headers,
+            !tag.as_ref().is_some_and(steers),
+            room,
+        )?;
         if !self.config.allow_batched {
             return Err(errors::BATCH_PUBLISH_DISABLED);
         }
@@ -211,7 +216,7 @@ impl Stream {
             return Err(errors::REQUIRED_API_LEVEL);
         }
         let (sequence, is_duplicate) =
-            match self.advance(&mut batch, &tag, message, wishes, room)? {
+            match self.advance(&mut batch, &tag, message, publish_headers, room)? {
                 Next::Open => {
                     batch.ends = self.server.limits.batch_end(self.time.wall);
                     self.fast_batches.put(tag.batch, batch);
@@ -255,7 +260,7 @@ impl Stream {
         batch: &mut FastBatch,
         tag: &Tag<'_>,
         message: &Publication<'_>,
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         room: &Room,
     ) -> Result<Next, ApiError> {
         let (reply, next) = (message.reply, batch.last + 1);
@@ -300,10 +305,10 @@ impl Stream {
         if tag.number == 1 && !is_commit {
             self.acknowledge_fast(batch, reply);
         }
-        match self.store_fast(message, wishes, room) {
+        match self.store_fast(message, publish_headers, room) {
             Ok(sequence) => batch.stored = sequence,
             Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {
-                let (id, window) = (wishes.get(Name::Id), self.config.duplicate_window);
+                let (id, window) = (publish_headers.get(Name::Id), self.config.duplicate_window);
                 if is_commit
                     && batch.last == 1
                     && !batch.gaps_are_fine
@@ -332,7 +337,7 @@ impl Stream {
     fn store_fast(
         &mut self,
         message: &Publication<'_>,
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         room: &Room,
     ) -> Result<Sequence, ApiError> {
         let mut view = View::default();
@@ -342,10 +347,10 @@ impl Stream {
             headers: &headers,
             ..*message
         };
-        let checked = self.examine_batched(&message, wishes, &mut view, time)?;
+        let checked = self.examine_batched(&message, publish_headers, &mut view, time)?;
         let arrival = checked.arrival(Storage::from(self.config.storage));
         self.admit(arrival.as_slice(), room)?;
-        if wishes
+        if publish_headers
             .get(Name::ExpectedLastId)
             .is_some_and(|last| last != self.last_id)
         {

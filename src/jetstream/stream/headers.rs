@@ -50,15 +50,15 @@ const VERSION: &[u8] = b"NATS/1.0";
 
 /// The values of the headers that a message has.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Wishes<'a> {
+pub(super) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
     /// What the server has said of a publisher in another account. It is not stored.
     pub(super) requester: Option<&'a [u8]>,
 }
 
-impl<'a> Wishes<'a> {
-    pub(super) fn of(block: &'a [u8]) -> Wishes<'a> {
-        let mut wishes = Wishes::default();
+impl<'a> PublishHeaders<'a> {
+    pub(super) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
+        let mut publish_headers = PublishHeaders::default();
         for line in lines(block).skip(1) {
             if !line.starts_with(b"Nats-") {
                 continue;
@@ -68,12 +68,12 @@ impl<'a> Wishes<'a> {
             };
             let (name, value) = (&line[..colon], without_blanks(&line[colon + 1..]));
             match NAMES.iter().position(|known| *known == name) {
-                Some(index) => _ = wishes.values[index].get_or_insert(value),
-                None if name == OWN => wishes.requester = Some(value),
+                Some(index) => _ = publish_headers.values[index].get_or_insert(value),
+                None if name == OWN => publish_headers.requester = Some(value),
                 None => {}
             }
         }
-        wishes
+        publish_headers
     }
 
     #[inline]
@@ -108,9 +108,9 @@ impl<'a> Wishes<'a> {
 
 /// The headers as they are stored: without a status, and without what the server itself has added
 /// for services.
-pub(super) fn stored<'a>(block: &'a [u8], wishes: &Wishes<'_>) -> Cow<'a, [u8]> {
+pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
-    match has_status || wishes.requester.is_some() {
+    match has_status || publish_headers.requester.is_some() {
         true => Cow::Owned(without(block, OWN)),
         false => Cow::Borrowed(block),
     }
@@ -186,11 +186,18 @@ mod tests {
         let block = b"NATS/1.0\r\nnats-msg-id: 0\r\nNats-Msg-Id:   a b \r\nNats-Msg-Id: 2\r\n\
             Nats-Rollup:\r\nNats-Rollup: sub\r\nNats-Expected-Last-Sequence: +1\r\n\
             Nats-TTL\r\n\r\n";
-        let wishes = Wishes::of(block);
-        assert_eq!(wishes.get(Name::Id), Some(&b"a b "[..]));
-        assert_eq!(wishes.get(Name::Rollup), None, "the first one is empty");
-        assert_eq!(wishes.get(Name::Ttl), None, "it has no colon");
-        assert_eq!(wishes.number(Name::ExpectedLastSequence), Some(u64::MAX));
+        let publish_headers = PublishHeaders::of(block);
+        assert_eq!(publish_headers.get(Name::Id), Some(&b"a b "[..]));
+        assert_eq!(
+            publish_headers.get(Name::Rollup),
+            None,
+            "the first one is empty"
+        );
+        assert_eq!(publish_headers.get(Name::Ttl), None, "it has no colon");
+        assert_eq!(
+            publish_headers.number(Name::ExpectedLastSequence),
+            Some(u64::MAX)
+        );
     }
 
     #[test]
@@ -207,8 +214,8 @@ mod tests {
             ),
             ("NATS/1.0\r\nNats-Request-Info: {}\r\n\r\n", ""),
         ] {
-            let wishes = Wishes::of(block.as_bytes());
-            let stored = stored(block.as_bytes(), &wishes);
+            let publish_headers = PublishHeaders::of(block.as_bytes());
+            let stored = stored(block.as_bytes(), &publish_headers);
             assert_eq!(&*stored, kept.as_bytes(), "{block:?}");
         }
     }

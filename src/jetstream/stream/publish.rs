@@ -4,7 +4,7 @@
 
 use super::checks::SEARCH_STEPS;
 use super::checks::{Examination, Origin};
-use super::headers::{self, Name, Wishes};
+use super::headers::{self, Name, PublishHeaders};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Stream};
 use super::{counters, fast};
@@ -241,14 +241,14 @@ impl Stream {
             return Ok(Accepted::Unread);
         }
         // Batches have checks of their own, of which this is the first.
-        let wishes = Wishes::of(message.headers);
+        let publish_headers = PublishHeaders::of(message.headers);
         let now = self.time.wall;
         if origin.is_client() {
-            if let Some(reply) = fast::reply_of(message, &wishes) {
-                return self.take_fast(message, &reply, &wishes, room, origin);
+            if let Some(reply) = fast::reply_of(message, &publish_headers) {
+                return self.take_fast(message, &reply, &publish_headers, room, origin);
             }
-            if wishes.has(Name::BatchId) {
-                return self.take_batched(message, &wishes, room, origin);
+            if publish_headers.has(Name::BatchId) {
+                return self.take_batched(message, &publish_headers, room, origin);
             }
         }
         let bytes_max = match self.config.storage {
@@ -262,25 +262,25 @@ impl Stream {
             return Err(errors::STREAM_SEALED);
         }
         // What the server has added to a message through an import does not count.
-        let own = wishes
+        let own = publish_headers
             .requester
-            .map(|_| headers::stored(message.headers, &wishes).len());
+            .map(|_| headers::stored(message.headers, &publish_headers).len());
         self.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
         let examination = Examination {
             message,
-            wishes: &wishes,
+            publish_headers: &publish_headers,
             config: &self.config,
             log: &self.log,
             schedules: &self.schedules,
             search_end: self.log.meter.after(SEARCH_STEPS),
         };
         let has_schedule = origin.is_client() && examination.check()?;
-        let id = wishes.get(Name::Id);
+        let id = publish_headers.get(Name::Id);
         let window = self.config.duplicate_window;
         if let Some(first) = id.and_then(|id| self.ids.find(id, window, now)) {
             return Ok(Accepted::Duplicate(first));
         }
-        if wishes
+        if publish_headers
             .get(Name::ExpectedLastId)
             .is_some_and(|last| last != self.last_id)
         {
@@ -288,9 +288,9 @@ impl Stream {
             return Err(errors::STREAM_WRONG_LAST_MSG_ID.with(last));
         }
         let rollup = examination.rollup(origin)?;
-        let value = self.counted(message.subject.as_bytes(), &wishes, None)?;
+        let value = self.counted(message.subject.as_bytes(), &publish_headers, None)?;
         let value = value.map(|value| value.text());
-        let mut checked = self.checked(message, &wishes, rollup, has_schedule);
+        let mut checked = self.checked(message, &publish_headers, rollup, has_schedule);
         if let Some(value) = &value {
             checked.payload = Cow::Owned(counters::payload(value, &self.log.meter));
         }
@@ -326,7 +326,8 @@ impl Stream {
         }
     }
 
-    /// The same for a message as it is stored. The value of a counter may outgrow what clients take.
+    /// The same for a message as it is stored. The value of a counter may outgrow what clients
+    /// take.
     #[inline]
     pub(super) fn check_stored_size(&self, new: &NewMessage<'_>) -> Result<(), ApiError> {
         let bytes = new.headers.len() + new.payload.len();

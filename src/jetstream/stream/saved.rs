@@ -9,7 +9,7 @@
 //!
 //! No name of a consumer has a dot.
 
-use super::headers::{Name, Wishes};
+use super::headers::{Name, PublishHeaders};
 use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
 use super::purge::TrimSubjects;
@@ -233,17 +233,18 @@ impl Remember {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Ready(stored) => {
                     let headers = stored.headers().to_vec();
-                    let (wishes, time) = (Wishes::of(&headers), stored.time);
-                    if let Some(lifetime) = wishes.get(Name::Ttl).and_then(Lifetime::read) {
+                    let (publish_headers, time) = (PublishHeaders::of(&headers), stored.time);
+                    if let Some(lifetime) = publish_headers.get(Name::Ttl).and_then(Lifetime::read)
+                    {
                         stream.lifetimes.insert(sequence, time, lifetime);
                     }
-                    let id = wishes.get(Name::Id).unwrap_or_default();
+                    let id = publish_headers.get(Name::Id).unwrap_or_default();
                     if !id.is_empty() && sequence >= self.ids_from {
                         stream.ids.insert(id, sequence, time);
                     }
                     stream.last_id.clear();
                     stream.last_id.extend_from_slice(id);
-                    stream.remember_schedule(sequence, &headers, &wishes, time);
+                    stream.remember_schedule(sequence, &headers, &publish_headers, time);
                 }
                 _ => {}
             }

@@ -5,7 +5,7 @@
 //! but the messages is stored, and a restart finds the schedules in them.
 
 use super::checks::Origin;
-use super::headers::{Name, Wishes};
+use super::headers::{Name, PublishHeaders};
 use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
 use super::publish::Room;
@@ -227,10 +227,10 @@ impl<'a> Order<'a> {
 /// Checks the schedule of a message, if it has one. Returns whether it has.
 pub(super) fn check(
     message: &Publication<'_>,
-    wishes: &Wishes<'_>,
+    publish_headers: &PublishHeaders<'_>,
     config: &StreamConfig,
 ) -> Result<bool, ApiError> {
-    if !wishes.has(Name::Schedule) {
+    if !publish_headers.has(Name::Schedule) {
         return Ok(false);
     }
     if !config.allow_msg_schedules {
@@ -238,7 +238,7 @@ pub(super) fn check(
     }
     let order = Order::read(message.headers)?;
     order.check(message.subject.as_bytes(), config)?;
-    match wishes.get(Name::Rollup) {
+    match publish_headers.get(Name::Rollup) {
         None | Some(b"sub") => Ok(true),
         Some(_) => Err(errors::MESSAGE_SCHEDULES_ROLLUP_INVALID),
     }
@@ -252,16 +252,21 @@ impl Stream {
 
     /// Ends the schedule of a subject, for a message without one that was just stored.
     #[inline]
-    pub(super) fn supersede_schedule(&mut self, subject: &[u8], wishes: &Wishes<'_>) {
+    pub(super) fn supersede_schedule(
+        &mut self,
+        subject: &[u8],
+        publish_headers: &PublishHeaders<'_>,
+    ) {
         if !self.schedules.known.is_empty()
-            && !wishes.has(Name::Scheduler)
+            && !publish_headers.has(Name::Scheduler)
             && let Some((subject, _)) = self.log.subject(subject)
         {
             self.schedules.end(subject);
         }
     }
 
-    /// Adds the schedule of a message that was `stored` at that time. It is due `from` that time on.
+    /// Adds the schedule of a message that was `stored` at that time. It is due `from` that time
+    /// on.
     fn add_schedule(
         &mut self,
         sequence: Sequence,
@@ -290,10 +295,10 @@ impl Stream {
         &mut self,
         sequence: Sequence,
         block: &[u8],
-        wishes: &Wishes<'_>,
+        publish_headers: &PublishHeaders<'_>,
         time: u64,
     ) {
-        if !wishes.has(Name::Schedule) && !wishes.has(Name::Scheduler) {
+        if !publish_headers.has(Name::Schedule) && !publish_headers.has(Name::Scheduler) {
             return;
         }
         let subject = self.log.subject_of(sequence);
@@ -302,7 +307,7 @@ impl Stream {
             return;
         };
         let missed_from = self.state().last_time.saturating_add(1);
-        if wishes.has(Name::Schedule) {
+        if publish_headers.has(Name::Schedule) {
             let later = match state.first == sequence {
                 true => state.count - 1,
                 // The server has ended during its rollup, so the count has earlier messages too.
@@ -311,11 +316,11 @@ impl Stream {
             return self.add_schedule(sequence, block, [time, missed_from], later);
         }
         self.schedules.clear_doubt(subject);
-        let next = wishes.get(Name::ScheduleNext).and_then(|next| {
+        let next = publish_headers.get(Name::ScheduleNext).and_then(|next| {
             let next = read_time(std::str::from_utf8(next).ok()?)?;
             u64::try_from(next.as_nanosecond()).ok()
         });
-        let scheduler = wishes.get(Name::Scheduler).unwrap_or_default();
+        let scheduler = publish_headers.get(Name::Scheduler).unwrap_or_default();
         if let Some(next) = next.filter(|next| *next >= missed_from)
             && let Some((scheduler, _)) = self.log.subject(scheduler)
         {
@@ -324,8 +329,8 @@ impl Stream {
     }
 
     /// Removes a schedule that has published its last message, or that a client ends.
-    pub(super) fn end_schedule(&mut self, wishes: &Wishes<'_>) {
-        if let Some(scheduler) = wishes.ended_schedule() {
+    pub(super) fn end_schedule(&mut self, publish_headers: &PublishHeaders<'_>) {
+        if let Some(scheduler) = publish_headers.ended_schedule() {
             let purge = Purge::before(self.state().last + 1, Filter::only(scheduler));
             self.begin(Job::Purge(Box::new(purge)));
         }

@@ -1,7 +1,7 @@
 //! A publish whose message is traced. *Off the hot path.*
 
 use super::checks::Origin;
-use super::headers::{Name, Wishes};
+use super::headers::{Name, PublishHeaders};
 use super::publish::{Accepted, Room};
 use super::{Publication, Stream};
 use crate::consumer::Moment;
@@ -57,12 +57,12 @@ impl Stream {
 
     /// How a trace names a refusal. nats-server has other texts there than in acknowledgements.
     fn trace_text(&self, error: &ApiError, message: &Publication<'_>) -> String {
-        let wishes = Wishes::of(message.headers);
-        let text = |name| String::from_utf8_lossy(wishes.get(name).unwrap_or_default());
+        let publish_headers = PublishHeaders::of(message.headers);
+        let text = |name| String::from_utf8_lossy(publish_headers.get(name).unwrap_or_default());
         let is = |other: ApiError| error.err_code == other.err_code;
         if is(errors::STREAM_WRONG_LAST_SEQUENCE) {
             let found = error.description.rsplit(' ').next().unwrap_or_default();
-            let expected = wishes.number(Name::ExpectedLastSequence);
+            let expected = publish_headers.number(Name::ExpectedLastSequence);
             let last = self.state().last;
             return match expected.filter(|expected| *expected != last) {
                 Some(expected) if found == last.to_string() => {

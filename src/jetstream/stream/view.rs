@@ -39,9 +39,9 @@ impl View {
         examination: &Examination<'_>,
         is_duplicate: bool,
     ) -> Result<(Option<Rollup>, bool), ApiError> {
-        let wishes = examination.wishes;
+        let publish_headers = examination.publish_headers;
         examination.features()?;
-        if let Some(value) = wishes.get(Name::Ttl)
+        if let Some(value) = publish_headers.get(Name::Ttl)
             && Lifetime::read(value).is_none()
         {
             return Err(match examination.config.allow_msg_ttl {
@@ -49,12 +49,12 @@ impl View {
                 false => errors::MESSAGE_TTL_DISABLED,
             });
         }
-        if let Some(id) = wishes.get(Name::Id)
+        if let Some(id) = publish_headers.get(Name::Id)
             && (is_duplicate || !self.ids.insert(id.into()))
         {
             return Err(errors::ATOMIC_PUBLISH_DUPLICATE);
         }
-        if wishes.has(Name::Source) {
+        if publish_headers.has(Name::Source) {
             return Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED);
         }
         self.check_sequences(examination)?;
@@ -65,8 +65,8 @@ impl View {
     }
 
     fn check_sequences(&self, examination: &Examination<'_>) -> Result<(), ApiError> {
-        let wishes = examination.wishes;
-        if let Some(expected) = wishes.number(Name::ExpectedLastSequence) {
+        let publish_headers = examination.publish_headers;
+        if let Some(expected) = publish_headers.number(Name::ExpectedLastSequence) {
             let last = examination.log.state().last + self.messages;
             if expected != last {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
@@ -75,8 +75,8 @@ impl View {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH);
             }
         }
-        let pattern = wishes.get(Name::ExpectedLastSubjectSequenceSubject);
-        let Some(expected) = wishes.number(Name::ExpectedLastSubjectSequence) else {
+        let pattern = publish_headers.get(Name::ExpectedLastSubjectSequenceSubject);
+        let Some(expected) = publish_headers.number(Name::ExpectedLastSubjectSequence) else {
             return match pattern {
                 Some(_) => Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID),
                 None => Ok(()),
@@ -94,7 +94,10 @@ impl View {
 
     /// The batch itself may have the schedule that a message ends.
     fn check_scheduler(&self, examination: &Examination<'_>) -> Result<(), ApiError> {
-        let scheduler = examination.wishes.get(Name::Scheduler).unwrap_or_default();
+        let scheduler = examination
+            .publish_headers
+            .get(Name::Scheduler)
+            .unwrap_or_default();
         match self.subjects.get(scheduler) {
             Some(written) if !written.has_schedule => {
                 Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)

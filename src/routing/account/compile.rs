@@ -194,7 +194,7 @@ impl Accounts {
         for import in &account.imports {
             let added = add(import);
             match account.token {
-                // The registry has checked it. A mistake there must not stop other accounts.
+                // The account loader has checked it. A mistake there must not stop other accounts.
                 Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
                 None => added?,
             }

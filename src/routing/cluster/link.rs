@@ -14,7 +14,7 @@ pub struct Link {
     /// `rid` in the log and in the monitor. It is never used again.
     pub number: ClientNumber,
     /// The shard that has the connection.
-    pub home: ShardId,
+    pub shard: ShardId,
 }
 
 /// The place of a link among the links to one remote.

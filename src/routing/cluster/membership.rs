@@ -48,7 +48,7 @@ pub struct Setup {
     /// The accounts with links of their own: the system account, and those of the options.
     pub pinned: Arc<[String]>,
     /// Links are spread over so many shards.
-    pub homes: u8,
+    pub shards: u8,
 }
 
 /// What a handshake has shown of another server.
@@ -487,12 +487,12 @@ impl Membership {
         }
         let slots = self.slots_for(&info);
         let place = slots.iter().position(|other| *other == slot).unwrap_or(0);
-        let home =
-            (fnv_1a(info.server_id.as_bytes()) as usize + place) % usize::from(self.setup.homes);
+        let shard =
+            (fnv_1a(info.server_id.as_bytes()) as usize + place) % usize::from(self.setup.shards);
         self.links_made += 1;
         let link = Link {
             number: ClientNumber(self.links_made),
-            home: ShardId(u8::try_from(home).unwrap_or(0)),
+            shard: ShardId(u8::try_from(shard).unwrap_or(0)),
         };
         let remote = self.remotes.entry(info.server_id.clone());
         let remote = remote.or_insert_with(|| Remote {

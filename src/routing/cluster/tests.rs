@@ -34,7 +34,7 @@ fn server(id: &str, routes: &[&str]) -> Membership {
         own: info(id),
         options,
         pinned: [].into(),
-        homes: 1,
+        shards: 1,
     };
     Membership::new(setup, 7, Now::ZERO)
 }

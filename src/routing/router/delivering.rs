@@ -14,7 +14,7 @@ use super::{Counters, Links, Outboxes};
 use crate::interest::{
     Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
 };
-use crate::mesh::{Mesh, Routing};
+use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
@@ -43,7 +43,7 @@ impl Copy<'_> {
 /// The parts of a router that deliveries need, beside the answer.
 pub(super) struct Delivering<'a, W> {
     pub(super) outboxes: &'a mut Outboxes,
-    pub(super) mesh: &'a mut Mesh,
+    pub(super) lanes: &'a mut Lanes,
     pub(super) links: &'a mut Links,
     pub(super) counters: &'a mut Counters,
     pub(super) spent: &'a mut Vec<SubscriptionId>,
@@ -64,7 +64,7 @@ macro_rules! delivering {
         $crate::router::delivering::Delivering {
             no_echo: $no_echo,
             outboxes: &mut $router.outboxes,
-            mesh: &mut $router.mesh,
+            lanes: &mut $router.lanes,
             links: &mut $router.links,
             counters: &mut $router.counters,
             spent: &mut $router.spent,
@@ -123,7 +123,7 @@ impl<W: Watch> Delivering<'_, W> {
             Recipients::None | Recipients::One { .. } => reached,
             Recipients::Shards(shards) => {
                 for shard in shards.iter() {
-                    self.watch.send(self.mesh, shard, copy, std::iter::empty());
+                    self.watch.send(self.lanes, shard, copy, std::iter::empty());
                 }
                 true
             }
@@ -507,14 +507,14 @@ impl<W: Watch> Delivering<'_, W> {
             }
             // The work of a single pick is bounded by the bytes of the parcel.
             if steps > price::PICK {
-                self.mesh.burden(shard, steps);
+                self.lanes.burden(shard, steps);
             }
             let routing = Routing {
                 plain,
                 ..copy.routing
             };
             let copy = Copy { routing, ..copy };
-            self.watch.send(self.mesh, shard, copy, names);
+            self.watch.send(self.lanes, shard, copy, names);
         }
     }
 }

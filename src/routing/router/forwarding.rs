@@ -18,7 +18,7 @@ use super::outbox::Delivered;
 use super::watch::{Onward, Shown, Unwatched, Watch};
 use super::{Publisher, Router};
 use crate::interest::{Answer, Fanout, GroupFanout, Known, Memo, Recipients, Scope};
-use crate::mesh::{Carried, Routing};
+use crate::lanes::{Carried, Routing};
 use bytes::Bytes;
 use trunkline_configuration::base::budget::{Budget, price};
 use trunkline_configuration::base::ids::Slot;

@@ -187,14 +187,18 @@ impl Router {
         wish: &RemoteWish<'_>,
         weight: u32,
     ) -> Result<bool, TooMuch> {
-        let Router { interest, mesh, .. } = self;
-        wanted.set(interest, wish, weight, &mut |wants| mesh.announce(wants))
+        let Router {
+            interest, lanes, ..
+        } = self;
+        wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
     }
 
     /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
     pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
-        let Router { interest, mesh, .. } = self;
-        while wanted.end_one(interest, &mut |wants| mesh.announce(wants))
+        let Router {
+            interest, lanes, ..
+        } = self;
+        while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
             && !interest.budget.is_spent()
         {}
         wanted.is_empty()

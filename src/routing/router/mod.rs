@@ -48,7 +48,7 @@ use crate::account::Accounts;
 use crate::interest::{
     Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
 };
-use crate::mesh::Mesh;
+use crate::lanes::Lanes;
 use delivering::Scratch;
 use observed::Observed;
 use receivers::Pulls;
@@ -61,7 +61,7 @@ use trunkline_configuration::base::rng::Rng;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::subject::{Pattern, PatternSet};
 
-pub use crate::mesh::Sender;
+pub use crate::lanes::Sender;
 pub use batch::Batch;
 pub use delivering::Copy;
 pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
@@ -76,7 +76,7 @@ pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 pub struct Router {
     interest: Interest,
     pub outboxes: Outboxes,
-    pub mesh: Mesh,
+    pub lanes: Lanes,
     pub links: Links,
     pub counters: Counters,
     rng: Rng,
@@ -125,18 +125,18 @@ pub struct Counters {
 
 impl Router {
     pub fn new(
-        mesh: Mesh,
+        lanes: Lanes,
         accounts: Arc<Accounts>,
         limits: OutboxLimits,
         trace: bool,
         mut secrets: Secrets,
     ) -> Router {
         let mut outboxes = Outboxes::new(limits);
-        outboxes.set_source(mesh.shard());
+        outboxes.set_source(lanes.shard());
         Router {
             interest: Interest::new(accounts, secrets.next_u64()),
             outboxes,
-            mesh,
+            lanes,
             counters: Counters::default(),
             links: Links::default(),
             now: Now::ZERO,
@@ -172,9 +172,9 @@ impl Router {
     /// Changes this shard's subscriptions, and announces that to the other shards and servers.
     #[inline(always)]
     fn change<T>(&mut self, act: impl FnOnce(&mut Interest, &mut dyn FnMut(&Wants<'_>)) -> T) -> T {
-        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        let (lanes, links) = (&mut self.lanes, &mut self.links);
         let result = act(&mut self.interest, &mut |wants| {
-            mesh.announce(wants);
+            lanes.announce(wants);
             links.note(wants);
         });
         self.tell_links_noted();
@@ -221,9 +221,9 @@ impl Router {
     /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
     /// `services`, which may await responses for it.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
-        let (mesh, links) = (&mut self.mesh, &mut self.links);
+        let (lanes, links) = (&mut self.lanes, &mut self.links);
         self.interest.unsubscribe(id, &mut |wants| {
-            mesh.announce(wants);
+            lanes.announce(wants);
             // That fewer plain subscriptions are left concerns the shards only.
             if wants.weight == 0 || !wants.queue.is_empty() {
                 links.note(wants);
@@ -333,7 +333,7 @@ impl Router {
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.interest.expect_responses(account, prefix);
         let (pattern, queue) = (&[prefix, b">"].concat(), b"");
-        self.mesh.announce(&Wants {
+        self.lanes.announce(&Wants {
             layer: Layer::own(account),
             pattern,
             queue,

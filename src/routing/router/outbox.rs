@@ -16,7 +16,7 @@ mod moving;
 mod queue;
 
 use super::batch::Batch;
-use crate::mesh::{Pause, Sender};
+use crate::lanes::{Pause, Sender};
 use borrowing::Borrowing;
 use bytes::Bytes;
 use queue::SendQueue;

@@ -4,7 +4,7 @@ use super::delivering::{Copy, delivering};
 use super::watch::{Shown, Unwatched, Watch};
 use super::{Router, Sender};
 use crate::interest::{Known, Memo, Recipients, Scope};
-use crate::mesh::Routing;
+use crate::lanes::Routing;
 use bytes::Bytes;
 use trunkline_protocols::protocol::message::{Message, Run};
 
@@ -59,7 +59,7 @@ impl Router {
     ) -> bool {
         let run = Run::of_one(message);
         // This may follow from a message of another shard.
-        let source = self.outboxes.set_source(self.mesh.shard());
+        let source = self.outboxes.set_source(self.lanes.shard());
         let published = self.publish_in::<false, _>(publisher, &run, shared, watch);
         self.outboxes.set_source(source);
         published == Published::Delivered

@@ -74,7 +74,7 @@ impl Router {
     }
 
     fn announce_pull(&mut self, wants: &Wants<'_>) {
-        self.mesh.announce(wants);
+        self.lanes.announce(wants);
         self.note_pull(wants);
     }
 

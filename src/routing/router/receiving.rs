@@ -6,7 +6,7 @@ use super::delivering::{Copy, Delivering, delivering};
 use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
 use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
-use crate::mesh::{Carried, Routing};
+use crate::lanes::{Carried, Routing};
 use trunkline_configuration::base::budget::price;
 
 /// What became of messages from another shard.
@@ -73,7 +73,7 @@ impl Router {
             },
         };
         // A message that is handed on may come back to its publisher's shard.
-        let is_own = carried.publisher.shard == self.mesh.shard();
+        let is_own = carried.publisher.shard == self.lanes.shard();
         let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
         let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
         let mut count = carried.run.count;
@@ -144,7 +144,7 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
         number: u32,
     ) -> bool {
-        let source = self.outboxes.set_source(self.mesh.shard());
+        let source = self.outboxes.set_source(self.lanes.shard());
         let is_taken = self.deliver_to_member(copy, fanout, group, number);
         self.outboxes.set_source(source);
         self.counters.handed_on += u64::from(is_taken);

@@ -11,7 +11,7 @@ use super::delivering::{Copy, Delivering, pick_shard};
 use super::forwarding::HOPS_PER_SERVER;
 use super::watch::Watch;
 use crate::interest::{Fanout, GroupFanout};
-use crate::mesh::Routing;
+use crate::lanes::Routing;
 use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::limits::QUEUE_HOPS_MAX;
 use trunkline_configuration::base::rng::Rng;
@@ -175,7 +175,7 @@ impl<W: Watch> Delivering<'_, W> {
             ..*copy
         };
         let name = std::iter::once(&*group.name);
-        self.watch.send(self.mesh, shard, copy, name);
+        self.watch.send(self.lanes, shard, copy, name);
     }
 
     /// No member of this shard takes the messages: gives them to another shard that has members.

@@ -4,7 +4,7 @@
 use super::delivering::pick_shard;
 use super::*;
 use crate::interest::GroupFanout;
-use crate::mesh;
+use crate::lanes;
 use trunkline_configuration::base::ids::ConnectionId;
 use trunkline_configuration::base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
 use trunkline_configuration::base::secrets::Secrets;
@@ -21,14 +21,14 @@ fn routers(shards: u8, pending: usize) -> Vec<Router> {
         pending,
         stall: false,
     };
-    let router = |mesh| {
-        let mut router = Router::new(mesh, Arc::default(), limits, false, Secrets::from_seed(7));
+    let router = |lanes| {
+        let mut router = Router::new(lanes, Arc::default(), limits, false, Secrets::from_seed(7));
         for slot in [SELF, OTHER] {
             router.outboxes.open(slot);
         }
         router
     };
-    mesh::build(shards, 4).into_iter().map(router).collect()
+    lanes::build(shards, 4).into_iter().map(router).collect()
 }
 
 fn join(router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
@@ -211,16 +211,16 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
         publish(router, &run, &mut Memo::default()),
         Published::Delivered
     );
-    router.mesh.push(|| Now::ZERO);
+    router.lanes.push(|| Now::ZERO);
     for shard in [1u8, 2] {
         let router = &mut all[usize::from(shard)];
         for number in (0..100u8).filter(|number| 1 + number % 2 == shard) {
             join(router, "a", &format!("q{number}"));
         }
-        router.mesh.begin_drain(|| Now::NEVER);
-        let (_, parcel) = router.mesh.next_arrival().expect("one copy");
+        router.lanes.begin_drain(|| Now::NEVER);
+        let (_, parcel) = router.lanes.next_arrival().expect("one copy");
         for item in parcel.items() {
-            let mesh::Item::Messages(carried) = item else {
+            let lanes::Item::Messages(carried) = item else {
                 panic!("only messages were sent");
             };
             router.receive(&carried, &mut Memo::default());
@@ -242,13 +242,13 @@ fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     publish(&mut all[0], &run, &mut Memo::default());
     for _ in 0..=QUEUE_HOPS_MAX {
         for router in &mut all {
-            router.mesh.push(|| Now::ZERO);
+            router.lanes.push(|| Now::ZERO);
         }
         for router in &mut all {
-            router.mesh.begin_drain(|| Now::NEVER);
-            while let Some((_, parcel)) = router.mesh.next_arrival() {
+            router.lanes.begin_drain(|| Now::NEVER);
+            while let Some((_, parcel)) = router.lanes.next_arrival() {
                 for item in parcel.items() {
-                    if let mesh::Item::Messages(carried) = item {
+                    if let lanes::Item::Messages(carried) = item {
                         router.receive(&carried, &mut Memo::default());
                     }
                 }
@@ -302,11 +302,11 @@ fn check_run_for_group(limit: Option<u64>) {
     assert_eq!(published, Published::Delivered);
     let delivered = all[0].interest().delivered(limited);
     assert_eq!(delivered, limit.unwrap_or(delivered));
-    all[0].mesh.push(|| Now::ZERO);
-    all[1].mesh.begin_drain(|| Now::NEVER);
-    while let Some((_, parcel)) = all[1].mesh.next_arrival() {
+    all[0].lanes.push(|| Now::ZERO);
+    all[1].lanes.begin_drain(|| Now::NEVER);
+    while let Some((_, parcel)) = all[1].lanes.next_arrival() {
         for item in parcel.items() {
-            if let mesh::Item::Messages(carried) = item {
+            if let lanes::Item::Messages(carried) = item {
                 all[1].receive(&carried, &mut Memo::default());
             }
         }

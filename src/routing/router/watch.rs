@@ -5,7 +5,7 @@
 
 use super::{Copy, OpenLink};
 use crate::interest::{Interest, SubscriptionId};
-use crate::mesh::Mesh;
+use crate::lanes::Lanes;
 use trunkline_configuration::base::ids::{ShardId, Slot};
 
 /// Observes the deliveries of one message.
@@ -21,7 +21,7 @@ pub trait Watch {
     /// Sends a copy to another shard.
     fn send<'p>(
         &mut self,
-        mesh: &mut Mesh,
+        lanes: &mut Lanes,
         to: ShardId,
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
@@ -98,12 +98,12 @@ impl Watch for Unwatched {
     #[inline(always)]
     fn send<'p>(
         &mut self,
-        mesh: &mut Mesh,
+        lanes: &mut Lanes,
         to: ShardId,
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        mesh.send(to, copy.run, copy.shared, copy.routing, picks);
+        lanes.send(to, copy.run, copy.shared, copy.routing, picks);
     }
 
     #[inline(always)]
@@ -126,12 +126,12 @@ impl Watch for Shown<'_> {
 
     fn send<'p>(
         &mut self,
-        mesh: &mut Mesh,
+        lanes: &mut Lanes,
         to: ShardId,
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        mesh.send_shown(to, self.0, copy.run, copy.shared, copy.routing, picks);
+        lanes.send_shown(to, self.0, copy.run, copy.shared, copy.routing, picks);
     }
 
     fn conclude(&mut self, _: &Interest, _: &[u8]) {}

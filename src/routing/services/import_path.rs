@@ -1,7 +1,7 @@
 //! The way of one message through accounts. *Off the hot path.*
 
 use crate::account::ExportId;
-use crate::mesh::Sender;
+use crate::lanes::Sender;
 use crate::router::Watch as _;
 use crate::tracing::Journal;
 use crate::tracing::request::{DESTINATION, DISABLED};
@@ -12,7 +12,7 @@ use trunkline_protocols::protocol::headers;
 /// A message, and the accounts that it has come through.
 pub(super) struct ImportPath<'a> {
     /// The account in which it was published.
-    home: AccountId,
+    origin: AccountId,
     pub(super) sender: Sender,
     pub(super) echo: bool,
     /// It has come from another server.
@@ -49,13 +49,13 @@ pub(super) struct Crossing<'a> {
 
 impl<'a> ImportPath<'a> {
     pub(super) fn new(
-        home: AccountId,
+        origin: AccountId,
         sender: Sender,
         echo: bool,
         describe: Describe<'a>,
     ) -> ImportPath<'a> {
         ImportPath {
-            home,
+            origin,
             sender,
             echo,
             is_routed: false,
@@ -72,16 +72,16 @@ impl<'a> ImportPath<'a> {
 
     /// The path of a message that the server itself publishes.
     pub(super) fn of_server(
-        home: AccountId,
+        origin: AccountId,
         shard: ShardId,
         describe: Describe<'a>,
     ) -> ImportPath<'a> {
-        ImportPath::new(home, Sender::server(shard), true, describe)
+        ImportPath::new(origin, Sender::server(shard), true, describe)
     }
 
     pub(super) fn has_been_in(&self, account: AccountId) -> bool {
         let is_there = |export: &ExportId| export.account == account;
-        account == self.home || self.passed.iter().any(is_there)
+        account == self.origin || self.passed.iter().any(is_there)
     }
 
     /// Notes that the message goes to another account, where its subject is `to`. Decides whether

@@ -51,7 +51,7 @@ mod server_quota;
 mod tests;
 
 use crate::interest::{Audience, Hop, Memo, Scope, SubscriptionId};
-use crate::mesh::Carried;
+use crate::lanes::Carried;
 use crate::router::{Publisher, Router, Sender, Shown, Unwatched, Watch as _};
 use crate::tracing::{Journal, TraceEvent};
 use bytes::Bytes;
@@ -281,7 +281,7 @@ impl Services {
         let mut tail = Vec::with_capacity(headers.len() + payload.len() + 16);
         let message = Message::write(subject, b"", headers, payload, &mut tail);
         let describe = |_| ClientInfo::default();
-        let mut import_path = ImportPath::of_server(account, router.mesh.shard(), &describe);
+        let mut import_path = ImportPath::of_server(account, router.lanes.shard(), &describe);
         let scope = Scope::published(account);
         self.travel(router, scope, &message, None, &mut import_path);
     }
@@ -512,7 +512,7 @@ impl Services {
 
     /// Stops awaiting a response if no subscription would get it.
     fn forget_if_unwanted(&mut self, router: &mut Router, key: u32) {
-        let Some((importer, reply)) = self.replies.get(key).map(Awaited::home) else {
+        let Some((importer, reply)) = self.replies.get(key).map(Awaited::requester) else {
             return;
         };
         let scope = Scope::published(importer);

@@ -53,7 +53,7 @@ impl Services {
         let others = router.other_responders(account, slot, subject);
         if others == OtherResponders::Imports {
             for peer in router.peers_for(Scope::published(account), reply).iter() {
-                router.mesh.introduce(peer, account, reply, headers);
+                router.lanes.introduce(peer, account, reply, headers);
             }
             self.count_own_refusal(router, account, reply, subject);
         }
@@ -99,7 +99,7 @@ impl Services {
         if let Some(reply) = self.mapped(router, account, reply) {
             let (headers, mut tail) = (no_responders_headers(subject), Vec::new());
             let message = Message::write(&reply, b"", &headers, b"", &mut tail);
-            let sender = Sender::server(router.mesh.shard());
+            let sender = Sender::server(router.lanes.shard());
             self.publish_shown(router, account, sender, &message, None);
         }
     }

@@ -145,7 +145,7 @@ impl Services {
     ) {
         for peer in router.peers_for(Scope::published(account), subject).iter() {
             let info = serde_json::to_vec(&responder).expect("plain data turns into JSON");
-            router.mesh.introduce(peer, account, subject, &info);
+            router.lanes.introduce(peer, account, subject, &info);
         }
         self.take_responder(router, account, subject, responder);
     }

@@ -91,7 +91,7 @@ pub(super) struct Awaited {
 
 impl Awaited {
     /// The account and the subject that the requester gets it on.
-    pub(super) fn home(&self) -> (AccountId, &[u8]) {
+    pub(super) fn requester(&self) -> (AccountId, &[u8]) {
         (self.importer, &self.reply)
     }
 }
@@ -300,13 +300,15 @@ impl Replies {
     /// The account and the reply subject that the responses of an entry go to. In a chain of
     /// imports, skips the entries that other shards do not know.
     pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
-        let mut home = self.entries[key].awaited.home();
-        while let Some(earlier) = self.find(home.0, home.1).and_then(|key| self.get(key))
+        let mut requester = self.entries[key].awaited.requester();
+        while let Some(earlier) = self
+            .find(requester.0, requester.1)
+            .and_then(|key| self.get(key))
             && !earlier.is_pull
         {
-            home = earlier.home();
+            requester = earlier.requester();
         }
-        home
+        requester
     }
 
     /// When the next entry expires.

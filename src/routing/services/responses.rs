@@ -7,7 +7,7 @@ use super::remote_latency::Responder;
 use super::replies::Awaited;
 use super::requests::is_ack;
 use crate::interest::{Audience, Scope};
-use crate::mesh::Carried;
+use crate::lanes::Carried;
 use crate::router::{Router, Sender};
 use crate::tracing::Journal;
 use bytes::Bytes;
@@ -151,7 +151,7 @@ impl Services {
             let awaited = self.replies.remove(key).expect("it was found");
             self.report_failure(router, &awaited, Failure::Unavailable);
             if self.may_relay(router) {
-                self.count_refusal(router, awaited.home(), &asked.subject, Some(&asked));
+                self.count_refusal(router, awaited.requester(), &asked.subject, Some(&asked));
             }
             return true;
         }
@@ -249,7 +249,7 @@ impl Services {
 
     /// Whether a message that came over a lane may go over another one. Counts the message if not.
     fn may_relay(&mut self, router: &Router) -> bool {
-        let may = router.mesh.waiting() <= RELAYED_PARCELS_MAX;
+        let may = router.lanes.waiting() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!may);
         may
     }

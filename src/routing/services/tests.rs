@@ -3,7 +3,7 @@
 use super::*;
 use crate::account::Accounts;
 use crate::interest::{Layer, Wish};
-use crate::mesh::{self, Item, Mesh, Sender};
+use crate::lanes::{self, Item, Lanes, Sender};
 use crate::router::{OutboxLimits, Published};
 use std::time::Duration;
 use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
@@ -72,13 +72,13 @@ struct Shard {
     services: Services,
 }
 
-fn shard(mesh: Mesh, accounts: &Arc<Accounts>) -> Shard {
+fn shard(lanes: Lanes, accounts: &Arc<Accounts>) -> Shard {
     let limits = OutboxLimits {
         pending: 1 << 20,
         stall: false,
     };
     let mut router = Router::new(
-        mesh,
+        lanes,
         Arc::clone(accounts),
         limits,
         false,
@@ -155,7 +155,7 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
         (IMPORT_CHAIN_MAX, true),
         (IMPORT_CHAIN_MAX + 1, false),
     ] {
-        let mut shard = shard(mesh::build(1, 1).remove(0), &chain(length));
+        let mut shard = shard(lanes::build(1, 1).remove(0), &chain(length));
         subscribe(&mut shard, RESPONDER, account_id(length), "a");
         subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in");
         assert_eq!(
@@ -195,7 +195,7 @@ fn one_message_crosses_only_so_often() {
             });
         }
         let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
-        let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+        let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
         // The count begins again with each message.
         for round in 1..=2 {
             publish(&mut shard, AccountId::GLOBAL, "a", "");
@@ -215,7 +215,7 @@ fn measurements_count_among_the_bytes_of_awaited_responses() {
         });
     }
     let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
-    let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+    let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
     subscribe(&mut shard, RESPONDER, account_id(1), "a");
     let most = RESPONSES_OF_ACCOUNT_BYTES_MAX / BYTES;
     let is_taken = |_: &usize| publish(&mut shard, AccountId::GLOBAL, "a", "r");
@@ -225,7 +225,7 @@ fn measurements_count_among_the_bytes_of_awaited_responses() {
 
 #[test]
 fn what_is_waited_for_ends_with_the_requesters_interest_or_with_its_time() {
-    let mut shard = shard(mesh::build(1, 1).remove(0), &chain(1));
+    let mut shard = shard(lanes::build(1, 1).remove(0), &chain(1));
     subscribe(&mut shard, RESPONDER, account_id(1), "a");
     let inbox = subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in.*");
     assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in.1"));
@@ -257,7 +257,7 @@ fn what_is_waited_for_ends_with_the_requesters_interest_or_with_its_time() {
 #[test]
 fn each_response_of_several_may_take_as_long_as_the_first() {
     let accounts = chain_with(1, ResponseKind::Stream);
-    let mut shard = shard(mesh::build(1, 1).remove(0), &accounts);
+    let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
     subscribe(&mut shard, RESPONDER, account_id(1), "a");
     subscribe(&mut shard, REQUESTER, AccountId::GLOBAL, "in");
     assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
@@ -278,7 +278,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
         (RELAYED_PARCELS_MAX, true),
         (RELAYED_PARCELS_MAX + 1, false),
     ] {
-        let mut ends = mesh::build(2, 1);
+        let mut ends = lanes::build(2, 1);
         let mut there = ends.pop().expect("two");
         let mut shard = shard(ends.pop().expect("two"), &chain(1));
         subscribe(&mut shard, RESPONDER, account_id(1), "a");
@@ -293,9 +293,9 @@ fn a_response_is_not_passed_on_behind_too_much() {
         // One parcel fits the lane.
         for _ in 0..=waiting {
             assert!(publish(&mut shard, AccountId::GLOBAL, "fill", ""));
-            shard.router.mesh.push(|| Now::ZERO);
+            shard.router.lanes.push(|| Now::ZERO);
         }
-        assert_eq!(shard.router.mesh.waiting(), waiting);
+        assert_eq!(shard.router.lanes.waiting(), waiting);
         publish(&mut shard, account_id(1), &reply, "");
         assert_eq!(
             shard.services.counters.responses_congested,
@@ -308,7 +308,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
             while let Some((_, parcel)) = there.next_arrival() {
                 passed_on += parcel.items().filter(is_response).count();
             }
-            shard.router.mesh.push(|| Now::ZERO);
+            shard.router.lanes.push(|| Now::ZERO);
         }
         assert_eq!(passed_on, usize::from(is_passed_on));
     }

@@ -12,7 +12,7 @@ use super::request::with_hop;
 use super::{StreamStep, StreamTicket};
 use crate::account::Accounts;
 use crate::interest::{Interest, SubscriptionId};
-use crate::mesh::{Mesh, Report, Ticket};
+use crate::lanes::{Lanes, Report, Ticket};
 use crate::router::{Copy, Miss, Onward, OpenLink, Watch};
 use std::time::Duration;
 use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
@@ -23,7 +23,7 @@ use trunkline_protocols::events::rfc3339;
 #[derive(Debug)]
 pub struct Journal {
     /// The publisher's shard.
-    home: ShardId,
+    origin: ShardId,
     ticket: Ticket,
     /// The time of all steps, since the Unix epoch.
     at: Duration,
@@ -125,18 +125,18 @@ impl Watch for &mut Journal {
 
     fn send<'p>(
         &mut self,
-        mesh: &mut Mesh,
+        lanes: &mut Lanes,
         to: ShardId,
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
         match self.share() {
             Some(ticket) => {
-                mesh.send_traced(to, ticket, copy.run, copy.shared, copy.routing, picks);
+                lanes.send_traced(to, ticket, copy.run, copy.shared, copy.routing, picks);
             }
             // The copy is delivered, but its steps are not told.
             None if self.delivers() => {
-                mesh.send(to, copy.run, copy.shared, copy.routing, picks);
+                lanes.send(to, copy.run, copy.shared, copy.routing, picks);
             }
             None => {}
         }
@@ -160,8 +160,8 @@ impl Watch for &mut Journal {
                 weight: 0,
                 ..self.ticket
             });
-            let home = self.home;
-            StreamTicket { home, ticket }.write(sid);
+            let origin = self.origin;
+            StreamTicket { origin, ticket }.write(sid);
             if !deliver(sid) {
                 self.ticket.weight += ticket.weight;
                 return;
@@ -219,9 +219,9 @@ impl Watch for &mut Journal {
 }
 
 impl Journal {
-    pub(super) fn new(home: ShardId, ticket: Ticket, at: Duration) -> Journal {
+    pub(super) fn new(origin: ShardId, ticket: Ticket, at: Duration) -> Journal {
         Journal {
-            home,
+            origin,
             ticket,
             at,
             group: Vec::new(),
@@ -270,8 +270,8 @@ impl Journal {
     }
 
     /// The shard of the message's publisher.
-    pub(super) fn home(&self) -> ShardId {
-        self.home
+    pub(super) fn origin(&self) -> ShardId {
+        self.origin
     }
 
     /// The number of the trace on that shard.

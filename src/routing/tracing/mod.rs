@@ -43,7 +43,7 @@ mod stream_step;
 mod tests;
 
 use crate::account::Accounts;
-use crate::mesh::{Report, Ticket};
+use crate::lanes::{Report, Ticket};
 use crate::router::Router;
 use event::TraceStep;
 pub use journal::{Connection, Journal};
@@ -207,9 +207,9 @@ impl Traces {
         }
     }
 
-    /// A journal for a message of the shard `home`. [`Traces::keep`] follows.
-    pub fn journal_for(&self, home: ShardId, ticket: Ticket, now: Now) -> Journal {
-        Journal::new(home, ticket, self.wall.at(now))
+    /// A journal for a message of the shard `origin`. [`Traces::keep`] follows.
+    pub fn journal_for(&self, origin: ShardId, ticket: Ticket, now: Now) -> Journal {
+        Journal::new(origin, ticket, self.wall.at(now))
     }
 
     /// Keeps a journal until it is written up. Charges its steps to the router's budget.
@@ -222,12 +222,12 @@ impl Traces {
     /// no stream.
     pub fn report_stream(
         &mut self,
-        StreamTicket { home, ticket }: StreamTicket,
+        StreamTicket { origin, ticket }: StreamTicket,
         step: Option<StreamStep>,
         router: &mut Router,
     ) {
         if ticket.weight > 0 {
-            let mut journal = self.journal_for(home, ticket, router.now());
+            let mut journal = self.journal_for(origin, ticket, router.now());
             if let Some(step) = step {
                 journal.reach_stream(step);
             }
@@ -269,10 +269,10 @@ impl Traces {
     ) -> Option<TraceEvent> {
         let written = journal.write(router.interest().accounts(), connection);
         let report = journal.report(&written);
-        if journal.home() == self.shard {
+        if journal.origin() == self.shard {
             return self.hear(report, router, server);
         }
-        router.mesh.report(journal.home(), report);
+        router.lanes.report(journal.origin(), report);
         None
     }
 

@@ -7,14 +7,14 @@
 //! The share is written behind the id of the subscription, which no publisher can choose:
 //! `<sid>:<shard>:<trace>:<weight>:<account>:<d or o>`.
 
-use crate::mesh::Ticket;
+use crate::lanes::Ticket;
 use trunkline_configuration::base::ids::{AccountId, ShardId};
 
 /// Says that a delivery to the streams of an account is traced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamTicket {
     /// The publisher's shard.
-    pub(super) home: ShardId,
+    pub(super) origin: ShardId,
     /// Without weight, no report is awaited.
     pub(super) ticket: Ticket,
 }
@@ -39,7 +39,7 @@ impl StreamTicket {
             only,
         } = self.ticket;
         let mode = if only { 'o' } else { 'd' };
-        let text = format!(":{}:{number}:{weight}:{}:{mode}", self.home.0, account.0);
+        let text = format!(":{}:{number}:{weight}:{}:{mode}", self.origin.0, account.0);
         sid.extend_from_slice(text.as_bytes());
     }
 
@@ -47,13 +47,13 @@ impl StreamTicket {
     pub fn read(sid: &[u8]) -> Option<(u64, StreamTicket)> {
         let mut parts = std::str::from_utf8(sid).ok()?.split(':');
         let sid = parts.next()?.parse().ok()?;
-        let home = ShardId(parts.next()?.parse().ok()?);
+        let origin = ShardId(parts.next()?.parse().ok()?);
         let ticket = Ticket {
             number: parts.next()?.parse().ok()?,
             weight: parts.next()?.parse().ok()?,
             account: AccountId(parts.next()?.parse().ok()?),
             only: parts.next()? == "o",
         };
-        Some((sid, StreamTicket { home, ticket }))
+        Some((sid, StreamTicket { origin, ticket }))
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::account::Accounts;
 use crate::interest::{Memo, Scope, SubscriptionId, Wish};
-use crate::mesh::{self, Item, Mesh, Parcel, Sender};
+use crate::lanes::{self, Item, Lanes, Parcel, Sender};
 use crate::router::{OutboxLimits, Publisher, Unwatched};
 use serde_json::Value;
 use std::sync::Arc;
@@ -46,10 +46,10 @@ impl Routers {
             pending: 1 << 30,
             stall: false,
         };
-        let part = |mesh: Mesh| {
-            let traces = Traces::new(mesh.shard());
+        let part = |lanes: Lanes| {
+            let traces = Traces::new(lanes.shard());
             let mut router = Router::new(
-                mesh,
+                lanes,
                 Arc::clone(&accounts),
                 limits,
                 false,
@@ -61,7 +61,7 @@ impl Routers {
             }
             Part { router, traces }
         };
-        let all = mesh::build(shards, 4).into_iter().map(part).collect();
+        let all = lanes::build(shards, 4).into_iter().map(part).collect();
         let mut routers = Routers {
             all,
             info: info(),
@@ -142,13 +142,13 @@ impl Routers {
     }
 
     fn push(&mut self, shard: usize) {
-        self.all[shard].router.mesh.push(|| Now::ZERO);
+        self.all[shard].router.lanes.push(|| Now::ZERO);
     }
 
     /// Takes in what has come over all lanes of a shard.
     fn receive(&mut self, shard: usize) {
-        self.all[shard].router.mesh.begin_drain(|| Now::NEVER);
-        while let Some((peer, parcel)) = self.all[shard].router.mesh.next_arrival() {
+        self.all[shard].router.lanes.begin_drain(|| Now::NEVER);
+        while let Some((peer, parcel)) = self.all[shard].router.lanes.next_arrival() {
             self.unpack(shard, peer, &parcel);
         }
         self.write_up(shard);
@@ -159,8 +159,8 @@ impl Routers {
         for item in parcel.items() {
             match item {
                 Item::Traced(ticket, carried) => {
-                    let home = carried.publisher.shard;
-                    let mut journal = traces.journal_for(home, ticket, Now::ZERO);
+                    let origin = carried.publisher.shard;
+                    let mut journal = traces.journal_for(origin, ticket, Now::ZERO);
                     router.receive_here(&carried, &mut Memo::default(), &mut journal);
                     traces.keep(journal, router);
                 }
@@ -236,7 +236,7 @@ fn say(router: &mut Router, event: &TraceEvent) {
     let mut tail = Vec::new();
     let message = Message::write(&event.destination, b"", b"", &event.body, &mut tail);
     let publisher = Publisher {
-        sender: Sender::server(router.mesh.shard()),
+        sender: Sender::server(router.lanes.shard()),
         scope: Scope::published(event.account),
         echo: true,
         memo: &mut Memo::default(),

@@ -36,7 +36,7 @@ use trunkline_configuration::claims::authorization::{
 use trunkline_configuration::model::{Resolver, TrustedAccount};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::{CalloutRequest, CheckResult};
-use trunkline_shards::registry::Fetch;
+use trunkline_shards::account_loader::Fetch;
 
 pub use resolver::TokenSource;
 
@@ -100,7 +100,7 @@ impl Lookups {
         Ok(Lookups(sender))
     }
 
-    /// Begins a fetch. The registry limits their number.
+    /// Begins a fetch. The account loader limits their number.
     pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
         // The thread lives as long as `self`.
         let _ = self.0.send((Arc::clone(source), fetch));

@@ -185,7 +185,7 @@ impl MonitorContext {
     }
 
     /// The link to the first page.
-    pub(super) fn home(&self) -> String {
+    pub(super) fn index_path(&self) -> String {
         self.base_path.clone()
     }
 

@@ -332,7 +332,7 @@ fn own_info(shared: &Shared, agreed: Compression) -> RouteInfo {
 fn hand_over(shared: &Shared, connection: Connection, facts: LinkFacts) {
     let link = facts.link;
     match connection.into_link(facts) {
-        Ok(new) => shared.post(link.home, Directive::Link(Box::new(new))),
+        Ok(new) => shared.post(link.shard, Directive::Link(Box::new(new))),
         Err(_) => {
             let ended = LinkNews::Ended { was_silent: false };
             shared.change(|membership, now| membership.hear(link.number, ended, now));

@@ -165,7 +165,7 @@ impl Shared {
             match effect {
                 Effect::Log(record) => self.logger.log(record),
                 Effect::Order(link, order) => {
-                    self.post(link.home, Directive::Order(link.number, order))
+                    self.post(link.shard, Directive::Order(link.number, order))
                 }
             }
         }

@@ -263,7 +263,7 @@ impl Acceptor {
     fn place(&mut self, accepted: Accepted, now: Now, log: &mut Vec<Record>) -> Option<Arrival> {
         let total: u64 = self.actives().map(|(active, _)| active).sum();
         let shard = match &self.loads {
-            Some(loads) => loads.home(now),
+            Some(loads) => loads.shard_for_new(now),
             None => self.actives().min()?.1,
         };
         self.next_number += 1;

@@ -73,11 +73,11 @@ impl Loads {
     }
 
     /// Where a new connection goes: to the first shard with room, or to the least busy one.
-    pub(super) fn home(&self, now: Now) -> ShardId {
+    pub(super) fn shard_for_new(&self, now: Now) -> ShardId {
         let loads = self.read(now);
         let with_room = loads.iter().find(|(_, load)| *load < FULL);
-        let home = with_room.or_else(|| loads.iter().min_by_key(|(_, load)| *load));
-        home.map_or(ShardId(0), |(shard, _)| *shard)
+        let chosen = with_room.or_else(|| loads.iter().min_by_key(|(_, load)| *load));
+        chosen.map_or(ShardId(0), |(shard, _)| *shard)
     }
 }
 
@@ -235,25 +235,25 @@ mod tests {
         let mut balances: Vec<_> = (0..shards)
             .map(|shard| Balance::new(ShardId(shard), loads.clone()))
             .collect();
-        let mut homes = vec![loads.home(Now::ZERO); connections.len()];
+        let mut places = vec![loads.shard_for_new(Now::ZERO); connections.len()];
         let mut moved = 0;
-        let load_of = |homes: &[ShardId], shard: ShardId| -> u64 {
-            let here = homes
+        let load_of = |places: &[ShardId], shard: ShardId| -> u64 {
+            let here = places
                 .iter()
                 .zip(connections)
-                .filter(|(home, _)| **home == shard);
+                .filter(|(place, _)| **place == shard);
             here.map(|(_, load)| load).sum::<u64>().min(1000)
         };
         for window in 1..=500 {
             let end = Now::ZERO.after(WINDOW * window);
             for balance in &mut balances {
                 let shard = balance.shard;
-                let load = load_of(&homes, shard);
+                let load = load_of(&places, shard);
                 for round in 0..RECENT as u64 {
                     // Arrivals in proportion to the loads of the connections.
-                    let mut point = round * load_of(&homes, shard).max(1) / RECENT as u64;
+                    let mut point = round * load_of(&places, shard).max(1) / RECENT as u64;
                     for (slot, load) in (0..).zip(connections) {
-                        if homes[slot as usize] != shard {
+                        if places[slot as usize] != shard {
                             continue;
                         }
                         if point < *load {
@@ -269,12 +269,12 @@ mod tests {
                 let idle = WINDOW.mul_f64(1.0 - load as f64 / 1000.0);
                 balance.rests(Now::ZERO.after(WINDOW * window - idle));
                 for (id, to) in balance.turn_begins(end) {
-                    homes[id.slot.index()] = to;
+                    places[id.slot.index()] = to;
                     moved += 1;
                 }
             }
         }
-        let loads = (0..shards).map(|shard| load_of(&homes, ShardId(shard)));
+        let loads = (0..shards).map(|shard| load_of(&places, ShardId(shard)));
         (loads.collect(), moved)
     }
 
@@ -343,12 +343,16 @@ mod tests {
     fn newcomers_go_to_the_first_shard_with_room() {
         let loads = Loads::new(3);
         let now = Now::ZERO.after(WINDOW);
-        assert_eq!(loads.home(now), ShardId(0));
+        assert_eq!(loads.shard_for_new(now), ShardId(0));
         loads.write(ShardId(0), FULL, now);
-        assert_eq!(loads.home(now), ShardId(1));
+        assert_eq!(loads.shard_for_new(now), ShardId(1));
         loads.write(ShardId(1), 900, now);
         loads.write(ShardId(2), 800, now);
-        assert_eq!(loads.home(now), ShardId(0), "the least busy one");
-        assert_eq!(loads.home(now.after(2 * FRESH)), ShardId(0), "all sleep");
+        assert_eq!(loads.shard_for_new(now), ShardId(0), "the least busy one");
+        assert_eq!(
+            loads.shard_for_new(now.after(2 * FRESH)),
+            ShardId(0),
+            "all sleep"
+        );
     }
 }

@@ -19,7 +19,7 @@ use super::clock::Clock;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_routing::mesh::Fed;
+use trunkline_routing::lanes::Fed;
 
 /// Arrivals from so many connections end the lingering: there is enough work for a turn.
 pub(super) const LINGER_ARRIVALS: usize = 64;

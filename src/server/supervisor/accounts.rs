@@ -1,4 +1,4 @@
-//! Drives the registry of accounts, in operator mode. *Control path*, on the main thread.
+//! Drives the account loader, in operator mode. *Control path*, on the main thread.
 //!
 //! A change of accounts takes the way of a reload: shard 0 gets the new settings first, then the
 //! others. Changes that come meanwhile wait, and go together.
@@ -23,13 +23,13 @@ use trunkline_configuration::claims::{Body, Token, is_public_key};
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::Resolver;
 use trunkline_routing::auth::CheckResult;
-use trunkline_shards::registry::{Outcome, Registry, check_mappings};
+use trunkline_shards::account_loader::{AccountLoader, Outcome, check_mappings};
 use trunkline_shards::session::settings::Settings;
 
-/// The registry with its resolver.
+/// The account loader with its resolver.
 #[derive(Debug)]
 pub(super) struct OperatorMode {
-    registry: Registry<Waiter>,
+    loader: AccountLoader<Waiter>,
     source: Arc<TokenSource>,
     logger: Logger,
     /// The second in which a failed fetch was logged last. Any stranger can cause one.
@@ -55,7 +55,7 @@ enum Origin {
 }
 
 impl Broker<'_> {
-    /// Begins the fetches that the registry wants, and brings its changes to the shards.
+    /// Begins the fetches that the account loader wants, and brings its changes to the shards.
     pub(super) fn advance_accounts(&mut self) {
         let (Some(mode), Some(lookups)) = (&mut self.operator_mode, &self.lookups) else {
             return;
@@ -64,9 +64,9 @@ impl Broker<'_> {
         let changes = self
             .reloading
             .is_none()
-            .then(|| mode.registry().take_changes(&settings.options));
+            .then(|| mode.loader().take_changes(&settings.options));
         mode.write_log();
-        for fetch in mode.registry.take_fetches() {
+        for fetch in mode.loader.take_fetches() {
             lookups.fetch(&mode.source, fetch);
         }
         let Some(changes) = changes else {
@@ -97,9 +97,9 @@ impl Broker<'_> {
         }
     }
 
-    /// How long until the registry has something to do by itself.
+    /// How long until the account loader has something to do by itself.
     pub(super) fn accounts_due_in(&self) -> Option<Duration> {
-        let at = self.operator_mode.as_ref()?.registry.deadline()?;
+        let at = self.operator_mode.as_ref()?.loader.deadline()?;
         // The time of day may be set meanwhile.
         let left = at.saturating_sub(unix_seconds()).clamp(0, 60);
         self.reloading
@@ -108,22 +108,22 @@ impl Broker<'_> {
     }
 }
 
-/// Fetches what the registry wants on this thread, and puts the accounts into the settings.
+/// Fetches what the account loader wants on this thread, and puts the accounts into the settings.
 ///
 /// # Errors
 /// What is wrong with an account.
 pub(super) fn load_now<W>(
-    registry: &mut Registry<W>,
+    loader: &mut AccountLoader<W>,
     source: &TokenSource,
     settings: &mut Settings,
 ) -> Result<(), String> {
-    let mut fetches = registry.take_fetches();
+    let mut fetches = loader.take_fetches();
     while let Some(fetch) = fetches.pop() {
-        registry.fetched(&fetch, source.read(&fetch.key));
-        fetches.append(&mut registry.take_fetches());
+        loader.fetched(&fetch, source.read(&fetch.key));
+        fetches.append(&mut loader.take_fetches());
     }
     loop {
-        let changes = registry.take_changes(&settings.options);
+        let changes = loader.take_changes(&settings.options);
         if changes.are_none() {
             return Ok(());
         }
@@ -147,7 +147,7 @@ impl OperatorMode {
             return Ok(None);
         };
         let mut mode = OperatorMode {
-            registry: Registry::new(&settings.options),
+            loader: AccountLoader::new(&settings.options),
             source: Arc::new(TokenSource::new(trust)?),
             logger: logger.clone(),
             warned_at: 0,
@@ -158,13 +158,12 @@ impl OperatorMode {
             .accounts
             .name(settings.accounts.system())
             .to_owned();
-        mode.registry().load(&system, None);
-        with_streams.for_each(|key| mode.registry.load(key, None));
-        load_now(&mut mode.registry, &mode.source, settings)?;
-        if is_public_key(&system, &KeyPairType::Account) && !mode.registry.keys().contains(&system)
-        {
+        mode.loader().load(&system, None);
+        with_streams.for_each(|key| mode.loader.load(key, None));
+        load_now(&mut mode.loader, &mode.source, settings)?;
+        if is_public_key(&system, &KeyPairType::Account) && !mode.loader.keys().contains(&system) {
             mode.bootstrap(&system);
-            load_now(&mut mode.registry, &mode.source, settings)?;
+            load_now(&mut mode.loader, &mode.source, settings)?;
         }
         mode.write_log();
         Ok(Some(mode))
@@ -174,7 +173,7 @@ impl OperatorMode {
     /// one. A token that cannot be read may have revoked them.
     fn bootstrap(&mut self, system: &str) {
         if self.source.lacks(system) {
-            self.registry().stand_in_for(system);
+            self.loader().stand_in_for(system);
             self.log(Level::Warn, "Using bootstrapping system account".to_owned());
         } else if let Err(why) = self.source.read(system) {
             let text = format!("The system account [{system}] cannot be used: {why:.1000}");
@@ -186,30 +185,30 @@ impl OperatorMode {
     pub(super) fn reload(&mut self, source: TokenSource) {
         self.source = Arc::new(source);
         self.preload();
-        for key in self.registry.keys() {
+        for key in self.loader.keys() {
             match self.source.trust.resolver {
                 Resolver::Memory if self.source.read(&key).is_err() => {
                     self.log(
                         Level::Info,
                         format!("Reloaded: deleting account [removed]: {key:?}"),
                     );
-                    self.registry.remove(&key);
+                    self.loader.remove(&key);
                 }
                 Resolver::Memory | Resolver::Url { .. } => {}
                 Resolver::Full { .. } | Resolver::Cache { .. } => {
                     if let Ok(token) = self.source.read(&key) {
-                        self.registry.update(token);
+                        self.loader.update(token);
                     }
                 }
             }
         }
-        self.registry.renew_all();
+        self.loader.renew_all();
     }
 
-    /// The registry, with the time of now.
-    pub(super) fn registry(&mut self) -> &mut Registry<Waiter> {
-        self.registry.set_now(unix_seconds());
-        &mut self.registry
+    /// The account loader, with the time of now.
+    pub(super) fn loader(&mut self) -> &mut AccountLoader<Waiter> {
+        self.loader.set_now(unix_seconds());
+        &mut self.loader
     }
 
     pub(super) fn fetched(
@@ -222,12 +221,12 @@ impl OperatorMode {
     ) {
         let now = unix_seconds();
         match &result {
-            Ok(token) if is_new && self.registry.awaits(&fetch) => {
+            Ok(token) if is_new && self.loader.awaits(&fetch) => {
                 if let Err(why) = self.source.store(token) {
                     self.log_unstored(&fetch.key, &why);
                 }
             }
-            Err(_) if self.registry.has_stand_in(&fetch.key) => {}
+            Err(_) if self.loader.has_stand_in(&fetch.key) => {}
             Err(why) if std::mem::replace(&mut self.warned_at, now) != now => {
                 self.log(
                     Level::Warn,
@@ -236,7 +235,7 @@ impl OperatorMode {
             }
             _ => {}
         }
-        self.registry().fetched(&fetch, result);
+        self.loader().fetched(&fetch, result);
     }
 
     /// Handles a request of the system account.
@@ -256,11 +255,11 @@ impl OperatorMode {
         };
         self.log(level, answer.line());
         let key = answer.account.clone();
-        let is_loading = answer.error.is_none() && self.registry.is_in_use(&key);
+        let is_loading = answer.error.is_none() && self.loader.is_in_use(&key);
         let waiter = Waiter::Request(reply, answer);
         match is_loading {
-            true => self.registry.load(&key, Some(waiter)),
-            false => self.registry.after_changes(waiter),
+            true => self.loader.load(&key, Some(waiter)),
+            false => self.loader.after_changes(waiter),
         }
     }
 
@@ -273,7 +272,7 @@ impl OperatorMode {
                     if let Err(why) = source.store(&token) {
                         self.log_unstored(key, &why);
                     }
-                    self.registry().update(token);
+                    self.loader().update(token);
                 }
                 Ok(None) => {}
                 Err(why) => self.log(
@@ -296,7 +295,7 @@ impl OperatorMode {
     }
 
     fn write_log(&mut self) {
-        for record in self.registry.take_log() {
+        for record in self.loader.take_log() {
             self.logger.log(record);
         }
     }
@@ -358,7 +357,7 @@ impl OperatorMode {
             let message = directory.map_or(failed, |_| invalid);
             return answer(&key, message, Some(why));
         }
-        let is_in_use = self.registry.is_in_use(&key);
+        let is_in_use = self.loader.is_in_use(&key);
         if !is_in_use && !source.keeps(&key) {
             return answer(&key, skipped, None);
         }
@@ -369,8 +368,8 @@ impl OperatorMode {
             return answer(&key, failed, Some(why));
         }
         match is_in_use {
-            true => self.registry().update(token),
-            false => self.registry.forget_miss(&key),
+            true => self.loader().update(token),
+            false => self.loader.forget_miss(&key),
         }
         answer(&key, done, None)
     }
@@ -413,7 +412,7 @@ impl OperatorMode {
             let removed = directory.map(|directory| token_files::remove(directory, &account));
             match removed.unwrap_or(Ok(())) {
                 Ok(()) => {
-                    self.registry.remove(&account);
+                    self.loader.remove(&account);
                     count += 1;
                 }
                 Err(why) => failures.push(why),

@@ -189,7 +189,7 @@ impl Broker<'_> {
             own: self.route_info(&options, address),
             pinned: system.into_iter().chain(options.accounts.clone()).collect(),
             // Under light load all clients are on the first shard, and no other one is woken.
-            homes: match settings.options.placement {
+            shards: match settings.options.placement {
                 Placement::Pack => 1,
                 Placement::Spread => u8::try_from(self.bells.shards()).unwrap_or(1),
             },

@@ -14,7 +14,7 @@ use trunkline_configuration::config::{FileRequest, Identity};
 use trunkline_configuration::model::{ConnectionType, Trust};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::{Explanation, Operation, explain};
-use trunkline_shards::registry::Registry;
+use trunkline_shards::account_loader::AccountLoader;
 use trunkline_shards::session::settings::Settings;
 
 /// Returns the exit code of the process: 0 for allowed, 1 for denied, 2 after an error.
@@ -86,8 +86,8 @@ fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> R
     let user = Token::user(user).map_err(|error| format!("the user's token: {error}"))?;
     let source = TokenSource::new(trust)?;
     let preloaded = source.preload(user.account())?;
-    let mut registry = Registry::<()>::new(&settings.options);
-    registry.set_now(unix_seconds());
-    registry.update(preloaded.map_or_else(|| source.read(user.account()), Ok)?);
-    load_now(&mut registry, &source, settings)
+    let mut loader = AccountLoader::<()>::new(&settings.options);
+    loader.set_now(unix_seconds());
+    loader.update(preloaded.map_or_else(|| source.read(user.account()), Ok)?);
+    load_now(&mut loader, &source, settings)
 }

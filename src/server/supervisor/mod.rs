@@ -20,7 +20,7 @@ mod store_limits;
 mod threads;
 mod watchdog;
 
-use crate::gateway::{self, Gateway};
+use crate::http::{self, HttpServer};
 use crate::logger::Logger;
 use crate::lookup::{self, Fetched, Lookups, TokenSource};
 use crate::monitor;
@@ -134,7 +134,7 @@ struct Broker<'a> {
     /// In operator mode, or with an auth callout.
     lookups: Option<Lookups>,
     /// With the HTTP gateway, or WebSocket over HTTP/2.
-    gateway: Option<Gateway>,
+    http: Option<HttpServer>,
     cluster: Option<InCluster>,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,
@@ -280,7 +280,7 @@ impl<'a> Broker<'a> {
             reloading: None,
             operator_mode,
             lookups: None,
-            gateway: None,
+            http: None,
             cluster: None,
             ports_file: None,
             monitor: None,
@@ -332,7 +332,7 @@ impl<'a> Broker<'a> {
             broker.join_cluster(port, &tls, link_news, sender)?;
         }
         broker.send_to_all(|| Directive::Accept);
-        broker.start_gateway(relayed)?;
+        broker.start_http(relayed)?;
         broker.write_files(options)?;
         broker.info("Server is ready");
         broker.service_manager.ready();
@@ -366,23 +366,23 @@ impl<'a> Broker<'a> {
     }
 
     /// Starts the thread for HTTP, if it has a listener.
-    fn start_gateway(&mut self, sockets: Vec<(ListenerId, OwnedFd)>) -> Result<(), String> {
+    fn start_http(&mut self, sockets: Vec<(ListenerId, OwnedFd)>) -> Result<(), String> {
         if sockets.is_empty() {
             return Ok(());
         }
-        let dependencies = gateway::Dependencies {
+        let dependencies = http::Dependencies {
             bells: self.bells.clone(),
             clock: self.clock,
             logger: self.logger.clone(),
             secrets: process::secrets()?.into(),
             has_operators: self.operator_mode.is_some(),
         };
-        let gateway = Gateway::start(
+        let http = HttpServer::start(
             sockets,
             self.running.listener_policies.clone(),
             dependencies,
         );
-        self.gateway = Some(gateway.map_err(|error| format!("Could not start a thread: {error}"))?);
+        self.http = Some(http.map_err(|error| format!("Could not start a thread: {error}"))?);
         Ok(())
     }
 
@@ -576,7 +576,7 @@ impl<'a> Broker<'a> {
                 }
                 Ok(Message::Report(Report::AccountWanted(login, key))) => {
                     if let Some(mode) = &mut self.operator_mode {
-                        mode.registry().want(&key, Waiter::Login(login));
+                        mode.loader().want(&key, Waiter::Login(login));
                     }
                 }
                 Ok(Message::Cluster(survey)) => self.hear_of_cluster(survey),
@@ -621,7 +621,7 @@ impl<'a> Broker<'a> {
         if let Some(cluster) = &self.cluster {
             cluster.peering.enter_lame_duck();
         }
-        self.gateway = None;
+        self.http = None;
         self.listeners.remove_files();
         let duration = self.running.settings.options.lame_duck_duration;
         self.service_manager.lame_duck(duration);
@@ -642,7 +642,7 @@ impl<'a> Broker<'a> {
         self.services = None;
         self.monitor = None;
         self.cluster = None;
-        self.gateway = None;
+        self.http = None;
         self.listeners.remove_files();
         self.service_manager.stopping();
         // From here on only the wait below limits the time.

@@ -33,7 +33,7 @@ use trunkline_configuration::config::{FileRequest, Identity, Jetstream, Options}
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::auth::NonceKey;
-use trunkline_shards::registry::Outcome;
+use trunkline_shards::account_loader::Outcome;
 use trunkline_shards::session::settings::Settings;
 
 /// How the server runs, and where its configuration comes from.
@@ -137,7 +137,7 @@ impl Broker<'_> {
             self.reload_cluster();
             match &mut self.operator_mode {
                 // The accounts of the new configuration follow.
-                Some(mode) => mode.registry().after_changes(Waiter::Reload(askers)),
+                Some(mode) => mode.loader().after_changes(Waiter::Reload(askers)),
                 None => self.end_reload(askers),
             }
             self.advance_accounts();
@@ -246,8 +246,8 @@ impl Broker<'_> {
         if let Some(cluster) = &mut self.cluster {
             cluster.tls = tls.cluster;
         }
-        if let Some(gateway) = &self.gateway {
-            gateway.reload(reload.listener_policies.clone());
+        if let Some(http) = &self.http {
+            http.reload(reload.listener_policies.clone());
         }
         if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
             mode.reload(resolver);

@@ -33,7 +33,7 @@ use trunkline_configuration::base::sequence::Sequence;
 use trunkline_configuration::config::{Jetstream, Options, Placement};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::cluster::LinkNews;
-use trunkline_routing::mesh;
+use trunkline_routing::lanes;
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::{Shard, home_of};
 
@@ -120,18 +120,18 @@ pub(super) fn spawn(
     let events = Sequence::default();
     let mut listening_sockets = Some(listening_sockets);
     let mut shards = Vec::new();
-    for (index, (mesh, mailbox)) in mesh::build(count, LANE_PARCELS)
+    for (index, (lanes, mailbox)) in lanes::build(count, LANE_PARCELS)
         .into_iter()
         .zip(mailboxes)
         .enumerate()
     {
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
-        let (id, events) = (mesh.shard(), events.clone());
+        let (id, events) = (lanes.shard(), events.clone());
         let is_here =
             |stream: &mut Recovered| home_of(&stream.directory.account, usize::from(count)) == id;
         let streams: Vec<Recovered> = streams.extract_if(.., is_here).collect();
         let begin = move || {
-            let mut shard = Shard::new(settings, mesh, secrets);
+            let mut shard = Shard::new(settings, lanes, secrets);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
             shard.number_events(events);

@@ -272,7 +272,7 @@ impl AccountHome {
             if self.home.next_time() > context.now {
                 break;
             }
-            if context.router.is_spent() || context.router.mesh.is_congested() {
+            if context.router.is_spent() || context.router.lanes.is_congested() {
                 self.intake.fall_behind();
                 context.requests.changed.push(self.endpoint.id);
                 break;
@@ -314,7 +314,7 @@ impl AccountHome {
             context
                 .router
                 .charge(price::OPERATION + message.tail.len() / price::COPIED);
-            let sender = Sender::new(context.router.mesh.shard(), self.endpoint.id);
+            let sender = Sender::new(context.router.lanes.shard(), self.endpoint.id);
             let publisher = Publisher {
                 sender,
                 scope: Scope::published(self.account),

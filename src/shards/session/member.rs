@@ -119,7 +119,7 @@ pub(super) fn publisher<'m>(
     router: &Router,
 ) -> Publisher<'m> {
     Publisher {
-        sender: Sender::new(router.mesh.shard(), endpoint.id),
+        sender: Sender::new(router.lanes.shard(), endpoint.id),
         scope: Scope::published(account),
         echo,
         memo,

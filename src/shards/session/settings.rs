@@ -149,7 +149,7 @@ impl Settings {
         let renewed = |(kind, access)| (kind, Arc::new(self.directory(kind).renewed(&access, key)));
         let others: Vec<_> = options.other_accesses().map(renewed).collect();
         let changes = match options.trust() {
-            // These accounts come from the registry.
+            // These accounts come from the account loader.
             Some(_) => Vec::new(),
             None => self.accounts.changes(&options.accounts),
         };
@@ -175,8 +175,8 @@ impl Settings {
         ))
     }
 
-    /// The settings that follow these after a step of the registry (`registry::Changes`).
-    /// The cost does not depend on the accounts that stay as they are.
+    /// The settings that follow these after a step of the account loader
+    /// (`account_loader::Changes`). The cost does not depend on the accounts that stay as they are.
     ///
     /// # Errors
     /// What is wrong with an account.

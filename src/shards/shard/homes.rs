@@ -300,8 +300,8 @@ impl Sessions {
     }
 
     fn is_home_of(&self, account: &str) -> bool {
-        let mesh = &self.router.mesh;
-        home_of(account, mesh.peers().count() + 1) == mesh.shard()
+        let lanes = &self.router.lanes;
+        home_of(account, lanes.peers().count() + 1) == lanes.shard()
     }
 
     /// Tells homes that clients of their accounts have begun or ended subscriptions.

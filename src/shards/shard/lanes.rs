@@ -3,7 +3,7 @@
 //!
 //! Invariants
 //! - Announcements come before messages. Messages come in the order in which their parcels were
-//!   pushed, whichever shards pushed them (`mesh`).
+//!   pushed, whichever shards pushed them (`lanes`).
 //! - A drain takes in as much as the budget allows. The next turn goes on where it stopped, which
 //!   may be within a parcel or within a run of messages. The next drain begins only when this one
 //!   has taken in everything that it noted.
@@ -19,7 +19,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::histogram::Histogram;
 use trunkline_configuration::base::ids::{ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
-use trunkline_routing::mesh::{Carried, Fed, Item, Left, Parcel};
+use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
 
 /// A parcel that is being taken in.
 #[derive(Debug)]
@@ -34,9 +34,9 @@ pub(super) struct Unpacking {
 impl Unpacking {
     /// The next noted parcel.
     fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
-        let (from, parcel) = sessions.router.mesh.next_arrival()?;
+        let (from, parcel) = sessions.router.lanes.next_arrival()?;
         sessions.history.tally.parcels += 1;
-        let began = sessions.router.mesh.drain_began();
+        let began = sessions.router.lanes.drain_began();
         lane_times.record(parcel.sealed_at(), began);
         Some(Unpacking {
             from,
@@ -63,30 +63,30 @@ impl Shard {
     /// [`Shard::is_draining`].
     pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
         if !self.is_draining() {
-            self.sessions.router.mesh.begin_drain(clock);
+            self.sessions.router.lanes.begin_drain(clock);
         }
     }
 
     /// The two steps of [`Shard::begin_drain`] are this one and [`Shard::note_announcements`].
     /// Other shards may push between them, and the simulator lets them.
     pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
-        self.sessions.router.mesh.note_messages(clock);
+        self.sessions.router.lanes.note_messages(clock);
     }
 
     /// See [`Shard::note_messages`].
     pub fn note_announcements(&mut self) {
-        self.sessions.router.mesh.note_announcements();
+        self.sessions.router.lanes.note_announcements();
     }
 
     /// Whether the last drain has noted something that is not taken in yet.
     pub fn is_draining(&self) -> bool {
-        self.unpacking.is_some() || self.sessions.router.mesh.has_noted()
+        self.unpacking.is_some() || self.sessions.router.lanes.has_noted()
     }
 
     /// Whether the last drain is not over: it has more to take in, or waits for a parcel that is
     /// owed. Meanwhile the driver keeps the bytes that it reaps until the next drain begins.
     pub fn puts_off_bytes(&self) -> bool {
-        self.is_draining() || self.sessions.router.mesh.is_held()
+        self.is_draining() || self.sessions.router.lanes.is_held()
     }
 
     /// Takes in the next noted parcel, or a part of it. Says whether there was one, and a budget
@@ -202,7 +202,7 @@ impl Shard {
         self.sessions.history.tally.runs_from_lanes += runs;
         self.sessions.settle();
         if left.is_nothing() {
-            self.sessions.router.mesh.recycle(peer, parcel);
+            self.sessions.router.lanes.recycle(peer, parcel);
         } else {
             self.unpacking = Some(Unpacking {
                 from: peer,
@@ -216,8 +216,8 @@ impl Shard {
     /// Puts what is packed on the lanes, and returns the shards to wake. The clock must be read
     /// now, and not earlier in the turn.
     pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
-        let pushed = self.sessions.router.mesh.push(clock);
-        if !self.sessions.router.mesh.is_congested() {
+        let pushed = self.sessions.router.lanes.push(clock);
+        if !self.sessions.router.lanes.is_congested() {
             self.sessions.all_pushed();
         }
         pushed
@@ -226,34 +226,34 @@ impl Shard {
     /// Whether the driver may send to clients. It may not while an announcement waits for room on a
     /// lane.
     pub fn may_send(&self) -> bool {
-        !self.sessions.router.mesh.announcements_wait()
+        !self.sessions.router.lanes.announcements_wait()
     }
 
     /// Whether bytes of clients should wait. One reason is a lane that is full, or whose reader has
     /// much to do. The other is a message that may have caused the bytes: it is on its way, or not
     /// taken in completely.
     pub fn is_congested(&self) -> bool {
-        let mesh = &self.sessions.router.mesh;
-        mesh.is_congested() || mesh.is_burdening() || self.puts_off_bytes()
+        let lanes = &self.sessions.router.lanes;
+        lanes.is_congested() || lanes.is_burdening() || self.puts_off_bytes()
     }
 
     /// Whether an open parcel should leave before the turn ends.
     pub fn has_heavy_parcel(&self) -> bool {
-        self.sessions.router.mesh.is_heavy()
+        self.sessions.router.lanes.is_heavy()
     }
 
     pub fn has_arrivals(&self) -> bool {
-        self.sessions.router.mesh.has_arrivals()
+        self.sessions.router.lanes.has_arrivals()
     }
 
     /// Where the messages from other shards have come from.
     pub fn fed(&self) -> Fed {
-        self.sessions.router.mesh.fed()
+        self.sessions.router.lanes.fed()
     }
 
     /// Whether parcels are packed that [`Shard::push_parcels`] has not taken yet.
     pub fn has_open_parcels(&self) -> bool {
-        self.sessions.router.mesh.has_open_parcels()
+        self.sessions.router.lanes.has_open_parcels()
     }
 }
 
@@ -262,7 +262,7 @@ impl Shard {
 #[inline]
 fn allow_echo_if_publisher_left(sessions: &Sessions, carried: &mut Carried<'_>) {
     let publisher = carried.publisher;
-    if publisher.shard == sessions.router.mesh.shard() {
+    if publisher.shard == sessions.router.lanes.shard() {
         let slots = &sessions.slots;
         let connection = publisher.connection();
         carried.echo |= connection.is_none_or(|connection| !slots.is_current(connection));

@@ -21,7 +21,7 @@
 //!   holds wherever a turn ends.
 //! - The driver reads the clock for a drain after reaping, and the clock for a push at the push.
 //!   The order of these times is the order in which messages of different shards are delivered
-//!   (`mesh`).
+//!   (`lanes`).
 //! - Nothing here awaits, reads a clock, or knows sockets.
 //! - A shard does not know the roles of its sessions: it speaks to all of them through
 //!   `session::role::Role`.
@@ -96,7 +96,7 @@ use trunkline_routing::account::Change;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::interest::{Memo, Usage};
-use trunkline_routing::mesh::Mesh;
+use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::{Counters, Outboxes, Router};
 use trunkline_routing::services::{ServiceCounters, Services};
 
@@ -167,11 +167,11 @@ pub struct Snapshot {
 
 impl Shard {
     /// A shard on its ends of the lanes. `secrets` decide every choice it will make.
-    pub fn new(settings: impl Into<Arc<Settings>>, mesh: Mesh, mut secrets: Secrets) -> Shard {
+    pub fn new(settings: impl Into<Arc<Settings>>, lanes: Lanes, mut secrets: Secrets) -> Shard {
         let settings = settings.into();
-        let shards = mesh.peers().count() + 1;
+        let shards = lanes.peers().count() + 1;
         let router = Router::new(
-            mesh,
+            lanes,
             Arc::clone(&settings.accounts),
             settings.outbox,
             settings.options.trace,
@@ -194,7 +194,7 @@ impl Shard {
     }
 
     pub fn id(&self) -> ShardId {
-        self.sessions.router.mesh.shard()
+        self.sessions.router.lanes.shard()
     }
 
     /// Sets the wall clock.

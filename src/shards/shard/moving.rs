@@ -28,8 +28,8 @@
 //! **The order holds.** The client gets everything of the old shard first. Say that message `q`
 //! follows from message `p`, and `p` is for the new shard. Then the publisher of `p` had taken in
 //! the `Move`, or sent it. So `q` follows from the `Move`, too, and the publisher of `q` took in
-//! the `Move` first (`mesh`). So `q` is also for the new shard. What the client published itself is
-//! on the lanes before it goes on.
+//! the `Move` first (`lanes`). So `q` is also for the new shard. What the client published itself
+//! is on the lanes before it goes on.
 //!
 //! A message for a queue group is handed on if the picked member does not get it on that shard, as
 //! if the member had left.
@@ -45,7 +45,7 @@ use trunkline_configuration::base::ids::{ClientNumber, ConnectionId, ShardId, Sh
 use trunkline_configuration::base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_configuration::subject::Pattern;
 use trunkline_routing::interest::{SubscriptionId, Wish};
-use trunkline_routing::mesh::Move;
+use trunkline_routing::lanes::Move;
 use trunkline_routing::router::{Delivery, MovedOutbox};
 
 /// Connections that are between this shard and another one.
@@ -177,10 +177,10 @@ impl Sessions {
     /// The subscriptions of a connection, if it can move to this shard now.
     fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, Immovable> {
         let session = self.slots.get(id).ok_or(Immovable::NoSuchClient)?;
-        if to == self.router.mesh.shard() {
+        if to == self.router.lanes.shard() {
             return Err(Immovable::AlreadyThere);
         }
-        if !self.router.mesh.peers().any(|peer| peer == to) {
+        if !self.router.lanes.peers().any(|peer| peer == to) {
             return Err(Immovable::NoSuchShard);
         }
         if self.status.is_lame_duck {
@@ -208,11 +208,11 @@ impl Sessions {
 
     fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
         let subscriptions = self.check_move(id, to)?;
-        let mesh = &self.router.mesh;
-        if mesh.is_congested() || mesh.has_open_parcels() {
+        let lanes = &self.router.lanes;
+        if lanes.is_congested() || lanes.has_open_parcels() {
             return Err(Immovable::Busy);
         }
-        let from = (mesh.shard(), id);
+        let from = (lanes.shard(), id);
         let records = self.subscription_records(subscriptions.clone());
         let session = self.slots.begin_closing(id);
         let session = session.and_then(Session::into_movable);
@@ -238,10 +238,11 @@ impl Sessions {
     }
 
     fn all_shards(&self) -> ShardSet {
-        let mesh = &self.router.mesh;
+        let lanes = &self.router.lanes;
         let mut all = ShardSet::EMPTY;
-        mesh.peers()
-            .chain([mesh.shard()])
+        lanes
+            .peers()
+            .chain([lanes.shard()])
             .for_each(|shard| all.insert(shard));
         all
     }
@@ -298,13 +299,13 @@ impl Sessions {
     /// The next messages of a shard are for the new shard of a connection.
     #[cold]
     pub(super) fn note_move(&mut self, peer: ShardId, moved: Move) {
-        let (this_shard, all) = (self.router.mesh.shard(), self.all_shards());
-        let (outboxes, mesh) = (&mut self.router.outboxes, &mut self.router.mesh);
+        let (this_shard, all) = (self.router.lanes.shard(), self.all_shards());
+        let (outboxes, lanes) = (&mut self.router.outboxes, &mut self.router.lanes);
         let is_news = moved.to == peer;
         if is_news {
             for shard in [moved.from, moved.to] {
                 if shard != this_shard {
-                    mesh.tell_move(shard, moved);
+                    lanes.tell_move(shard, moved);
                 }
             }
         }
@@ -341,7 +342,7 @@ impl Sessions {
             ..
         } = *moved;
         let mut session = Session::from(session);
-        let this_shard = self.router.mesh.shard();
+        let this_shard = self.router.lanes.shard();
         let id = self.slots.next_id();
         self.router.outboxes.enter(id, outbox, this_shard);
         let subscriptions: Vec<_> = subscriptions
@@ -371,9 +372,9 @@ impl Sessions {
             to: this_shard,
             new_id: id,
         };
-        let mesh = &mut self.router.mesh;
-        for peer in mesh.peers() {
-            mesh.tell_move(peer, moved);
+        let lanes = &mut self.router.lanes;
+        for peer in lanes.peers() {
+            lanes.tell_move(peer, moved);
         }
         if lead != 0 {
             // The reload has passed this slot already.

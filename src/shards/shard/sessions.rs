@@ -30,7 +30,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_configuration::base::log::Log;
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::mesh::{Carried, Mesh, Report, Ticket};
+use trunkline_routing::lanes::{Carried, Lanes, Report, Ticket};
 use trunkline_routing::router::{Router, Sender};
 use trunkline_routing::services::Services;
 use trunkline_routing::tracing::{Connection, Traces};
@@ -85,7 +85,7 @@ impl Sessions {
             concerned: Concerned::All,
             settings_number: 0,
             status: ServerStatus::default(),
-            traces: Traces::new(router.mesh.shard()),
+            traces: Traces::new(router.lanes.shard()),
             router,
             services,
             slots: Slots::default(),
@@ -255,11 +255,11 @@ impl Sessions {
             self.pass_on(
                 publisher,
                 |sessions, id| sessions.pause(id, pause),
-                |mesh, shard, id| mesh.pause(shard, id, pause),
+                |lanes, shard, id| lanes.pause(shard, id, pause),
             );
         }
         while let Some(publisher) = self.router.outboxes.next_resume() {
-            self.pass_on(publisher, Sessions::resume, Mesh::resume);
+            self.pass_on(publisher, Sessions::resume, Lanes::resume);
         }
     }
 
@@ -267,15 +267,15 @@ impl Sessions {
         &mut self,
         publisher: Sender,
         here: impl FnOnce(&mut Sessions, ConnectionId),
-        there: impl FnOnce(&mut Mesh, ShardId, ConnectionId),
+        there: impl FnOnce(&mut Lanes, ShardId, ConnectionId),
     ) {
         let Some(connection) = publisher.connection() else {
             return;
         };
-        if publisher.shard == self.router.mesh.shard() {
+        if publisher.shard == self.router.lanes.shard() {
             here(self, connection);
         } else {
-            there(&mut self.router.mesh, publisher.shard, connection);
+            there(&mut self.router.lanes, publisher.shard, connection);
         }
     }
 
@@ -324,8 +324,8 @@ impl Sessions {
     /// Delivers a traced message of another shard.
     #[cold]
     pub(super) fn receive_traced(&mut self, ticket: Ticket, carried: &Carried<'_>) {
-        let home = carried.publisher.shard;
-        let mut journal = self.traces.journal_for(home, ticket, self.now);
+        let origin = carried.publisher.shard;
+        let mut journal = self.traces.journal_for(origin, ticket, self.now);
         self.services
             .receive_traced(&mut self.router, carried, &mut journal);
         self.traces.keep(journal, &mut self.router);
@@ -460,7 +460,7 @@ impl Sessions {
     pub(super) fn holds_back(&mut self, id: ConnectionId) -> bool {
         let is_held = self.slots.is_current(id)
             && self.slots.acted_after(id) == self.pushes
-            && self.router.mesh.is_congested();
+            && self.router.lanes.is_congested();
         if is_held {
             self.held.push(id.slot);
         }

@@ -320,15 +320,15 @@ impl<'a> Survey<'a> {
     }
 
     fn counts(&self) -> Counts {
-        let mesh = &self.sessions.router.mesh;
+        let lanes = &self.sessions.router.lanes;
         let lane = |peer| LaneDepth {
             peer,
-            arrived: mesh.arrived(peer),
-            waiting: mesh.waiting_for(peer),
+            arrived: lanes.arrived(peer),
+            waiting: lanes.waiting_for(peer),
         };
         Counts {
             snapshot: self.shard.snapshot(),
-            lanes: mesh.peers().map(lane).collect(),
+            lanes: lanes.peers().map(lane).collect(),
             lane_times: self.shard.lane_times,
             in_lame_duck: self.shard.chores.lame_duck.is_some(),
         }

@@ -20,7 +20,7 @@ use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::config::Options;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::NonceKey;
-use trunkline_routing::mesh::{self, Mesh};
+use trunkline_routing::lanes::{self, Lanes};
 
 /// A shard without peers, and its driver.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Driven {
         let info = ServerInfo::new(options, "TEST");
         let settings =
             Settings::new(options, info, NonceKey::new([0; 32])).expect("valid accounts");
-        let mesh = mesh::build(1, 16).pop().expect("a mesh of one");
-        Driven::on(mesh, settings)
+        let lanes = lanes::build(1, 16).pop().expect("one shard");
+        Driven::on(lanes, settings)
     }
 
     /// Two shards with lanes for so many parcels.
@@ -46,14 +46,14 @@ impl Driven {
         let info = ServerInfo::new(&options, "TEST");
         let settings =
             Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts");
-        let mut lanes = mesh::build(2, parcels).into_iter();
+        let mut lanes = lanes::build(2, parcels).into_iter();
         let mut next = || Driven::on(lanes.next().expect("two"), settings.clone());
         [next(), next()]
     }
 
-    fn on(mesh: Mesh, settings: Settings) -> Driven {
+    fn on(lanes: Lanes, settings: Settings) -> Driven {
         Driven {
-            shard: Shard::new(settings, mesh, Secrets::from_seed(1)),
+            shard: Shard::new(settings, lanes, Secrets::from_seed(1)),
             now: Now::ZERO,
             connected: 0,
             effects: Vec::new(),

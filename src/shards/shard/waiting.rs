@@ -9,7 +9,7 @@ use crate::session::intake::Intake;
 use std::collections::VecDeque;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_routing::mesh::Pause;
+use trunkline_routing::lanes::Pause;
 
 /// Queues of sessions, oldest first.
 #[derive(Debug, Default)]

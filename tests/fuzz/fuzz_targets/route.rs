@@ -14,7 +14,7 @@ use trunkline::base::secrets::Secrets;
 use trunkline::cluster::{Link, LinkFacts, RouteSlot, Share};
 use trunkline::config::Options;
 use trunkline::config::cluster::Compression;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::close::CloseReason;
 use trunkline::session::settings::Settings;
@@ -77,8 +77,8 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
     let options = Options::default();
     let info = ServerInfo::new(&options, "FUZZ");
     let settings = Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts");
-    let mesh = mesh::build(1, 1).pop().expect("one shard");
-    let mut shard = Shard::new(settings, mesh, Secrets::from_seed(7));
+    let lanes = lanes::build(1, 1).pop().expect("one shard");
+    let mut shard = Shard::new(settings, lanes, Secrets::from_seed(7));
     let address = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
     let client = shard.connect(ClientNumber(1), address);
     shard.receive(client, CLIENT.as_bytes());
@@ -116,7 +116,7 @@ fn link(shard: &mut Shard, slot: RouteSlot) -> ConnectionId {
     shard.adopt_link(LinkFacts {
         link: Link {
             number: ClientNumber(u64::from(is_pooled)),
-            home: ShardId(0),
+            shard: ShardId(0),
         },
         address: ([127, 0, 0, 1], 1).into(),
         server_id: "OTHER".to_owned(),

@@ -18,7 +18,7 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
-use trunkline::mesh;
+use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::close::CloseReason;
 use trunkline::session::settings::Settings;
@@ -135,9 +135,9 @@ struct World {
 
 impl World {
     fn new(pending_max: usize, steps: u32) -> World {
-        let mesh = mesh::build(1, 1).pop().expect("one shard");
+        let lanes = lanes::build(1, 1).pop().expect("one shard");
         World {
-            shard: Shard::new(settings(pending_max), mesh, Secrets::from_seed(7)),
+            shard: Shard::new(settings(pending_max), lanes, Secrets::from_seed(7)),
             peers: Vec::new(),
             now: Now::ZERO,
             opened: 0,

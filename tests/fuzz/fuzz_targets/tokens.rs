@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use nkeys::{KeyPair, KeyPairType, XKey};
 use trunkline::claims::authorization::{Exchange, ServerKeys};
 use trunkline::protocol::info::ServerInfo;
-use trunkline::registry::Registry;
+use trunkline::account_loader::AccountLoader;
 use trunkline::session::settings::Settings;
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
@@ -108,18 +108,18 @@ static SERVER: LazyLock<ServerKeys> = LazyLock::new(|| ServerKeys {
 /// The settings of a server that has got these tokens.
 fn load<'a>(trust: Trust, tokens: impl Iterator<Item = (&'a KeyPair, &'a Option<String>)>) -> Settings {
     let options = Options { auth: Auth::Operators(Arc::new(trust.clone())), ..Options::default() };
-    let mut registry = Registry::<()>::new(&options);
-    registry.set_now(i64::from(NOW));
+    let mut loader = AccountLoader::<()>::new(&options);
+    loader.set_now(i64::from(NOW));
     for token in tokens.filter_map(|(key, text)| trust.verify(&key.public_key(), text.as_ref()?).ok()) {
-        registry.update(token);
+        loader.update(token);
     }
-    for fetch in registry.take_fetches() {
-        registry.fetched(&fetch, Err(String::new()));
+    for fetch in loader.take_fetches() {
+        loader.fetched(&fetch, Err(String::new()));
     }
     let settings = Settings::new(&options, ServerInfo::new(&options, "N"), NonceKey::new([7; 32]));
     (0..2).fold(settings.expect("no accounts yet"), |settings, _| {
-        let changes = registry.take_changes(&options);
-        settings.with_accounts(&changes.accounts, &changes.logins).expect("the registry has checked them")
+        let changes = loader.take_changes(&options);
+        settings.with_accounts(&changes.accounts, &changes.logins).expect("the account loader has checked them")
     })
 }
 

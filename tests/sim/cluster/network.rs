@@ -91,12 +91,12 @@ impl Network {
 
     fn new_end(&self, host: usize, rngs: &mut Rngs) -> End {
         let shards = self.hosts[host].shards.iter().map(|shard| shard.id());
-        let home: ShardId = *pick(&mut rngs.faults, &shards.collect::<Vec<_>>());
+        let shard: ShardId = *pick(&mut rngs.faults, &shards.collect::<Vec<_>>());
         let number = ClientNumber(0);
         End {
             host,
             socket: self.hosts[host].sockets.len(),
-            link: Link { number, home },
+            link: Link { number, shard },
             stalled_until: Now::ZERO,
             late: Vec::new(),
         }
@@ -199,7 +199,7 @@ impl Network {
     pub(super) fn remote_patterns(&mut self) -> Vec<String> {
         let mut patterns = Vec::new();
         for end in self.cables.iter().flat_map(|cable| &cable.ends) {
-            let shard = &mut self.hosts[end.host].shards[end.link.home.index()];
+            let shard = &mut self.hosts[end.host].shards[end.link.shard.index()];
             let mut from = Some(0);
             while let Some(next) = from.take() {
                 let command = Command::RouteSubscriptions(end.link.number, next);

@@ -1,6 +1,6 @@
 //! Reads operators, and where the tokens of their accounts are.
 //!
-//! *Control path.* Pure: files come in through `Surroundings`. `registry` makes accounts of
+//! *Control path.* Pure: files come in through `Surroundings`. `account_loader` makes accounts of
 //! the tokens.
 
 use super::values::shown;

@@ -16,7 +16,7 @@
 //!   sent without a budget.
 
 use super::{Outbox, Outboxes};
-use crate::mesh::{Pause, Sender};
+use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::Slot;

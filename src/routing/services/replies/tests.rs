@@ -89,8 +89,8 @@ proptest! {
                     let entry = &mut known[index];
                     prop_assert_eq!(replies.find(AccountId(9), &entry.subject), Some(entry.key));
                     prop_assert_eq!(replies.find(AccountId(8), &entry.subject), None);
-                    let home = replies.get(entry.key).map(Awaited::home);
-                    prop_assert_eq!(home, Some((AccountId(entry.importer), entry.reply.as_bytes())));
+                    let requester = replies.get(entry.key).map(Awaited::requester);
+                    prop_assert_eq!(requester, Some((AccountId(entry.importer), entry.reply.as_bytes())));
                     if is_last {
                         prop_assert!(replies.remove(entry.key).is_some());
                         prop_assert!(replies.remove(entry.key).is_none());

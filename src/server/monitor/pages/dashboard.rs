@@ -103,7 +103,7 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
         .replace("{streams}", if has_jetstream { "" } else { " hidden" })
         .replace("{name}", &escaped(&heading(&context.server_state.info)))
         .replace("{base}", &escaped(&context.link("")))
-        .replace("{home}", &escaped(&context.home()))
+        .replace("{home}", &escaped(&context.index_path()))
         .replace("{icon}", ICON);
     Reply::page(HTML, page)
 }

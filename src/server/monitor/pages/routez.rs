@@ -107,7 +107,7 @@ impl<'a> Routez<'a> {
 impl<'a> RouteEntry<'a> {
     fn new(context: &MonitorContext, record: &'a RouteRecord) -> RouteEntry<'a> {
         let (facts, now) = (&record.facts, context.server_state.clock.now());
-        let ShardId(shard) = facts.link.home;
+        let ShardId(shard) = facts.link.shard;
         RouteEntry {
             rid: facts.link.number.0,
             remote_id: &facts.server_id,

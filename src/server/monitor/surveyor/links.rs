@@ -52,7 +52,7 @@ impl Scan<'_> {
         while let Some(next) = from.take() {
             let command = Command::RouteSubscriptions(link.number, next);
             if let Outcome::RouteSubscriptions(page, next) =
-                self.surveyor.run(link.home, command).await?
+                self.surveyor.run(link.shard, command).await?
             {
                 let bytes = page.iter().map(RemoteSubscription::json_bytes).sum();
                 self.count_listed(bytes, "ask without subs")?;

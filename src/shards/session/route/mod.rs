@@ -10,9 +10,9 @@
 
 mod listing;
 mod pings;
+mod remote_interest;
 mod role;
 mod traces;
-mod wishes;
 
 use super::carry::{Carry, Ingest};
 use super::close::CloseReason;
@@ -22,6 +22,7 @@ use super::role::{Context, Handled};
 use bytes::Bytes;
 use listing::Listing;
 use pings::Pings;
+use remote_interest::{Ignored, RemoteInterest};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -39,7 +40,6 @@ use trunkline_routing::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::interest::{Audience, Memo, Scope};
 use trunkline_routing::router::{OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched};
 use trunkline_routing::services::is_measured;
-use wishes::{Ignored, Wishes};
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
 const INFO_BYTES_MAX: usize = 4 << 20;
@@ -54,7 +54,7 @@ pub struct Route {
     endpoint: Endpoint,
     facts: LinkFacts,
     carry: Carry,
-    wishes: Wishes,
+    remote_interest: RemoteInterest,
     listing: Option<Listing>,
     /// When long work goes on.
     works_at: Now,
@@ -135,7 +135,7 @@ impl Route {
             endpoint,
             facts,
             carry: Carry::default(),
-            wishes: Wishes::new(id.slot, settings.interest_max),
+            remote_interest: RemoteInterest::new(id.slot, settings.interest_max),
             listing: Some(Listing::default()),
             works_at: now,
             pings,
@@ -171,7 +171,7 @@ impl Route {
     ) {
         for account in accounts {
             let name = context.settings.accounts.name(account);
-            self.wishes.account_has_come(name);
+            self.remote_interest.account_has_come(name);
         }
         self.work(context);
     }
@@ -188,7 +188,7 @@ impl Route {
             sent: outboxes.traffic(slot),
             dropped: router.links.get(slot).map_or(0, |link| link.dropped),
             flushed: self.pings.trips_done,
-            subscriptions: self.wishes.applied().len(),
+            subscriptions: self.remote_interest.applied().len(),
         }
     }
 
@@ -201,7 +201,7 @@ impl Route {
         router: &Router,
     ) -> (Vec<RemoteSubscription>, Option<u32>) {
         let mut found = Vec::new();
-        let applied = self.wishes.applied();
+        let applied = self.remote_interest.applied();
         let next = applied.describe(router.interest(), from, count, |account, pattern, queue| {
             let (pattern, queue) = (pattern.into(), queue.into());
             found.push(RemoteSubscription {
@@ -321,7 +321,7 @@ impl Route {
     #[inline(always)]
     fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
         Publisher {
-            sender: Sender::new(router.mesh.shard(), self.endpoint.id),
+            sender: Sender::new(router.lanes.shard(), self.endpoint.id),
             scope: Scope::new(account, Audience::ROUTED),
             echo: true,
             memo: &mut self.memo,
@@ -398,7 +398,9 @@ impl Route {
             account: pinned.map_or(announced.account, str::as_bytes),
             ..announced
         };
-        let noted = self.wishes.note(&announced, account, context.router);
+        let noted = self
+            .remote_interest
+            .note(&announced, account, context.router);
         self.log_ignored(noted, context);
     }
 
@@ -507,11 +509,11 @@ impl Route {
         let slot = self.endpoint.id.slot;
         self.works_at = loop {
             let router = &mut *context.router;
-            if self.wishes.has_to_apply() {
-                if router.mesh.is_congested() {
+            if self.remote_interest.has_to_apply() {
+                if router.lanes.is_congested() {
                     break context.now.after(LISTING_PAUSE);
                 }
-                let applied = self.wishes.apply_next(router);
+                let applied = self.remote_interest.apply_next(router);
                 self.log_ignored(applied, context);
             } else if let Some(listing) = &mut self.listing {
                 if router.outboxes.pending(slot) > LISTING_BYTES_MAX {

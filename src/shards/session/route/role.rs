@@ -79,7 +79,7 @@ impl Role for Route {
 
     fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
         let settings = &context.settings.routes;
-        self.wishes.bytes_max = settings.interest_max;
+        self.remote_interest.bytes_max = settings.interest_max;
         self.pings.next_at = self
             .pings
             .next_at
@@ -91,7 +91,7 @@ impl Role for Route {
             self.list_again(Listing::of_imports(before.routes.terms.clone()), context);
         }
         if settings.terms.export() != before.routes.terms.export() {
-            self.wishes.check_again();
+            self.remote_interest.check_again();
             self.work_soon(context);
         }
         Ok(())
@@ -115,6 +115,6 @@ impl Role for Route {
     }
 
     fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
-        self.wishes.end_some(context.router)
+        self.remote_interest.end_some(context.router)
     }
 }

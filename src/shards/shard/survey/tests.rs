@@ -16,14 +16,14 @@ use trunkline_configuration::model::ConnectionType;
 use trunkline_configuration::model::{self, Account, Auth, Credentials, Secret, User};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::NonceKey;
-use trunkline_routing::mesh;
+use trunkline_routing::lanes;
 
 fn shard(options: &Options) -> Shard {
     let info = ServerInfo::new(options, "ID");
-    let mesh = mesh::build(1, 1).pop().expect("one end");
+    let lanes = lanes::build(1, 1).pop().expect("one end");
     Shard::new(
         Settings::new(options, info, NonceKey::new([0; 32])).expect("valid accounts"),
-        mesh,
+        lanes,
         Secrets::from_seed(7),
     )
 }

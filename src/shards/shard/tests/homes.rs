@@ -9,7 +9,7 @@ use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::NonceKey;
-use trunkline_routing::mesh;
+use trunkline_routing::lanes;
 
 fn settings(has_streams: bool) -> Settings {
     let mut options = Options {
@@ -24,8 +24,10 @@ fn settings(has_streams: bool) -> Settings {
 
 /// Shards with JetStream.
 fn shards(count: u8) -> Vec<Driven> {
-    let lanes = mesh::build(count, 16).into_iter();
-    let mut shards: Vec<Driven> = lanes.map(|mesh| Driven::on(mesh, settings(true))).collect();
+    let ends = lanes::build(count, 16).into_iter();
+    let mut shards: Vec<Driven> = ends
+        .map(|lanes| Driven::on(lanes, settings(true)))
+        .collect();
     run(&mut shards);
     shards
 }

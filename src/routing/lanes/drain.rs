@@ -2,12 +2,12 @@
 //!
 //! Invariants
 //! - A drain reads the clock, then the debts, then the lanes of messages, then the lanes of
-//!   announcements (`mesh` says why). What is pushed later waits for the next drain.
+//!   announcements (`lanes` says why). What is pushed later waits for the next drain.
 //! - All noted announcements are taken before the first message.
 //! - Starting another drain loses nothing: what the last one left is still on its lane.
 //! - A drain that a debt has held is repeated with its old clock. Later debts cannot hold it again.
 
-use super::{Mesh, Parcel, Peer};
+use super::{Lanes, Parcel, Peer};
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::ShardId;
 
@@ -73,11 +73,11 @@ impl Drain {
     }
 }
 
-impl Mesh {
-    /// Notes what is on the lanes now, for [`Mesh::next_arrival`]. Later parcels wait for the next
+impl Lanes {
+    /// Notes what is on the lanes now, for [`Lanes::next_arrival`]. Later parcels wait for the next
     /// drain; otherwise a busy peer could keep this shard from ever sending.
     ///
-    /// The clock must be the one that the other shards give to [`Mesh::push`].
+    /// The clock must be the one that the other shards give to [`Lanes::push`].
     pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
         if self.is_quiet() {
             self.drain.clear();
@@ -98,9 +98,9 @@ impl Mesh {
         })
     }
 
-    /// The first step of [`Mesh::begin_drain`].
+    /// The first step of [`Lanes::begin_drain`].
     pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
-        let Mesh { peers, drain, .. } = self;
+        let Lanes { peers, drain, .. } = self;
         if drain.held_by.is_none() {
             drain.began = clock();
         }
@@ -138,10 +138,10 @@ impl Mesh {
         }
     }
 
-    /// The second step of [`Mesh::begin_drain`]. It comes after the first: whatever was announced
+    /// The second step of [`Lanes::begin_drain`]. It comes after the first: whatever was announced
     /// before a noted message was published is on its lane now.
     pub fn note_announcements(&mut self) {
-        let Mesh { peers, drain, .. } = self;
+        let Lanes { peers, drain, .. } = self;
         for (peer, shard) in peers.iter().zip(0u8..) {
             let parcels = peer
                 .as_ref()
@@ -162,7 +162,7 @@ impl Mesh {
         self.drain.began
     }
 
-    /// Whether [`Mesh::next_arrival`] has another parcel.
+    /// Whether [`Lanes::next_arrival`] has another parcel.
     #[inline]
     pub fn has_noted(&self) -> bool {
         !self.drain.due.is_empty() || !self.drain.announcements.is_empty()

@@ -29,7 +29,7 @@ const CHECKED_AT_ONCE: u32 = 64;
 const ASSURED_PART: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Wishes {
+pub(super) struct RemoteInterest {
     link: Slot,
     applied: LinkInterest,
     kept: BTreeMap<Name, Origins>,
@@ -62,9 +62,9 @@ pub(super) type Ignored = &'static str;
 
 const TOO_MANY_BYTES: Ignored = "the route has more than max_interest allows";
 
-impl Wishes {
-    pub(super) fn new(link: Slot, bytes_max: usize) -> Wishes {
-        Wishes {
+impl RemoteInterest {
+    pub(super) fn new(link: Slot, bytes_max: usize) -> RemoteInterest {
+        RemoteInterest {
             link,
             applied: LinkInterest::new(link),
             to_check: None,
@@ -214,7 +214,7 @@ impl Wishes {
         }
     }
 
-    /// Whether [`Wishes::apply_next`] has something to do.
+    /// Whether [`RemoteInterest::apply_next`] has something to do.
     pub(super) fn has_to_apply(&self) -> bool {
         !self.to_apply.is_empty() || self.to_check.is_some()
     }

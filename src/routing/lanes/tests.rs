@@ -22,7 +22,7 @@ fn wants_of(pattern: &u8, weight: u32) -> Wants<'_> {
     }
 }
 
-fn send(mesh: &mut Mesh, to: ShardId, text: &[u8]) {
+fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
     let message = Message {
         subject: b"s",
         tail: text,
@@ -41,20 +41,20 @@ fn send(mesh: &mut Mesh, to: ShardId, text: &[u8]) {
         echo: true,
         hops: 0,
     };
-    mesh.send(to, &Run::of_one(message), None, routing, std::iter::empty());
+    lanes.send(to, &Run::of_one(message), None, routing, std::iter::empty());
 }
 
 /// Drains once, and returns the payloads of the messages.
-fn drain(mesh: &mut Mesh, now: u64) -> Vec<Vec<u8>> {
+fn drain(lanes: &mut Lanes, now: u64) -> Vec<Vec<u8>> {
     let mut texts = Vec::new();
-    mesh.begin_drain(|| at(now));
-    while let Some((from, parcel)) = mesh.next_arrival() {
+    lanes.begin_drain(|| at(now));
+    while let Some((from, parcel)) = lanes.next_arrival() {
         for item in parcel.items() {
             if let Item::Messages(carried) = item {
                 texts.push(carried.run.first.tail.to_vec());
             }
         }
-        mesh.recycle(from, parcel);
+        lanes.recycle(from, parcel);
     }
     texts
 }
@@ -143,7 +143,7 @@ proptest! {
 fn a_push_has_only_the_latest_announcement_for_a_pattern() {
     let mut ends = build(2, 1);
     let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
-    let mut told = |left: &mut Mesh, now: u64| {
+    let mut told = |left: &mut Lanes, now: u64| {
         left.push(|| at(now));
         right.begin_drain(|| at(now + 1));
         let mut told = Vec::new();
@@ -317,8 +317,8 @@ fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
     send(left, right.shard(), b"request");
     // The thread loses its core between two lanes.
     left.owe_messages(at(1));
-    let push = |mesh: &mut Mesh, to: &Mesh| {
-        let peer = mesh.peers[to.shard().index()].as_mut();
+    let push = |lanes: &mut Lanes, to: &Lanes| {
+        let peer = lanes.peers[to.shard().index()].as_mut();
         assert!(peer.expect("another shard").push_messages(at(1)));
     };
     push(left, middle);

@@ -1,8 +1,8 @@
 //! Operator mode: which accounts the server has in memory, and which it is fetching.
 //!
-//! *Control path.* Sans-IO: the supervisor fetches what [`Registry::take_fetches`] names, and
-//! brings [`Registry::take_changes`] to the shards, one after the other. Times are seconds since
-//! the Unix epoch.
+//! *Control path.* Sans-IO: the supervisor fetches what [`AccountLoader::take_fetches`] names, and
+//! brings [`AccountLoader::take_changes`] to the shards, one after the other. Times are seconds
+//! since the Unix epoch.
 //!
 //! Invariants
 //! - An account costs nothing until a client, a stream or an import needs it. Then it stays.
@@ -46,7 +46,7 @@ const WAITERS_MAX: usize = 65_536;
 
 /// All accounts. A `W` stands for a login or a request that waits for them.
 #[derive(Debug)]
-pub struct Registry<W> {
+pub struct AccountLoader<W> {
     loaded: Loaded,
     /// By the account that is wanted.
     loads: BTreeMap<String, Load<W>>,
@@ -101,9 +101,9 @@ struct Load<W> {
     waiters: Vec<W>,
 }
 
-impl<W> Registry<W> {
-    pub fn new(options: &Options) -> Registry<W> {
-        Registry {
+impl<W> AccountLoader<W> {
+    pub fn new(options: &Options) -> AccountLoader<W> {
+        AccountLoader {
             loaded: Loaded::new(options),
             loads: BTreeMap::new(),
             waiter_count: 0,
@@ -128,7 +128,7 @@ impl<W> Registry<W> {
         }
     }
 
-    /// When [`Registry::take_changes`] has something to do by itself.
+    /// When [`AccountLoader::take_changes`] has something to do by itself.
     pub fn deadline(&self) -> Option<i64> {
         let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
         self.loaded.deadline().into_iter().chain(asks_at).min()

@@ -48,7 +48,7 @@ impl Parcel {
     }
 
     /// The layer's number, the pattern and the queue group of the announcement at `place`.
-    pub(in crate::mesh) fn wants_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
+    pub(in crate::lanes) fn wants_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
         let mut items = self.items();
         items.left = &items.left[place..];
         match items.next() {

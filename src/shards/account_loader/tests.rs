@@ -1,4 +1,4 @@
-//! The registry with a resolver that answers in any order, and with real settings.
+//! The account loader with a resolver that answers in any order, and with real settings.
 
 use super::minted::{ISSUED_AT, free, token, unlimited};
 use super::*;
@@ -11,10 +11,10 @@ use trunkline_configuration::model::{Auth, ConnectionType, Trust};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::NonceKey;
 
-/// A registry whose waiters are the numbers of the accounts that they want.
+/// An account loader whose waiters are the numbers of the accounts that they want.
 struct World {
     operator: KeyPair,
-    registry: Registry<usize>,
+    loader: AccountLoader<usize>,
     settings: Settings,
     /// What the resolver has.
     stored: BTreeMap<String, Arc<TrustedAccount>>,
@@ -56,11 +56,11 @@ impl World {
             ServerInfo::new(&options, "N"),
             NonceKey::new([0; 32]),
         );
-        let mut registry = Registry::new(&options);
-        registry.set_now(ISSUED_AT);
+        let mut loader = AccountLoader::new(&options);
+        loader.set_now(ISSUED_AT);
         World {
             operator,
-            registry,
+            loader,
             settings: settings.expect("valid"),
             stored: BTreeMap::new(),
             under_way: Vec::new(),
@@ -75,19 +75,19 @@ impl World {
         let key = key(number);
         let token = trust.verify(&key, &text).expect("valid");
         self.stored.insert(key.clone(), Arc::clone(&token));
-        match self.registry.is_in_use(&key) {
-            true => self.registry.update(token),
-            false => self.registry.forget_miss(&key),
+        match self.loader.is_in_use(&key) {
+            true => self.loader.update(token),
+            false => self.loader.forget_miss(&key),
         }
     }
 
     fn step(&mut self) -> Changes<usize> {
-        let changes = self.registry.take_changes(&self.settings.options);
+        let changes = self.loader.take_changes(&self.settings.options);
         self.settings = self
             .settings
             .with_accounts(&changes.accounts, &changes.logins)
             .expect("valid");
-        for fetch in self.registry.take_fetches() {
+        for fetch in self.loader.take_fetches() {
             let found = self.stored.get(&fetch.key).cloned();
             self.under_way.push((fetch, found));
         }
@@ -97,7 +97,7 @@ impl World {
     fn end_fetch(&mut self, place: usize) {
         if let Some(place) = place.checked_rem(self.under_way.len()) {
             let (fetch, found) = self.under_way.remove(place);
-            self.registry
+            self.loader
                 .fetched(&fetch, found.ok_or_else(|| "not found".to_owned()));
         }
     }
@@ -143,7 +143,7 @@ fn clients_get_in_when_all_shards_have_the_account_and_its_exporters() {
     for (number, from) in [(0, 1), (1, 2), (2, 0), (3, 0)] {
         world.push(number, claims(number, true, &[from]));
     }
-    world.registry.want(&key(0), 0);
+    world.loader.want(&key(0), 0);
     for _ in 0..3 {
         assert!(world.step().are_none());
         world.end_fetch(0);
@@ -163,7 +163,7 @@ fn an_update_changes_importers_only_with_other_exports() {
     world.push(0, claims(0, true, &[]));
     for number in 1..10 {
         world.push(number, claims(number, false, &[0]));
-        world.registry.load(&key(number), None);
+        world.loader.load(&key(number), None);
     }
     world.settle();
     let mut tagged = claims(0, true, &[]);
@@ -186,7 +186,7 @@ fn the_import_that_closes_a_cycle_is_left_out() {
         let service =
             json!([{"subject": "x", "type": "service", "account": key((number + 1) % 3)}]);
         world.push(number, json!({"exports": service, "imports": service}));
-        world.registry.load(&key(number), None);
+        world.loader.load(&key(number), None);
         world.settle();
     }
     let accounts = (0..3).filter_map(|number| world.account(number));
@@ -203,24 +203,24 @@ fn a_missing_exporter_is_fetched_again_later() {
     world.push(1, claims(1, true, &[]));
     let mut hidden = std::mem::take(&mut world.stored);
     world.push(0, claims(0, false, &[1]));
-    world.registry.load(&key(0), None);
+    world.loader.load(&key(0), None);
     world.settle();
     world.stored.append(&mut hidden);
-    world.registry.want(&key(1), 1);
+    world.loader.want(&key(1), 1);
     assert_eq!(
         world.settle(),
         [(1, Err("not found".to_owned()))],
         "not in the same second"
     );
     world
-        .registry
-        .set_now(world.registry.deadline().expect("a timer"));
+        .loader
+        .set_now(world.loader.deadline().expect("a timer"));
     world.settle();
     assert_eq!(
         world.account(0).map(|account| account.imports.len()),
         Some(1)
     );
-    assert_eq!(world.registry.deadline(), None);
+    assert_eq!(world.loader.deadline(), None);
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn logins_beyond_the_limits_are_refused_at_once() {
     let keys: Vec<String> = (0..=LOADS_MAX).map(key).collect();
     for (accounts, limit) in [(1, WAITERS_MAX), (keys.len(), LOADS_MAX)] {
         let mut world = World::new();
-        (0..=limit).for_each(|number| world.registry.want(&keys[number % accounts], number));
+        (0..=limit).for_each(|number| world.loader.want(&keys[number % accounts], number));
         assert!(matches!(world.step().waiters[..], [(last, Err(_))] if last == limit));
     }
 }
@@ -254,18 +254,18 @@ proptest! {
                 }
                 2 => {
                     world.stored.remove(&key(number));
-                    world.registry.remove(&key(number));
+                    world.loader.remove(&key(number));
                 }
                 3 => {
                     waiting += 1;
-                    world.registry.want(&key(number), number);
+                    world.loader.want(&key(number), number);
                 }
                 4 | 5 => world.end_fetch(number),
                 _ => waiting -= world.step().waiters.len(),
             }
         }
         prop_assert_eq!(world.settle().len(), waiting);
-        prop_assert!(world.registry.loads.is_empty() && world.registry.arrived.is_empty());
+        prop_assert!(world.loader.loads.is_empty() && world.loader.arrived.is_empty());
         for number in 0..ACCOUNTS {
             prop_assert_eq!(world.lets_in(number), world.account(number).is_some());
             let Some(account) = world.account(number) else { continue };

@@ -23,7 +23,7 @@ impl Parcel {
     }
 
     /// Changes the weight of the announcement at `place`.
-    pub(in crate::mesh) fn replace_weight(&mut self, place: usize, weight: u32) {
+    pub(in crate::lanes) fn replace_weight(&mut self, place: usize, weight: u32) {
         let at = place + size_of::<u8>() + size_of::<u32>();
         self.packed[at..][..size_of::<u32>()].copy_from_slice(&weight.to_le_bytes());
     }

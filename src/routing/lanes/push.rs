@@ -1,15 +1,15 @@
 //! Pushing parcels onto the lanes, and what waits for room there. *Hot path.*
 //!
-//! The order of a push is an invariant (`mesh`): parcels that have waited, then announcements for
+//! The order of a push is an invariant (`lanes`): parcels that have waited, then announcements for
 //! all shards, then messages.
 
-use super::{Incoming, Mesh, Outgoing, Parcel, Peer};
+use super::{Incoming, Lanes, Outgoing, Parcel, Peer};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ShardId, ShardSet};
 
-impl Mesh {
+impl Lanes {
     /// Puts on the lanes what has room there. Returns the shards that must be woken.
     ///
     /// The parcels are stamped with `clock`, which is read at most once. All shards must have the

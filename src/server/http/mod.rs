@@ -75,9 +75,9 @@ pub struct Dependencies {
 /// The supervisor's end. Dropping it closes the listeners. Connections go on until their sessions
 /// end.
 #[derive(Debug)]
-pub struct Gateway(watch::Sender<ListenerPolicies>);
+pub struct HttpServer(watch::Sender<ListenerPolicies>);
 
-impl Gateway {
+impl HttpServer {
     /// Starts the thread.
     ///
     /// # Errors
@@ -86,7 +86,7 @@ impl Gateway {
         sockets: Vec<(ListenerId, OwnedFd)>,
         policies: ListenerPolicies,
         dependencies: Dependencies,
-    ) -> io::Result<Gateway> {
+    ) -> io::Result<HttpServer> {
         let (sender, mut policies) = watch::channel(policies);
         tasks::spawn_thread("gateway", async move || {
             let server = Rc::new(dependencies);
@@ -98,7 +98,7 @@ impl Gateway {
             listeners.iter().for_each(|listener| listener.abort());
             std::future::pending().await
         })?;
-        Ok(Gateway(sender))
+        Ok(HttpServer(sender))
     }
 
     /// New connections get these policies.

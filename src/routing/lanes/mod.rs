@@ -6,18 +6,18 @@
 //!
 //! Invariants (they give promise 1 of docs/architecture.md: after the `PONG` that follows a `SUB`,
 //! a publish on any shard reaches the subscription)
-//! - [`Mesh::push`] puts announcements on *every* lane before it puts a message on *any* lane. A
+//! - [`Lanes::push`] puts announcements on *every* lane before it puts a message on *any* lane. A
 //!   drain first notes which messages are there, then takes in all announcements, then the noted
 //!   messages. So a shard that takes in a message knows every subscription that was announced
 //!   before the message was published, also if the message came through a third shard.
-//! - While an announcement waits for room on a lane ([`Mesh::announcements_wait`]), no later
+//! - While an announcement waits for room on a lane ([`Lanes::announcements_wait`]), no later
 //!   message leaves, and the shard sends nothing to any client. To hold back only the session that
 //!   has subscribed would not be enough: a message that it published in the same turn may be in
 //!   another session's outbox, and tells its reader about the subscription.
 //! - A lane is first in, first out, and so is the queue of parcels that wait for room on it. No
 //!   parcel is dropped.
 //! - No shard waits for another shard. If a lane is full, the parcels stay here, and the shard
-//!   stops reading publishers ([`Mesh::is_congested`]). It goes on draining its own lanes.
+//!   stops reading publishers ([`Lanes::is_congested`]). It goes on draining its own lanes.
 //!
 //! **Cause before effect** (promise 3). Say that parcel `p` of one shard tells a client something,
 //! or a line that the shard sent after it had pushed `p` does. If a parcel `q` is packed because of
@@ -46,10 +46,10 @@
 //!
 //! Bytes of clients are like parcels that are stamped when they are reaped. A driver reaps, reads
 //! the clock for the drain, drains, and ingests. While a debt holds a drain back
-//! ([`Mesh::is_held`]), the driver ingests nothing.
+//! ([`Lanes::is_held`]), the driver ingests nothing.
 //!
 //! A drain may take several turns. What it has noted remains as it is, in its order, and the next
-//! drain begins only when all of it has been taken ([`Mesh::has_noted`]). So the argument above
+//! drain begins only when all of it has been taken ([`Lanes::has_noted`]). So the argument above
 //! holds as if the drain had taken one turn. But bytes that are reaped after the drain began are
 //! later than its clock, and wait for the next drain. They do not wait long: the capacity of the
 //! lanes limits what a drain notes, and a turn that ingests follows each drain.
@@ -88,7 +88,7 @@ pub use sender::Sender;
 
 /// The lane ends of one shard.
 #[derive(Debug)]
-pub struct Mesh {
+pub struct Lanes {
     shard: ShardId,
     /// By shard; `None` for the shard itself.
     peers: Vec<Option<Peer>>,
@@ -137,16 +137,16 @@ struct Incoming {
 
 /// Makes the lanes between `shards` shards, each with room for `parcels`. Returns each shard's
 /// ends.
-pub fn build(shards: u8, parcels: usize) -> Vec<Mesh> {
+pub fn build(shards: u8, parcels: usize) -> Vec<Lanes> {
     let count = usize::from(shards);
-    let empty = |shard| Mesh {
+    let empty = |shard| Lanes {
         shard: ShardId(shard),
         peers: (0..count).map(|_| None).collect(),
         announcements: Announcements::default(),
         last_stamp: Now::ZERO,
         drain: Drain::new(count),
     };
-    let mut ends: Vec<Mesh> = (0..shards).map(empty).collect();
+    let mut ends: Vec<Lanes> = (0..shards).map(empty).collect();
     for left in 0..count {
         for right in left + 1..count {
             let (there, from_left) = direction(parcels);
@@ -179,7 +179,7 @@ fn direction(parcels: usize) -> (Outgoing, Incoming) {
     (outgoing, incoming)
 }
 
-impl Mesh {
+impl Lanes {
     pub fn shard(&self) -> ShardId {
         self.shard
     }
@@ -315,7 +315,7 @@ impl Mesh {
             .any(|peer| peer.announcements_waiting.is_some())
     }
 
-    /// Whether something is packed that [`Mesh::push`] has not taken yet.
+    /// Whether something is packed that [`Lanes::push`] has not taken yet.
     pub fn has_open_parcels(&self) -> bool {
         let mut peers = self.peers.iter().flatten();
         !self.announcements.is_empty() || peers.any(|peer| !peer.messages.is_empty())
