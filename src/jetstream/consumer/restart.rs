@@ -18,7 +18,7 @@ impl Consumer {
         let mut name = Vec::new();
         let mut are_gone = false;
         for (sequence, delivered) in &state.pending {
-            if !self.is_still_stored(*sequence, log, now, &mut name) {
+            if !self.check_stored(*sequence, log, now, &mut name) {
                 are_gone = true;
                 continue;
             }
@@ -34,7 +34,7 @@ impl Consumer {
         self.pending.sort(&self.waits);
         let given_up = state.given_up.ranges();
         for sequence in given_up.flat_map(|(first, last)| first..=last) {
-            if self.is_still_stored(sequence, log, now, &mut name) {
+            if self.check_stored(sequence, log, now, &mut name) {
                 self.given_up.insert(sequence);
             }
         }
@@ -46,7 +46,7 @@ impl Consumer {
 
     /// Whether a message that was delivered is in the log. Notes that it is gone, or that it is one
     /// of an earlier filter.
-    fn is_still_stored(
+    fn check_stored(
         &mut self,
         sequence: Sequence,
         log: &Log,

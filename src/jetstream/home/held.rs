@@ -105,8 +105,8 @@ impl Held {
         ))
     }
 
-    /// Whether the stream has just become ready after a restart.
-    pub(super) fn is_ready_now(&mut self) -> bool {
+    /// Notes that the stream is ready after a restart. Returns whether it has just become so.
+    pub(super) fn finish_restoring(&mut self) -> bool {
         self.is_restoring && self.stream.is_ready() && {
             self.is_restoring = false;
             true

@@ -317,7 +317,7 @@ impl Home {
         }
         self.usage.cache.update(key, held);
         self.sleepers.troubles.extend(held.next_trouble());
-        if held.is_ready_now() {
+        if held.finish_restoring() {
             self.early.stream_is_ready();
         }
         if held.stream.consumers().has_unheard() {
@@ -373,13 +373,13 @@ impl Home {
                 continue;
             }
             let stream = self.streams.get_mut(key).map(|held| &mut held.stream);
-            if stream.is_some_and(Stream::has_message) {
+            if stream.is_some_and(Stream::prepare_message) {
                 self.agenda.last_speaker = Some(key);
                 return self.streams.get_mut(key)?.stream.next_message();
             }
             if let Some(held) = self.streams.get_mut(key) {
                 held.stream.shrink();
-                if held.stream.has_caught_up() {
+                if held.stream.catch_up() {
                     self.agenda.busy.add(key);
                 }
             }

@@ -284,7 +284,7 @@ impl Files {
     }
 
     /// A part of the work is done. `changes` and `first` are the log's.
-    pub(super) fn has_copied(
+    pub(super) fn finish_copying(
         &mut self,
         segments: &mut Segments,
         part: Copying,
@@ -321,7 +321,7 @@ impl Files {
                 self.states.add_copied(present.old, present.state_bytes);
                 self.erasures.file_is_replaced(present.old, &copied);
                 self.cache.forget(|number| number == present.old);
-                segments[index].is_replaced(&copied, present.to);
+                segments[index].replace_file(&copied, present.to);
             }
             (Copying::SyncNames, Ok(_)) => {
                 if let Some(file) = &mut segments[index].file {

@@ -35,7 +35,7 @@ impl EndMark {
         }
     }
 
-    pub(super) fn has_failed(&mut self) {
+    pub(super) fn note_failure(&mut self) {
         self.written = None;
         self.failures += 1;
     }

@@ -42,7 +42,7 @@ impl Erasures {
         self.last_wave = (file, start);
     }
 
-    pub(super) fn have_failed(&mut self, erasures: Vec<Erasure>) {
+    pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
         self.waiting.extend(erasures);
     }
 

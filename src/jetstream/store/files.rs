@@ -230,7 +230,7 @@ impl Log {
             (Purpose::Wave(wave), None) => self.wave_is_durable(wave),
             (Purpose::Wave(wave), Some(error)) => self.wave_has_failed(wave, error),
             (Purpose::Read(file, range), _) => {
-                files.has_read(&mut self.segments, file, range, result);
+                files.finish_read(&mut self.segments, file, range, result);
             }
             (Purpose::Remove(removed), None) => {
                 for number in &removed {
@@ -244,18 +244,18 @@ impl Log {
                 files.emptied.removal_has_failed(removed);
                 files.is_resting = true;
             }
-            (Purpose::CutOff(number), None) => files.leftovers.is_cut(number, &mut self.segments),
-            (Purpose::RemoveStrays(strays), None) => files.leftovers.are_removed(&strays),
+            (Purpose::CutOff(number), None) => files.leftovers.mark_cut(number, &mut self.segments),
+            (Purpose::RemoveStrays(strays), None) => files.leftovers.forget_removed(&strays),
             (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => files.is_resting = true,
             (Purpose::Erase(_) | Purpose::MarkEnd, None) => {}
-            (Purpose::MarkEnd, Some(_)) => files.end_mark.has_failed(),
+            (Purpose::MarkEnd, Some(_)) => files.end_mark.note_failure(),
             (Purpose::Copy(part), error) => {
                 let result = error.map_or(result, Err);
                 let first = self.segments.first_from(0).unwrap_or(self.next);
-                files.has_copied(&mut self.segments, part, result, self.changes, first);
+                files.finish_copying(&mut self.segments, part, result, self.changes, first);
             }
             (Purpose::Erase(erasures), Some(_)) => {
-                files.erasures.have_failed(erasures);
+                files.erasures.retry_later(erasures);
                 files.is_resting = true;
             }
             (Purpose::RemoveStream, error) => files.waves.stream_is_removed(error, self.changes),
@@ -315,7 +315,7 @@ impl Log {
     }
 
     /// The log is as its files have it, and these are durable.
-    pub(super) fn is_opened(&mut self, next_ticket: u64, report: &Report) {
+    pub(super) fn mark_opened(&mut self, next_ticket: u64, report: &Report) {
         let Some(files) = &mut self.files else {
             return;
         };

@@ -41,14 +41,14 @@ impl Leftovers {
         self.strays.range(files).next().is_some()
     }
 
-    pub(super) fn is_cut(&mut self, number: FileNumber, segments: &mut Segments) {
+    pub(super) fn mark_cut(&mut self, number: FileNumber, segments: &mut Segments) {
         self.tails.remove(&number);
         if let Some(file) = segments.file_mut(number) {
             (file.has_leftovers, file.allocated) = (false, file.durable);
         }
     }
 
-    pub(super) fn are_removed(&mut self, strays: &[FileNumber]) {
+    pub(super) fn forget_removed(&mut self, strays: &[FileNumber]) {
         for stray in strays {
             self.strays.remove(stray);
         }

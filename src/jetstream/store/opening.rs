@@ -631,7 +631,7 @@ impl Opening {
                 _ => {
                     self.reach_end_mark(&mut log);
                     self.report.remove_lost(&(0..=first.saturating_sub(1)));
-                    log.is_opened(self.next_ticket, &self.report);
+                    log.mark_opened(self.next_ticket, &self.report);
                     return Step::Done(Box::new(Opened {
                         log,
                         states: std::mem::take(&mut self.states),

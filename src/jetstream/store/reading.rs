@@ -127,7 +127,7 @@ impl Files {
         Lookup::Reading
     }
 
-    pub(super) fn has_read(
+    pub(super) fn finish_read(
         &mut self,
         segments: &mut Segments,
         number: FileNumber,

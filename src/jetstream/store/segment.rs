@@ -179,7 +179,7 @@ impl Segment {
     }
 
     /// Another copy would lack these bytes of records that are no messages.
-    pub(super) fn needs_no_more(&mut self, bytes: u32) {
+    pub(super) fn discount_other_bytes(&mut self, bytes: u32) {
         if let Some(file) = &mut self.file {
             file.other_bytes = file.other_bytes.saturating_sub(bytes);
         }
@@ -193,7 +193,7 @@ impl Segment {
     }
 
     /// A copy with `end` bytes has taken the place of the file.
-    pub(super) fn is_replaced(&mut self, copied: &Copied, end: u32) {
+    pub(super) fn replace_file(&mut self, copied: &Copied, end: u32) {
         let mut copies = copied.places.iter().peekable();
         self.entries.retain_mut(|entry| {
             while copies.next_if(|(old, _)| *old < entry.offset).is_some() {}

@@ -128,7 +128,7 @@ impl States {
     }
 
     /// So many changes are durable.
-    pub(super) fn are_durable(&mut self, changes: u64) {
+    pub(super) fn mark_durable(&mut self, changes: u64) {
         while let Some((change, _)) = self.fresh_removals.front()
             && *change <= changes
             && let Some((change, name)) = self.fresh_removals.pop_front()
@@ -266,7 +266,7 @@ impl Files {
             }
             let bytes = self.states.take_copied(copy);
             if let Some(index) = segments.with_file(copy) {
-                segments[index].needs_no_more(bytes);
+                segments[index].discount_other_bytes(bytes);
                 self.compactor.look_at(&segments[index], bytes_max);
             }
         }

@@ -251,7 +251,7 @@ impl Log {
     pub(super) fn wave_is_durable(&mut self, wave: Wave) {
         if let Some(files) = &mut self.files {
             files.erasures.wave_is_durable(wave.file, wave.start);
-            files.states.are_durable(wave.changes);
+            files.states.mark_durable(wave.changes);
             let waves = &mut files.waves;
             waves.durable = wave.changes;
             waves.durable_next = wave.next;

@@ -48,8 +48,8 @@ impl<'a> From<Answer<'a>> for Outgoing<'a> {
 }
 
 impl Stream {
-    /// Whether [`Stream::next_message`] has one.
-    pub fn has_message(&mut self) -> bool {
+    /// Finds the message for [`Stream::next_message`]. Returns whether there is one.
+    pub fn prepare_message(&mut self) -> bool {
         let durable = self.log.durable();
         if self.reads.is_ready(durable) || self.answers.is_ready(durable) {
             return true;
@@ -78,8 +78,8 @@ impl Stream {
     }
 
     /// Does what has waited for deliveries that have left now, and returns whether there was any
-    /// such work. To be called when [`Stream::has_message`] says no. Then the stream must run.
-    pub fn has_caught_up(&mut self) -> bool {
+    /// such work. To be called when [`Stream::prepare_message`] says no. Then the stream must run.
+    pub fn catch_up(&mut self) -> bool {
         if self.draft.next.is_some() {
             return false;
         }
@@ -87,8 +87,8 @@ impl Stream {
         std::mem::take(&mut self.draft.is_behind) || has_released
     }
 
-    /// Gives back the memory of buffers that are empty. To be called when [`Stream::has_message`]
-    /// says no.
+    /// Gives back the memory of buffers that are empty. To be called when
+    /// [`Stream::prepare_message`] says no.
     pub fn shrink(&mut self) {
         self.answers.shrink();
         self.reads.shrink();
@@ -118,7 +118,7 @@ impl Stream {
 
     /// The next message that may leave. It comes before the next change of the stream.
     pub fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        if !self.has_message() {
+        if !self.prepare_message() {
             return None;
         }
         self.draft.last = None;

@@ -186,7 +186,8 @@ impl Cache {
     /// the subject.
     pub(super) fn admits(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         subject.len() <= CACHED_SUBJECT_BYTES_MAX
-            && (self.entries.len() < CACHED_AT_ONCE || self.sketch.has_seen(Tag::new(scope, hash)))
+            && (self.entries.len() < CACHED_AT_ONCE
+                || self.sketch.note_lookup(Tag::new(scope, hash)))
     }
 
     /// Replaces an outdated answer. Returns the new one when there is no room for it.

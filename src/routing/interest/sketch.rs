@@ -18,8 +18,8 @@ pub(super) struct Sketch {
 }
 
 impl Sketch {
-    /// Whether a subject has been looked up lately. Notes that it has been now.
-    pub(super) fn has_seen(&mut self, tag: Tag) -> bool {
+    /// Notes that a subject is looked up. Returns whether it has been lately, too.
+    pub(super) fn note_lookup(&mut self, tag: Tag) -> bool {
         if self.marks.is_empty() {
             self.marks = vec![0; MARKS].into();
         }

@@ -354,7 +354,7 @@ impl Services {
     }
 
     /// Pays for taking a message to another account. Returns `false` at the limits.
-    fn may_cross(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
+    fn pay_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
         if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
             self.counters.requests_refused += 1;
             return false;
@@ -402,7 +402,7 @@ impl Services {
         let responders = usize::from(reached) + imports;
         for hop in &hops {
             import_path.responders = responders;
-            if !self.may_cross(router, message) {
+            if !self.pay_crossing(router, message) {
                 break;
             }
             reached |= match hop {

@@ -62,7 +62,11 @@ impl Services {
             return false;
         }
         let bytes = message.tail.len() + subject.len();
-        if asks_server && !self.server_quota.may_ask(importer, bytes, router.now()) {
+        if asks_server
+            && !self
+                .server_quota
+                .admit_request(importer, bytes, router.now())
+        {
             self.counters.requests_refused += 1;
             return false;
         }

@@ -150,7 +150,7 @@ impl Services {
         {
             let awaited = self.replies.remove(key).expect("it was found");
             self.report_failure(router, &awaited, Failure::Unavailable);
-            if self.may_relay(router) {
+            if self.admit_relay(router) {
                 self.count_refusal(router, awaited.requester(), &asked.subject, Some(&asked));
             }
             return true;
@@ -178,7 +178,7 @@ impl Services {
         if let Some(measured) = measured {
             self.end_measurement(router, exporter, message.subject, measured, import_path);
         }
-        let to = match self.may_relay(router) {
+        let to = match self.admit_relay(router) {
             true => self.mapped(router, importer, &reply),
             false => None,
         };
@@ -248,7 +248,7 @@ impl Services {
     }
 
     /// Whether a message that came over a lane may go over another one. Counts the message if not.
-    fn may_relay(&mut self, router: &Router) -> bool {
+    fn admit_relay(&mut self, router: &Router) -> bool {
         let may = router.lanes.waiting() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!may);
         may

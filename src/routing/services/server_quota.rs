@@ -38,7 +38,7 @@ impl ServerQuota {
     }
 
     /// Whether an account may ask a request of so many bytes now. Takes the bytes if it may.
-    pub(super) fn may_ask(&mut self, account: AccountId, bytes: usize, now: Now) -> bool {
+    pub(super) fn admit_request(&mut self, account: AccountId, bytes: usize, now: Now) -> bool {
         let index = account.index();
         if self.of_accounts.len() <= index {
             let full = Allowance::full(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX);
@@ -96,7 +96,7 @@ mod tests {
     /// How many requests of so many bytes are allowed in a row.
     fn allowed(requests: &mut ServerQuota, account: AccountId, bytes: usize, now: Now) -> u64 {
         (0..1_000_000)
-            .take_while(|_| requests.may_ask(account, bytes, now))
+            .take_while(|_| requests.admit_request(account, bytes, now))
             .count() as u64
     }
 
@@ -116,10 +116,10 @@ mod tests {
     #[test]
     fn what_is_added_to_a_request_counts_too() {
         let mut requests = ServerQuota::new();
-        assert!(requests.may_ask(A, 0, Now::ZERO));
+        assert!(requests.admit_request(A, 0, Now::ZERO));
         requests.take_more(A, 2 << 20);
         assert_eq!(allowed(&mut requests, A, 0, Now::ZERO), 0);
-        assert!(requests.may_ask(B, 0, Now::ZERO));
+        assert!(requests.admit_request(B, 0, Now::ZERO));
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
         let mut requests = ServerQuota::new();
         let now = Now::ZERO;
         allowed(&mut requests, A, 4_000, now);
-        assert!(requests.may_ask(B, 4_000, now));
+        assert!(requests.admit_request(B, 4_000, now));
         let most = SYSTEM_REQUESTS_BYTES_MAX / SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX;
         let mut asked = 0;
         for account in 2..200 {
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn a_request_larger_than_the_quota_is_allowed_when_the_quota_is_full() {
         let mut requests = ServerQuota::new();
-        assert!(requests.may_ask(A, 64 << 20, Now::ZERO));
-        assert!(!requests.may_ask(A, 0, Now::ZERO));
+        assert!(requests.admit_request(A, 64 << 20, Now::ZERO));
+        assert!(!requests.admit_request(A, 0, Now::ZERO));
     }
 }

@@ -177,7 +177,7 @@ impl Watch for &mut Journal {
             .flatten();
         let (slot, is_followed) = (link.id.slot, headers.is_some());
         self.hops += u32::from(is_followed);
-        if self.has_room(STEP_BYTES) {
+        if self.take_room(STEP_BYTES) {
             self.entries.push(Entry::Link { slot, is_followed });
         }
         match headers {
@@ -197,14 +197,14 @@ impl Watch for &mut Journal {
                 account = importer;
                 is_shown = import.allow_trace;
                 let to = import.subject_here(subject);
-                if self.has_room(STEP_BYTES + to.len()) {
+                if self.take_room(STEP_BYTES + to.len()) {
                     let to = text(&to);
                     self.entries.push(Entry::StreamExport { account, to });
                 }
             }
             if let Some(slot) = seen.slot
                 && is_shown
-                && self.has_room(STEP_BYTES + pattern.len() + seen.group.len())
+                && self.take_room(STEP_BYTES + pattern.len() + seen.group.len())
             {
                 self.entries.push(Entry::Egress {
                     slot,
@@ -256,8 +256,8 @@ impl Journal {
         });
     }
 
-    /// Whether there is room for a step of so many bytes. Counts the step if not.
-    fn has_room(&mut self, bytes: usize) -> bool {
+    /// Takes room for a step of so many bytes. Without room, counts the step and returns `false`.
+    fn take_room(&mut self, bytes: usize) -> bool {
         let left = self.room.checked_sub(bytes);
         self.omitted += usize::from(left.is_none());
         self.room = left.unwrap_or(self.room);
@@ -294,14 +294,14 @@ impl Journal {
 
     /// Notes that mappings give the message another subject.
     pub(super) fn map(&mut self, subject: &[u8]) {
-        if self.has_room(STEP_BYTES + subject.len()) {
+        if self.take_room(STEP_BYTES + subject.len()) {
             self.entries.push(Entry::Mapping { to: text(subject) });
         }
     }
 
     /// Notes that a request or a response goes to another account.
     pub fn cross_service(&mut self, account: AccountId, from: &[u8], to: &[u8]) {
-        if self.has_room(STEP_BYTES + from.len() + to.len()) {
+        if self.take_room(STEP_BYTES + from.len() + to.len()) {
             self.entries.push(Entry::ServiceImport {
                 account,
                 from: text(from),
@@ -318,7 +318,7 @@ impl Journal {
 
     /// Notes what a stream has done with the message.
     pub(super) fn reach_stream(&mut self, step: StreamStep) {
-        if self.has_room(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
+        if self.take_room(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
             self.entries.push(Entry::Stream(Box::new(step)));
         }
     }

@@ -43,7 +43,7 @@ impl HttpClient {
     /// A session of the user that these headers name.
     pub(super) async fn session(&self, headers: &HeaderMap) -> Result<Session, Failure> {
         while let Some(mut session) = self.pool.take(headers) {
-            if session.is_usable().await {
+            if session.check_usable().await {
                 return Ok(session);
             }
         }

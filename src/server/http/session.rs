@@ -154,7 +154,7 @@ impl Session {
     }
 
     /// Whether another request can use the session. This reads what has come while it was idle.
-    pub(super) async fn is_usable(&mut self) -> bool {
+    pub(super) async fn check_usable(&mut self) -> bool {
         let has_news = poll_once(self.hear()).await;
         match has_news {
             None if !self.is_unsettled => true,

@@ -103,7 +103,7 @@ impl CloseDeadline {
     }
 
     /// Whether the time is over, if this many bytes are owed now.
-    pub(super) fn is_over(&mut self, now: Now, owed: usize) -> bool {
+    pub(super) fn check_expired(&mut self, now: Now, owed: usize) -> bool {
         if owed < self.owed {
             self.owed = owed;
             self.stalls_at = now.after(CLOSING_STALL_MAX);

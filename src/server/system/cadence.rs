@@ -25,13 +25,13 @@ impl Cadence {
         }
     }
 
-    /// When to call [`Cadence::is_due`] again.
+    /// When to call [`Cadence::take_due`] again.
     pub(super) fn next_at(&self) -> Now {
         self.next_at
     }
 
     /// Whether they have to be published now.
-    pub(super) fn is_due(&mut self, now: Now) -> bool {
+    pub(super) fn take_due(&mut self, now: Now) -> bool {
         if now < self.next_at {
             return false;
         }
@@ -64,7 +64,7 @@ mod tests {
         let mut published = Vec::new();
         while published.len() < 8 {
             let now = cadence.next_at();
-            if cadence.is_due(now) {
+            if cadence.take_due(now) {
                 published.push(now.since(Now::ZERO).as_millis());
             }
         }
@@ -79,10 +79,10 @@ mod tests {
     fn a_requested_publication_replaces_the_next() {
         let mut cadence = Cadence::starting(Now::ZERO);
         let at = |ms| Now::ZERO.after(Duration::from_millis(ms));
-        assert!(!cadence.is_due(at(249)));
+        assert!(!cadence.take_due(at(249)));
         cadence.published(at(200));
-        assert!(!cadence.is_due(at(250)), "too close");
+        assert!(!cadence.take_due(at(250)), "too close");
         assert_eq!(cadence.next_at(), at(700));
-        assert!(cadence.is_due(at(1_200)));
+        assert!(cadence.take_due(at(1_200)));
     }
 }

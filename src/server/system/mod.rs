@@ -569,7 +569,7 @@ impl SystemService {
         if due.has_newcomer {
             self.token_sync.ask_soon();
         }
-        if self.cadence.is_due(now) || due.has_newcomer {
+        if self.cadence.take_due(now) || due.has_newcomer {
             self.publish_statistics(conversation).await?;
         }
         for accounts in due.accounts.chunks(ACCOUNTS_AT_ONCE) {

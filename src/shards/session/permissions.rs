@@ -4,7 +4,8 @@
 //! Invariants
 //! - A run of messages is one question. A subject that was asked about lately costs a look into a
 //!   small table.
-//! - Permission to respond is used up by asking ([`Granted::may_publish`]), one message at a time.
+//! - Permission to respond is used up by asking ([`Granted::admit_publish`]), one message at a
+//!   time.
 //! - Both memories have limits. When they are full, the oldest entries go: a subject is checked
 //!   anew, and a response that comes that late is refused.
 
@@ -67,12 +68,12 @@ impl Granted {
     }
 
     /// Whether one message may be published to `subject`. A response uses up its permission.
-    pub(super) fn may_publish(&mut self, subject: &[u8], now: Now) -> bool {
+    pub(super) fn admit_publish(&mut self, subject: &[u8], now: Now) -> bool {
         self.may_always_publish(subject)
             || self
                 .responses
                 .as_mut()
-                .is_some_and(|responses| responses.may_respond(subject, now))
+                .is_some_and(|responses| responses.admit_response(subject, now))
     }
 
     /// Whether the client may respond to requests at all. Then messages must be asked about one by
@@ -176,7 +177,7 @@ impl Responses {
         self.young.insert(reply.into(), response);
     }
 
-    fn may_respond(&mut self, subject: &[u8], now: Now) -> bool {
+    fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
         let AllowResponses { max, expires } = self.limits;
         for generation in [&mut self.young, &mut self.old] {
             let Some(response) = generation.get_mut(subject) else {
@@ -258,7 +259,7 @@ mod tests {
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(!granted.may_always_publish(no.as_bytes()));
-                assert!(!granted.may_publish(no.as_bytes(), Now::ZERO));
+                assert!(!granted.admit_publish(no.as_bytes(), Now::ZERO));
                 assert!(granted.may_always_publish(b"b"));
                 assert!(!granted.may_always_publish(b""));
                 assert!(granted.remembered.len() <= REMEMBERED_SUBJECTS_MAX);
@@ -293,23 +294,23 @@ mod tests {
         };
         let mut granted = granted(&["a"], Some(limits));
         let start = Now::ZERO.after(SECOND);
-        assert!(!granted.may_publish(b"r", start));
+        assert!(!granted.admit_publish(b"r", start));
         granted.note_reply(b"r", start);
         granted.note_reply(b"a", start);
-        assert!(granted.may_publish(b"r", start.after(10 * SECOND)));
-        assert!(granted.may_publish(b"r", start));
-        assert!(!granted.may_publish(b"r", start));
-        assert!(granted.may_publish(b"a", start.after(100 * SECOND)));
+        assert!(granted.admit_publish(b"r", start.after(10 * SECOND)));
+        assert!(granted.admit_publish(b"r", start));
+        assert!(!granted.admit_publish(b"r", start));
+        assert!(granted.admit_publish(b"a", start.after(100 * SECOND)));
         granted.note_reply(b"s", start);
-        assert!(!granted.may_publish(b"s", start.after(11 * SECOND)));
-        assert!(!granted.may_publish(b"s", start));
+        assert!(!granted.admit_publish(b"s", start.after(11 * SECOND)));
+        assert!(!granted.admit_publish(b"s", start));
         // Another request with the same reply subject allows another response.
         granted.note_reply(b"t", start);
-        assert!(granted.may_publish(b"t", start));
+        assert!(granted.admit_publish(b"t", start));
         granted.note_reply(b"t", start.after(9 * SECOND));
-        assert!(granted.may_publish(b"t", start.after(19 * SECOND)));
-        assert!(granted.may_publish(b"t", start.after(19 * SECOND)));
-        assert!(!granted.may_publish(b"t", start.after(19 * SECOND)));
+        assert!(granted.admit_publish(b"t", start.after(19 * SECOND)));
+        assert!(granted.admit_publish(b"t", start.after(19 * SECOND)));
+        assert!(!granted.admit_publish(b"t", start.after(19 * SECOND)));
     }
 
     #[test]
@@ -325,10 +326,10 @@ mod tests {
             assert!(responses.young.len() + responses.old.len() <= 10);
             for latest in number.saturating_sub(4)..=number {
                 let late = Now::ZERO.after(1_000_000 * SECOND);
-                assert!(responses.may_respond(&reply(latest), late), "{latest}");
+                assert!(responses.admit_response(&reply(latest), late), "{latest}");
             }
             if let Some(oldest) = number.checked_sub(10) {
-                assert!(!responses.may_respond(&reply(oldest), Now::ZERO));
+                assert!(!responses.admit_response(&reply(oldest), Now::ZERO));
             }
         }
     }
@@ -343,8 +344,8 @@ mod tests {
         let mut responses = Responses::new(limits, 2);
         responses.note(b"r", Now::ZERO);
         responses.note(b"r", Now::ZERO);
-        assert!(responses.may_respond(b"r", Now::ZERO));
-        assert!(!responses.may_respond(b"r", Now::ZERO));
+        assert!(responses.admit_response(b"r", Now::ZERO));
+        assert!(!responses.admit_response(b"r", Now::ZERO));
     }
 
     #[test]
@@ -378,8 +379,11 @@ mod tests {
             assert!(kept * each <= REMEMBERED_REPLIES_BYTES_MAX, "{kept}");
         }
         for latest in 15_000 - sure..15_000 {
-            assert!(responses.may_respond(&reply(latest), Now::ZERO), "{latest}");
+            assert!(
+                responses.admit_response(&reply(latest), Now::ZERO),
+                "{latest}"
+            );
         }
-        assert!(!responses.may_respond(&reply(10_000), Now::ZERO));
+        assert!(!responses.admit_response(&reply(10_000), Now::ZERO));
     }
 }

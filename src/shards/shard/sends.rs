@@ -35,8 +35,8 @@ impl Shard {
     }
 
     /// Whether the budget allows to send the rest of the batch in flight. Charges it.
-    pub fn may_send_rest(&mut self, id: ConnectionId) -> bool {
-        !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.may_send_rest(id.slot)
+    pub fn charge_rest(&mut self, id: ConnectionId) -> bool {
+        !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.charge_rest(id.slot)
     }
 
     /// The next bytes for [`Shard::receive`] are in this receive buffer. Large messages can be sent

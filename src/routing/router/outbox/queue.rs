@@ -126,7 +126,7 @@ impl Outboxes {
     }
 
     /// Charges the rest of the batch in flight to the budget. Says no if that is spent.
-    pub fn may_send_rest(&mut self, slot: Slot) -> bool {
+    pub fn charge_rest(&mut self, slot: Slot) -> bool {
         let may_send = self.queue.bytes_left > 0;
         self.queue.charge(self.boxes[slot.index()].unsent);
         may_send
@@ -293,9 +293,9 @@ mod tests {
         let _in_flight = outboxes.take(Slot(0));
         outboxes.over_share(Slot(0), PUBLISHER);
         assert_eq!(outboxes.next_pause(), Some((PUBLISHER, Pause::Short)));
-        assert!(!outboxes.may_send_rest(Slot(0)));
+        assert!(!outboxes.charge_rest(Slot(0)));
         outboxes.grant(1);
-        assert!(outboxes.may_send_rest(Slot(0)));
+        assert!(outboxes.charge_rest(Slot(0)));
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl ShardIo {
                 pending
             };
             let deadline = socket.closing.as_mut();
-            let is_late = deadline.is_some_and(|deadline| deadline.is_over(self.now, owed));
+            let is_late = deadline.is_some_and(|deadline| deadline.check_expired(self.now, owed));
             let in_kernel = socket.in_flight.as_ref().is_some_and(|load| load.in_kernel);
             if (owes || is_draining) && !is_late && !socket.transport.is_broken {
                 self.closing.connections.push_back(id);

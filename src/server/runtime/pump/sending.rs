@@ -211,7 +211,7 @@ impl ShardIo {
         let Some(in_flight) = socket.in_flight.take_if(|load| !load.in_kernel) else {
             return;
         };
-        if self.shard.may_send_rest(id) {
+        if self.shard.charge_rest(id) {
             self.send_now(id, in_flight.load, in_flight.sent);
         } else {
             // The ring reports it again in the next turn.

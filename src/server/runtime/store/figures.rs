@@ -107,12 +107,12 @@ impl StoreFigures {
         self.with(|figures| figures.waiting_bytes += bytes);
     }
 
-    pub(super) fn has_failed(&self) {
+    pub(super) fn count_failure(&self) {
         self.with(|figures| figures.failures += 1);
     }
 
     /// A piece of work is done.
-    pub(super) fn is_done(&self, kind: Kind, bytes: u64, took: Duration) {
+    pub(super) fn count_done(&self, kind: Kind, bytes: u64, took: Duration) {
         self.with(|figures| match kind {
             Kind::Wave => {
                 let larger = WAVE_STEPS.iter().take_while(|step| bytes > **step).count();
@@ -142,7 +142,7 @@ mod tests {
             let before = figures.get();
             figures.waits(bytes);
             assert_eq!(figures.get().waiting_bytes, bytes);
-            figures.is_done(Kind::Wave, bytes, Duration::from_millis(1));
+            figures.count_done(Kind::Wave, bytes, Duration::from_millis(1));
             let after = figures.get();
             assert_eq!(after.wave_sizes[class], before.wave_sizes[class] + 1);
             assert_eq!(after.waiting_bytes, 0);

@@ -50,8 +50,8 @@ const LOW_BYTES: u64 = 128 << 20;
 /// How often a disk with little space is looked at. Others may free space, or take it.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The bytes of the reserve on a disk of this size. If another program fills the disk, it also takes
-/// the messages that streams have accepted before they learn of it.
+/// The bytes of the reserve on a disk of this size. If another program fills the disk, it also
+/// takes the messages that streams have accepted before they learn of it.
 fn reserve_bytes(disk: u64) -> u64 {
     (disk / 64).clamp((disk / 10).min(2 << 20), 16 << 20)
 }
@@ -120,7 +120,7 @@ impl Reserve {
             for _ in 0..2 {
                 self.figures.faults.note(&fault, Some(FileError::Full));
             }
-            self.figures.has_failed();
+            self.figures.count_failure();
             state.fault = Some(fault);
         }
     }

@@ -234,10 +234,10 @@ impl Job {
         // A wave within the reserved space of its file takes no further space.
         let is_large = kind != Kind::Wave || self.has(|work| matches!(work, Work::Allocate { .. }));
         let (shard, results) = self.perform(store, syncs, reserve, logger);
-        figures.is_done(kind, bytes, begun.elapsed());
+        figures.count_done(kind, bytes, begun.elapsed());
         let error = results.iter().find_map(|done| done.result.as_ref().err());
         if error.is_some() {
-            figures.has_failed();
+            figures.count_failure();
         }
         match stream {
             Some(stream) if kind == Kind::Read => figures.note_read(stream, error.is_some()),

@@ -101,12 +101,12 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         let message = &run.first;
-        if self.granted.is_some() && self.is_refused(run, shared, context) {
+        if self.granted.is_some() && self.enforce_permissions(run, shared, context) {
             return;
         }
         let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
         if (may_be_special(message.subject) || may_be_special(message.reply()))
-            && self.is_special(run, context)
+            && self.handle_special(run, context)
         {
             return;
         }
@@ -167,7 +167,7 @@ impl ConnectedUser {
 
     /// Refuses what the client may not publish. A run of responses is published message by message.
     #[inline(never)]
-    fn is_refused(
+    fn enforce_permissions(
         &mut self,
         run: &Run<'_>,
         shared: Option<&Bytes>,
@@ -191,7 +191,7 @@ impl ConnectedUser {
             }
             return true;
         }
-        if granted.may_publish(subject, context.now) {
+        if granted.admit_publish(subject, context.now) {
             return false;
         }
         let error = ErrorReply::PublishRefused(subject);
@@ -210,7 +210,7 @@ impl ConnectedUser {
     /// Refuses subjects and replies that are reserved for the server. Some requests are published
     /// in another way. Returns whether nothing is left to do.
     #[inline(never)]
-    fn is_special(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
+    fn handle_special(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
         let message = &run.first;
         let is_request =
             |subject: &[u8]| subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.");
