@@ -1,4 +1,4 @@
-//! Comparing and hashing short byte strings. *Hot path.*
+//! Comparing and writing short byte strings. *Hot path.*
 
 /// Whether two byte strings are equal. Like `==`, but without a function call for subjects of usual
 /// length.
@@ -29,12 +29,10 @@ pub fn same(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
-/// FNV-1a with 32 bits, for what all servers of a cluster must divide alike, nats-servers too. It
-/// has no key, so it is not for hash tables.
-pub fn fnv_1a<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u32 {
-    bytes.into_iter().fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    })
+/// Appends a number in decimal digits.
+#[inline]
+pub fn write_decimal(number: u64, into: &mut Vec<u8>) {
+    into.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub mod budget;
 pub mod bytes;
 pub mod clock;
 pub mod encoding;
+pub mod fnv;
 pub mod go_json;
 pub mod go_text;
 pub mod histogram;

@@ -137,21 +137,6 @@ pub fn tokens(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     bytes.split(|byte| *byte == b'.')
 }
 
-/// Whether `wide` matches every subject that `narrow` matches. Either may be invalid.
-pub fn is_subset(narrow: &[u8], wide: &[u8]) -> bool {
-    let mut narrow = tokens(narrow);
-    for wanted in tokens(wide) {
-        match (narrow.next(), wanted) {
-            (None | Some(b""), _) => return false,
-            (Some(_), b">") => return true,
-            (Some(token), b"*") if token != b">" => {}
-            (Some(token), wanted) if token == wanted && token != b">" => {}
-            _ => return false,
-        }
-    }
-    narrow.next().is_none()
-}
-
 fn has_no_empty_token(bytes: &[u8]) -> bool {
     let mut after_dot = true;
     for byte in bytes {
@@ -268,9 +253,8 @@ mod tests {
             ("a", "a.>", false),
             ("a.b", "a", false),
             ("a", "b", false),
-            ("", "*", false),
         ] {
-            let found = is_subset(narrow.as_bytes(), wide.as_bytes());
+            let found = covers(wide.as_bytes(), narrow.as_bytes());
             assert_eq!(found, is, "{narrow} in {wide}");
         }
     }

@@ -6,7 +6,7 @@
 //!
 //! A set does not know whether its members allow or deny.
 
-use super::is_subset;
+use super::covers;
 use crate::base::budget::price;
 use crate::base::keyed::Keyed;
 use hashbrown::HashMap;
@@ -199,10 +199,18 @@ impl Hits {
         self.has_queues |= !members.queues.is_empty();
         if !queue.is_empty() {
             // The name of a group may be a pattern. An equal name goes first.
-            let is_own = |name: &[u8]| name == queue || is_subset(queue, name);
+            let is_own = |name: &[u8]| name == queue || covers_queue(name, queue);
             self.own_queue |= members.queues.iter().any(|name| is_own(name));
         }
     }
+}
+
+/// Whether the name of a group in a rule covers that of a subscription. A client may choose any
+/// name, and an empty token in it matches no token of the rule.
+fn covers_queue(rule: &[u8], queue: &[u8]) -> bool {
+    let open_end = super::tokens(rule).position(|token| token == b">");
+    let mut compared = super::tokens(queue).take(open_end.map_or(usize::MAX, |place| place + 1));
+    covers(rule, queue) && compared.all(|token| !token.is_empty())
 }
 
 #[cfg(test)]
@@ -210,6 +218,14 @@ mod tests {
     use super::super::Pattern;
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn an_empty_token_of_a_queue_name_matches_no_wildcard() {
+        assert!(covers_queue(b"a.*.b", b"a.x.b") && covers_queue(b"a.>", b"a.x..b"));
+        assert!(!covers_queue(b"*", b""));
+        assert!(!covers_queue(b"a.*.b", b"a..b"));
+        assert!(!covers_queue(b"a.>", b"a."));
+    }
 
     fn set(members: &[(&str, &str)]) -> PatternSet {
         let mut set = PatternSet::default();

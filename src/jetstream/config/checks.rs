@@ -11,7 +11,7 @@ use crate::store::CHOSEN_SEQUENCE_MAX;
 use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_configuration::subject::{Pattern, has_white_space, intersection, is_subset};
+use trunkline_configuration::subject::{Pattern, covers, has_white_space, intersection};
 
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -245,7 +245,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 ),
             ] {
                 let is_own = own.iter().any(|own| overlap(own, subject));
-                if is_own && !is_subset(subject.as_bytes(), allowed.as_bytes()) {
+                if is_own && !covers(allowed.as_bytes(), subject.as_bytes()) {
                     return refuse(text);
                 }
             }

@@ -6,6 +6,7 @@
 //! Both are read.
 
 use crate::store::Sequence;
+use trunkline_configuration::base::bytes::write_decimal;
 
 /// What the ack subject of a delivery tells the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,16 +139,6 @@ fn read_decimal(token: &[u8]) -> u64 {
 
 fn digits(number: u64) -> usize {
     number.checked_ilog10().map_or(1, |log| log as usize + 1)
-}
-
-fn write_decimal(mut number: u64, text: &mut Vec<u8>) {
-    let mut reversed = [b'0'; 20];
-    let len = digits(number);
-    for digit in reversed[..len].iter_mut().rev() {
-        *digit = b'0' + (number % 10) as u8;
-        number /= 10;
-    }
-    text.extend_from_slice(&reversed[..len]);
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::json;
 use crate::store::{FileError, MESSAGE_BYTES_MAX, NewMessage, Position, Sequence, Storage};
 use serde::Serialize;
 use std::borrow::Cow;
+use trunkline_configuration::base::bytes::write_decimal;
 use trunkline_configuration::subject::Subject;
 
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
@@ -151,7 +152,7 @@ impl Stream {
         let (ack_start, name) = (&self.ack_start, &self.config.name);
         let acknowledge = |bytes: &mut Vec<u8>, sequence, end: &[u8]| {
             bytes.extend_from_slice(ack_start);
-            write_number(sequence, bytes);
+            write_decimal(sequence, bytes);
             bytes.extend_from_slice(end);
         };
         answers.write(rests_on, reply, b"", |bytes| match result {
@@ -352,20 +353,4 @@ impl Stream {
             None => Ok(()),
         }
     }
-}
-
-fn write_number(number: u64, bytes: &mut Vec<u8>) {
-    let mut digits = [0; 20];
-    let (mut start, mut rest) = (digits.len(), number);
-    loop {
-        start -= 1;
-        #[allow(clippy::cast_possible_truncation, reason = "it is one digit")]
-        let digit = (rest % 10) as u8;
-        digits[start] = b'0' + digit;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    bytes.extend_from_slice(&digits[start..]);
 }

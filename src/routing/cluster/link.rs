@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::bytes::fnv_1a;
+use trunkline_configuration::base::fnv::fnv_1a_32;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
@@ -137,6 +137,6 @@ impl Share {
 
 /// The link of a pool that has an account which is not pinned (nats-server `computeRoutePoolIdx`).
 pub(super) fn pool_index(account: &str, pool_size: u16) -> u16 {
-    let index = fnv_1a(account.as_bytes()) % u32::from(pool_size);
+    let index = fnv_1a_32(account.as_bytes()) % u32::from(pool_size);
     u16::try_from(index).unwrap_or(0)
 }

@@ -18,8 +18,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::bytes::fnv_1a;
 use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::fnv::fnv_1a_32;
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
@@ -487,8 +487,8 @@ impl Membership {
         }
         let slots = self.slots_for(&info);
         let place = slots.iter().position(|other| *other == slot).unwrap_or(0);
-        let shard =
-            (fnv_1a(info.server_id.as_bytes()) as usize + place) % usize::from(self.setup.shards);
+        let shard = (fnv_1a_32(info.server_id.as_bytes()) as usize + place)
+            % usize::from(self.setup.shards);
         self.links_made += 1;
         let link = Link {
             number: ClientNumber(self.links_made),

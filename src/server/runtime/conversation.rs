@@ -14,6 +14,7 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_protocols::protocol::dialect::client::read_line;
 use trunkline_protocols::protocol::message::write_tail;
 use trunkline_protocols::protocol::reply::{PING, PONG};
 
@@ -272,14 +273,24 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
     };
     match verb {
         b"MSG" | b"HMSG" => {
-            let (mut message, header_len, total) =
-                announced(verb, arguments).ok_or_else(|| misunderstood(line))?;
-            let Some(tail) = bytes.get(len..len + total + 2) else {
+            let announced = read_line(line).ok_or_else(|| misunderstood(line))?;
+            let sid = std::str::from_utf8(announced.sid).ok();
+            let subscription = sid.and_then(|sid| sid.parse().ok());
+            let subscription = subscription.ok_or_else(|| misunderstood(line))?;
+            let end = len + announced.size + 2;
+            let Some(tail) = bytes.get(len..end) else {
                 return Ok(None);
             };
-            message.headers = tail[..header_len].to_vec();
-            message.body = tail[header_len..total].to_vec();
-            Ok(Some((Some(Heard::Message(message)), len + total + 2)))
+            let (headers, body) = tail[..announced.size].split_at(announced.header_len);
+            let message = ReceivedMessage {
+                subscription,
+                // Other clients choose the subjects, which need not be UTF-8.
+                subject: String::from_utf8_lossy(announced.subject).into_owned(),
+                reply: String::from_utf8_lossy(announced.reply).into_owned(),
+                headers: headers.to_vec(),
+                body: body.to_vec(),
+            };
+            Ok(Some((Some(Heard::Message(message)), end)))
         }
         b"PONG" => Ok(Some((Some(Heard::Pong), len))),
         b"INFO" => Ok(Some((Some(Heard::Info(arguments.to_vec())), len))),
@@ -291,33 +302,6 @@ fn next(bytes: &[u8]) -> io::Result<Next> {
         }
         _ => Ok(Some((None, len))),
     }
-}
-
-/// Parses the line of a message. Returns the message without headers and body, the length of the
-/// headers, and the total length.
-fn announced(verb: &[u8], arguments: &[u8]) -> Option<(ReceivedMessage, usize, usize)> {
-    // Other clients choose the subjects, which need not be UTF-8.
-    let arguments = String::from_utf8_lossy(arguments);
-    let words: Vec<&str> = arguments.split(' ').collect();
-    let sizes = if verb == b"HMSG" { 2 } else { 1 };
-    let (named, sizes) = words.split_at(words.len().checked_sub(sizes)?);
-    let (subject, sid, reply) = match named {
-        [subject, sid] => (subject, sid, ""),
-        [subject, sid, reply] => (subject, sid, *reply),
-        _ => return None,
-    };
-    let total: usize = sizes.last()?.parse().ok()?;
-    let header_len = match sizes {
-        [headers, _] => headers.parse().ok().filter(|len| *len <= total)?,
-        _ => 0,
-    };
-    let message = ReceivedMessage {
-        subscription: sid.parse().ok()?,
-        subject: (*subject).to_owned(),
-        reply: reply.to_owned(),
-        ..ReceivedMessage::default()
-    };
-    Some((message, header_len, total))
 }
 
 fn misunderstood(line: &[u8]) -> io::Error {

@@ -17,6 +17,7 @@ use crate::session::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use trunkline_configuration::base::fnv::fnv_1a_64;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::secrets::Secrets;
@@ -352,12 +353,10 @@ fn server_of(settings: &Settings) -> Option<Server> {
     })
 }
 
-/// The shard on which the streams of an account live. This is FNV-1a: a restart must find the same
-/// answer, so the hash has no secret.
+/// The shard on which the streams of an account live. A restart must find the same answer, so the
+/// hash has no secret.
 pub fn home_of(account: &str, shards: usize) -> ShardId {
-    let hash = account.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let hash = fnv_1a_64(account.as_bytes());
     let shard = (hash >> 32) % shards as u64;
     ShardId(u8::try_from(shard).unwrap_or(0))
 }

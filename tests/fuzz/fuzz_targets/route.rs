@@ -18,7 +18,7 @@ use trunkline::lanes;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::close::CloseReason;
 use trunkline::session::settings::Settings;
-use trunkline::shard::{Shard};
+use trunkline::shard::Shard;
 use trunkline::wire::s2::S2;
 use trunkline::wire::stages::Reader;
 

@@ -368,7 +368,8 @@ fn word<'a>(words: &[&'a str], number: u8) -> &'a str {
 
 fn settings(pending_max: usize) -> Settings {
     let info = ServerInfo::new(&Options::default(), "FUZZ");
-    let mut settings = Settings::new(&Options::default(), info, NonceKey::new([0; 32])).expect("valid accounts");
+    let mut settings =
+        Settings::new(&Options::default(), info, NonceKey::new([0; 32])).expect("valid accounts");
     settings.payload_max = PAYLOAD_MAX;
     settings.outbox.pending = pending_max;
     settings

@@ -9,19 +9,19 @@
 use data_encoding::BASE64URL_NOPAD;
 use libfuzzer_sys::fuzz_target;
 use nkeys::{KeyPair, KeyPairType, XKey};
-use trunkline::claims::authorization::{Exchange, ServerKeys};
-use trunkline::protocol::info::ServerInfo;
-use trunkline::account_loader::AccountLoader;
-use trunkline::session::settings::Settings;
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+use trunkline::account_loader::AccountLoader;
 use trunkline::auth::{Claim, Name, NonceKey, Verdict};
 use trunkline::base::ids::ClientNumber;
+use trunkline::claims::authorization::{Exchange, ServerKeys};
 use trunkline::claims::{Token, report};
 use trunkline::config::Options;
 use trunkline::model::{Auth, ConnectionType, ImportKind, Secret, Trust};
 use trunkline::protocol::connect::ConnectOptions;
+use trunkline::protocol::info::ServerInfo;
+use trunkline::session::settings::Settings;
 use trunkline::subject::Pattern;
 
 /// When everything happens, in seconds since the Unix epoch.
@@ -46,7 +46,10 @@ fuzz_target!(|input: &[u8]| {
     let mut next = |signer, subject| signed(lines.next()?, signer, subject);
     let accounts = [next(operator, exporter), next(operator, importer)];
     let token = next(importer, user);
-    let response = lines.next().unwrap_or_default().replace("$user", token.as_deref().unwrap_or_default());
+    let response = lines
+        .next()
+        .unwrap_or_default()
+        .replace("$user", token.as_deref().unwrap_or_default());
     let all: Vec<&str> = accounts
         .iter()
         .chain([&token])
@@ -84,7 +87,11 @@ fuzz_target!(|input: &[u8]| {
     let identity = match directory.examine(&claim) {
         Verdict::Granted(identity) => Some(identity),
         Verdict::Delegated(delegation) => {
-            let exchange = Exchange { server: &SERVER, service: Some(XKey::new_from_raw([6; 32])), user: user.public_key() };
+            let exchange = Exchange {
+                server: &SERVER,
+                service: Some(XKey::new_from_raw([6; 32])),
+                user: user.public_key(),
+            };
             assert!(exchange.grant(response.as_bytes(), i64::from(NOW)).is_err());
             let response = response.replace("$server", &SERVER.signing.public_key());
             let response = signed(&response, importer, user).unwrap_or_default();
@@ -95,7 +102,14 @@ fuzz_target!(|input: &[u8]| {
     };
     if let Some(identity) = identity {
         let account = settings.accounts.get(identity.account).expect("an account");
-        assert!(account.model().token.as_ref().expect("a token").knows(&importer.public_key()));
+        assert!(
+            account
+                .model()
+                .token
+                .as_ref()
+                .expect("a token")
+                .knows(&importer.public_key())
+        );
         assert!(matches!(identity.name, Some(Name::Token(_))));
     }
 });
@@ -106,20 +120,34 @@ static SERVER: LazyLock<ServerKeys> = LazyLock::new(|| ServerKeys {
 });
 
 /// The settings of a server that has got these tokens.
-fn load<'a>(trust: Trust, tokens: impl Iterator<Item = (&'a KeyPair, &'a Option<String>)>) -> Settings {
-    let options = Options { auth: Auth::Operators(Arc::new(trust.clone())), ..Options::default() };
+fn load<'a>(
+    trust: Trust,
+    tokens: impl Iterator<Item = (&'a KeyPair, &'a Option<String>)>,
+) -> Settings {
+    let options = Options {
+        auth: Auth::Operators(Arc::new(trust.clone())),
+        ..Options::default()
+    };
     let mut loader = AccountLoader::<()>::new(&options);
     loader.set_now(i64::from(NOW));
-    for token in tokens.filter_map(|(key, text)| trust.verify(&key.public_key(), text.as_ref()?).ok()) {
+    for token in
+        tokens.filter_map(|(key, text)| trust.verify(&key.public_key(), text.as_ref()?).ok())
+    {
         loader.update(token);
     }
     for fetch in loader.take_fetches() {
         loader.fetched(&fetch, Err(String::new()));
     }
-    let settings = Settings::new(&options, ServerInfo::new(&options, "N"), NonceKey::new([7; 32]));
+    let settings = Settings::new(
+        &options,
+        ServerInfo::new(&options, "N"),
+        NonceKey::new([7; 32]),
+    );
     (0..2).fold(settings.expect("no accounts yet"), |settings, _| {
         let changes = loader.take_changes(&options);
-        settings.with_accounts(&changes.accounts, &changes.logins).expect("the account loader has checked them")
+        settings
+            .with_accounts(&changes.accounts, &changes.logins)
+            .expect("the account loader has checked them")
     })
 }
 

@@ -3,8 +3,8 @@
 //! A step reads the tokens of the subject and never fails. A missing token counts as empty.
 
 use super::function::End;
-use crate::base::bytes::fnv_1a;
-use std::io::Write as _;
+use crate::base::bytes::write_decimal;
+use crate::base::fnv::fnv_1a_32;
 
 /// One token of the destination. Positions are indices of the subject's tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,11 +65,11 @@ impl Step {
             Step::Wildcard(position) => result.extend_from_slice(word(position)),
             Step::Partition { positions, count } => {
                 let hash = if positions.is_empty() {
-                    fnv_1a(subject)
+                    fnv_1a_32(subject)
                 } else {
-                    fnv_1a(positions.iter().flat_map(word))
+                    fnv_1a_32(positions.iter().flat_map(word))
                 };
-                write_number(result, hash.checked_rem(*count).unwrap_or(0));
+                write_decimal(hash.checked_rem(*count).unwrap_or(0).into(), result);
             }
             Step::Split {
                 position,
@@ -95,7 +95,7 @@ impl Step {
             }
             // Without a choice the result is 0, as for partitions.
             Step::Random(0 | 1) => result.push(b'0'),
-            Step::Random(bound) => write_number(result, random(*bound)),
+            Step::Random(bound) => write_decimal(random(*bound).into(), result),
         }
     }
 }
@@ -104,11 +104,6 @@ impl Step {
 fn inside(word: &[u8], length: i32) -> Option<usize> {
     let length = usize::try_from(length).ok()?;
     (0 < length && length < word.len()).then_some(length)
-}
-
-fn write_number(result: &mut Vec<u8>, number: u32) {
-    // Writing to a vector does not fail.
-    let _ = write!(result, "{number}");
 }
 
 fn write_cut(result: &mut Vec<u8>, word: &[u8], at: i32, from: End) {

@@ -1,7 +1,6 @@
 //! Single rules and results. `tests/transforms.rs` compares hundreds of them with nats-server.
 
 use super::*;
-use crate::base::bytes::fnv_1a;
 use proptest::prelude::*;
 
 fn certain(bound: u32) -> u32 {
@@ -180,18 +179,6 @@ fn random_numbers_are_drawn_only_if_there_is_a_choice() {
     assert!(transform.is_random());
     let result = transform.apply(b"a", &mut |bound| bound - 1);
     assert_eq!(result.as_deref(), Some(&b"b.6"[..]));
-}
-
-#[test]
-fn hashes_match_the_vectors_of_fnv() {
-    // The published test vectors.
-    for (text, hash) in [
-        ("", 0x811c_9dc5),
-        ("a", 0xe40c_292c),
-        ("foobar", 0xbf9c_f968),
-    ] {
-        assert_eq!(fnv_1a(text.as_bytes()), hash);
-    }
 }
 
 proptest! {

@@ -17,7 +17,7 @@ use crate::stream::purge::Release;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use trunkline_configuration::base::budget::{Meter, price};
-use trunkline_configuration::subject::is_subset;
+use trunkline_configuration::subject::covers;
 
 /// A message that is displaced at a greater age has waited for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
@@ -187,6 +187,6 @@ fn is_within(narrow: &Filter, wide: &Filter) -> bool {
     if wide.literal().is_some() {
         return narrow.literal() == wide.literal();
     }
-    let is_covered = |pattern| wide.patterns().any(|wide| is_subset(pattern, wide));
+    let is_covered = |pattern| wide.patterns().any(|wide| covers(wide, pattern));
     narrow.patterns().all(is_covered)
 }
