@@ -1,0 +1,210 @@
+//! The differences from nats-server that are intended. Each is a row of `docs/compatibility.md`
+//! whose first cell ends with `<!-- compared -->`.
+//!
+//! A difference belongs here only if a user is better off with it. Its condition is as narrow as
+//! the observations allow, because it hides every fault that meets it.
+
+use crate::case::{Case, OURS, THEIRS};
+use crate::observation::Observation;
+use crate::script::Step;
+use serde_json::Value;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Only this value differs, and the script goes on.
+    Ignore,
+    /// The servers have different states from here on, so the script ends.
+    Part,
+}
+
+pub(crate) struct Intended {
+    /// The first cell of the row.
+    pub(crate) row: &'static str,
+    effect: Effect,
+    applies: fn(&Case<'_>) -> bool,
+}
+
+#[rustfmt::skip]
+pub(crate) const TABLE: &[Intended] = &[
+    ignore("the state of a stream that never had a message", |case| {
+        case.is(&["deleted", "num_deleted", "first_seq"]) && case.stream("last_seq") == [0, 0]
+    }),
+    part("`first_seq` of a stream that a purge has emptied", |case| {
+        let [ours, theirs] = case.stream("first_seq");
+        let is_next = ours == case.stream("last_seq")[OURS] + 1;
+        case.verb() == "purge" && case.stream("messages") == [0, 0] && is_next && theirs < ours
+    }),
+    part("removed messages after a restart", |case| case.is_restart() && case.they_keep_more()),
+    part("a sealed stream of counters after a restart", |case| {
+        let is_lost = case.now[THEIRS].get("stream.error.code") == "404";
+        case.is_restart() && is_lost && case.script_has("sealed") && case.script_has("counter")
+    }),
+    part("an atomic batch that replaces messages in a full stream with `discard: new`", |case| {
+        let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
+        case.verb() == "batch" && case.step_removes() && errors == ["", "10077"]
+    }),
+    ignore("`multi_last` with `up_to_seq` above the last sequence", |case| {
+        let up_to = case.resolved.fields.get("up_to_seq").and_then(Value::as_i64);
+        case.name == "answer" && up_to.is_some_and(|up_to| up_to > case.stream("last_seq")[OURS])
+    }),
+    part("a pull through an import, after a message without headers and payload", |case| {
+        let was_empty = |seen: &[Observation; 2]| {
+            let mut lines = seen[THEIRS].get(&case.field("got")).lines();
+            lines.any(|line| line.ends_with("''/0") && !line.contains('['))
+        };
+        let [ours, theirs] = case.consumer_text("got").map(str::len);
+        case.script_has(r#""path""#) && case.ever(was_empty) && ours > theirs
+    }),
+    ignore("a reset of a consumer that does not exist", |case| {
+        let error = case.now[OURS].get("answer.error.code");
+        case.verb() == "reset" && case.name.starts_with("answer") && error == "404"
+    }),
+    ignore(FLOORS, |case| {
+        let skips = case.is_filtered() || case.has_new_filter() || case.stream_has_lost_messages();
+        case.is(&["delivered.stream_seq", "ack_floor.stream_seq"]) && skips
+    }),
+    ignore(FLOORS, |case| {
+        let floor = case.consumer("ack_floor.consumer_seq")[OURS];
+        let is_at_end = floor == case.consumer("delivered.consumer_seq")[OURS];
+        case.is(&["ack_floor.consumer_seq", "ack_floor.stream_seq"])
+            && (case.setting("max_deliver") != "-1" || case.stream_has_lost_messages())
+            && is_at_end == (case.consumer("num_ack_pending")[OURS] == 0)
+    }),
+    // A reset without a sequence goes to the floor.
+    part(FLOORS, |case| {
+        let floor = format!("{}.ack_floor.stream_seq", case.resolved.words.last().expect("a word"));
+        let [ours, theirs] = case.before().each_ref().map(|side| side.get(&floor));
+        case.verb() == "reset" && case.resolved.fields.is_empty() && ours != theirs
+    }),
+    ignore(COUNTS, |case| {
+        let [ours, theirs] = case.now.each_ref().map(|side| {
+            let words = side.get(case.name).split(' ');
+            words.filter(|word| !word.starts_with("pending=")).collect::<Vec<_>>()
+        });
+        case.is(&["got"]) && case.verb() == "pub" && case.step_removes() && ours == theirs
+    }),
+    part(COUNTS, |case| case.step_has(r#"Rollup":"all"#) && case.they_have_more("num_pending")),
+    part(COUNTS, |case| {
+        let is_partial = case.verb() == "purge" && case.step_has("filter");
+        is_partial && case.is_filtered() && case.they_have_more("num_pending")
+    }),
+    part(COUNTS, |case| {
+        case.setting("priority_policy") == "overflow"
+            && ["pub", "batch"].contains(&case.verb())
+            && case.step_removes()
+            && case.is(&["got"])
+    }),
+    part("a message that a later one of its atomic batch removes", |case| {
+        case.verb() == "batch" && case.step_removes() && case.is(&["got"])
+    }),
+    part(LAST_DELIVERY, |case| {
+        let is_limited = case.setting("max_deliver") != "-1";
+        case.step_has("-NAK") && is_limited && case.they_have_more("num_ack_pending")
+    }),
+    part(LAST_DELIVERY, |case| {
+        let is_limited = case.setting("max_deliver") != "-1";
+        let is_due = case.is_restart() || case.verb() == "idle";
+        is_due && is_limited && case.they_have_more("num_ack_pending")
+    }),
+    part("a nak with a delay, of a redelivery with `backoff`", |case| {
+        let is_delayed = |ack: &Step| ack.fields.get("delay").is_some_and(|it| it == "$short");
+        !case.setting("backoff").is_empty()
+            && case.steps_of_consumer("ack").any(is_delayed)
+            && case.we_have_more("delivered.consumer_seq")
+    }),
+    part("a client that waits while its consumer is resumed or updated, or the stream is purged", |case| {
+        ["pause", "change", "purge"].contains(&case.verb()) && case.has_stalled()
+    }),
+    part("a `no_wait` pull that waits at `max_ack_pending`", |case| {
+        let ends = case.consumer_text("got").map(|got| got.matches("[404 No Messages]").count());
+        let was_full = case.ever(|seen| {
+            let of = |field| seen[OURS].get(&case.field(field));
+            !of("num_ack_pending").is_empty() && of("num_ack_pending") == of("config.max_ack_pending")
+        });
+        ends[OURS] != ends[THEIRS] && was_full && case.verb() != "pull"
+    }),
+    part("a consumer whose filter was updated", |case| {
+        let removes = |step: &Step| step.fields.values().all(Value::is_null);
+        let has_lost_filter = !case.is_filtered() && case.steps_of_consumer("change").any(removes);
+        let keeps_removed = case.they_have_more("num_ack_pending") && case.step_removes();
+        let looks_back = case.verb() == "change" && case.is(&["num_pending", "got"]);
+        has_lost_filter
+            || (case.has_new_filter() && (keeps_removed || looks_back || case.has_stalled()))
+    }),
+    part(ACK_ALL, |case| {
+        case.setting("ack_policy") == "all"
+            && case.step_removes()
+            && case.is(&["num_ack_pending"])
+    }),
+    part(ACK_ALL, |case| {
+        let has_redelivered = case.ever(|seen| seen[OURS].get(&case.field("got")).contains("ery=2"));
+        case.setting("ack_policy") == "all"
+            && case.verb().ends_with("ack")
+            && (has_redelivered || case.stream_has_lost_messages())
+            && case.they_have_more("num_ack_pending")
+    }),
+    part(ACK_ALL, |case| {
+        case.verb().ends_with("ack")
+            && case.they_keep_more()
+            && case.script_has(r#""ack_policy":"all""#)
+            && case.script_has("max_deliver")
+    }),
+    part("`last_per_subject`, until the last messages are delivered", |case| {
+        let is_picky = |pull: &Step| {
+            let limits = ["max_bytes", "min_pending", "min_ack_pending", "id"];
+            limits.iter().any(|limit| pull.fields.contains_key(*limit))
+        };
+        let skips = case.we_have_more("num_pending") || case.we_have_more("delivered.consumer_seq");
+        case.setting("deliver_policy") == "last_per_subject"
+            && ((skips && case.steps_of_consumer("pull").any(is_picky))
+                || (case.step_removes() && case.we_have_more("num_pending"))
+                || (case.has_stalled() && case.stream_has_lost_messages())
+                || (case.is_restart() && case.is(&["num_pending", "got"])))
+    }),
+    part("a consumer that begins beyond the end of the stream", |case| {
+        let is_counted = case.verb() == "batch" && case.they_have_more("num_pending");
+        let is_kept = case.is(&["messages"]) && case.script_has("interest");
+        (is_counted || is_kept) && case.a_consumer_was_ahead()
+    }),
+    part("consumers that exist when `retention` is updated", |case| {
+        let mut updates = case.steps.iter().filter(|step| step.verb() == "update");
+        case.they_keep_more() && updates.any(|step| step.fields.contains_key("retention"))
+    }),
+    part("a pull with an old pin id that waits while another client gets the pin", |case| {
+        let is_ended = case.consumer_text("got")[OURS].contains("[423 ");
+        let was_free = case.before()[OURS].get(&case.field(PIN)).is_empty();
+        is_ended && was_free && case.they_have_more("num_waiting")
+    }),
+    part("a pull without a group that gets the pin", |case| {
+        let has_none = case.steps_of_consumer("ack").any(|ack| ack.to_string().contains("+NXT"))
+            || case.steps_of_consumer("pull").any(|pull| !pull.fields.contains_key("group"));
+        case.consumer_text(PIN) == ["pin", ""] && has_none
+    }),
+];
+
+const PIN: &str = "priority_groups.pinned_client_id";
+const FLOORS: &str = "`delivered` and `ack_floor` beside messages that are filtered out or removed";
+const COUNTS: &str = "the number of pending messages, when a new message or a purge removes others";
+const LAST_DELIVERY: &str = "a message that has reached `max_deliver`";
+const ACK_ALL: &str = "`ack_policy: all` after a redelivery, or after the removal of a message";
+
+const fn ignore(row: &'static str, applies: fn(&Case<'_>) -> bool) -> Intended {
+    Intended {
+        row,
+        effect: Effect::Ignore,
+        applies,
+    }
+}
+
+const fn part(row: &'static str, applies: fn(&Case<'_>) -> bool) -> Intended {
+    Intended {
+        row,
+        effect: Effect::Part,
+        applies,
+    }
+}
+
+pub(crate) fn effect(case: &Case<'_>) -> Option<Effect> {
+    let entry = TABLE.iter().find(|entry| (entry.applies)(case));
+    entry.map(|entry| entry.effect)
+}
