@@ -141,6 +141,16 @@ const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
         "installs a seccomp filter in a process that is about to become a server",
     ),
     (
+        "tests/ordinary/disks/calls.rs",
+        "unsafe",
+        "supervises a server's system calls with seccomp, for which libc has the only functions",
+    ),
+    (
+        "tests/ordinary/disks/full_disk.rs",
+        "unsafe",
+        "mounts a small disk in a namespace of the test's own thread",
+    ),
+    (
         "tests/clients/rust/src/server.rs",
         "unsafe",
         "signals its broker with kill(2); none of its dependencies has a safe function for that",

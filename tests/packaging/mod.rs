@@ -2,11 +2,10 @@
 //! unit uses existing settings, and the image suits users of nats-server's.
 //! `scripts/packaging/check` tests what needs systemd or containers.
 
+use crate::support::{Folder, Launch};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use crate::support::{Folder, Launch};
 
 fn packaged(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/packaging");

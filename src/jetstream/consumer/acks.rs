@@ -155,7 +155,7 @@ impl Consumer {
             let acked = self.pending.get(sequence);
             let before = self.floor.consumer_sequence;
             self.floor = Progress {
-                consumer_sequence: acked.map_or(before, |entry| entry.consumer_sequence),
+                consumer_sequence: acked.map_or(0, |entry| entry.consumer_sequence).max(before),
                 stream_sequence: sequence,
             };
             self.notes.changed(now);

@@ -47,8 +47,8 @@ impl Activity {
         }
     }
 
-    pub(super) fn seen(&mut self, now: Now) {
-        self.last = now;
+    pub(super) fn seen(&mut self, at: Now) {
+        self.last = at.max(self.last);
     }
 
     /// Says whether pull requests wait.

@@ -51,11 +51,13 @@ impl Consumer {
         } else if later == 0 {
             self.inherited = Vec::new();
         }
+        if !due.is_empty() && !self.config.is_push() {
+            let last_due = self.pending.last_due(&self.waits);
+            self.activity
+                .seen(last_due.map_or(now, |last| last.min(now)));
+        }
         for sequence in &due {
             self.deliver_again(*sequence, now, outputs);
-        }
-        if !due.is_empty() && !self.config.is_push() {
-            self.activity.seen(now);
         }
         self.do_due_of_clients(now, interest, outputs);
         self.note_waiting(now);
