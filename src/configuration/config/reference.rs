@@ -1,6 +1,6 @@
 //! The tables of `docs/configuration.md`, made from the table of options.
 //!
-//! *Control path.* Pure. `tests/config_files.rs` checks that the page is current.
+//! *Control path.* Pure. `tests/config_files` checks that the page is current.
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
@@ -124,12 +124,21 @@ fn keys(row: &Row) -> String {
     let mut shown = Vec::new();
     for (index, key) in row.keys.iter().enumerate() {
         match key.rsplit_once('.') {
-            Some((section, key)) if index == 0 => shown.push(format!("`{section} {{ {key} }}`")),
+            Some((section, key)) if index == 0 => shown.push(format!("`{}`", nested(section, key))),
             Some((_, key)) => shown.push(format!("`{key}`")),
             None => shown.push(format!("`{key}`")),
         }
     }
     shown.join(", ")
+}
+
+/// A key with the blocks around it, as a file has them.
+fn nested(section: &str, key: &str) -> String {
+    match section {
+        "account_jetstream" => format!("accounts {{ NAME {{ jetstream {{ {key} }} }} }}"),
+        "jetstream_limits" => format!("jetstream {{ limits {{ {key} }} }}"),
+        _ => format!("{section} {{ {key} }}"),
+    }
 }
 
 fn value(row: &Row) -> String {
