@@ -40,6 +40,11 @@ impl Case<'_> {
         self.resolved.to_string().contains(text)
     }
 
+    /// Whether the step is a purge, or a rollup, which nats-server does as a purge.
+    pub(crate) fn is_purge(&self) -> bool {
+        self.verb() == "purge" || self.step_has("Nats-Rollup")
+    }
+
     pub(crate) fn is_restart(&self) -> bool {
         ["restart", "kill"].contains(&self.verb())
     }

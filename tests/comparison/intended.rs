@@ -35,13 +35,23 @@ pub(crate) const TABLE: &[Intended] = &[
         case.verb() == "purge" && case.stream("messages") == [0, 0] && is_next && theirs < ours
     }),
     part("removed messages after a restart", |case| case.is_restart() && case.they_keep_more()),
-    part("a sealed stream of counters after a restart", |case| {
+    part("a sealed stream after a restart", |case| {
         let is_lost = case.now[THEIRS].get("stream.error.code") == "404";
-        case.is_restart() && is_lost && case.script_has("sealed") && case.script_has("counter")
+        let is_opened = case.is(&["allow_rollup_hdrs", "deny_purge"]);
+        case.is_restart()
+            && case.script_has("sealed")
+            && (is_opened || (is_lost && case.script_has("counter")))
     }),
-    part("an atomic batch that replaces messages in a full stream with `discard: new`", |case| {
+    ignore(FULL_BATCH, |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
-        case.verb() == "batch" && case.step_removes() && errors == ["", "10077"]
+        case.verb() == "batch" && case.is(&["description"]) && errors == ["10077"; 2]
+    }),
+    part(FULL_BATCH, |case| {
+        let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
+        // Through an import, nats-server counts a header that it does not store.
+        let fits = case.step_removes() || case.script_has(r#""path""#);
+        let is_half = errors[THEIRS] == "10077" && case.they_keep_more();
+        case.verb() == "batch" && (is_half || (fits && errors == ["", "10077"]))
     }),
     ignore("`multi_last` with `up_to_seq` above the last sequence", |case| {
         let up_to = case.resolved.fields.get("up_to_seq").and_then(Value::as_i64);
@@ -71,6 +81,10 @@ pub(crate) const TABLE: &[Intended] = &[
             && is_at_end == (case.consumer("num_ack_pending")[OURS] == 0)
     }),
     // A reset without a sequence goes to the floor.
+    ignore(FLOORS, |case| {
+        let skips = case.script_has("filter_subject") || case.stream_has_lost_messages();
+        case.is(&["reset_seq"]) && case.resolved.fields.is_empty() && skips
+    }),
     part(FLOORS, |case| {
         let floor = format!("{}.ack_floor.stream_seq", case.resolved.words.last().expect("a word"));
         let [ours, theirs] = case.before().each_ref().map(|side| side.get(&floor));
@@ -113,7 +127,16 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.we_have_more("delivered.consumer_seq")
     }),
     part("a client that waits while its consumer is resumed or updated, or the stream is purged", |case| {
-        ["pause", "change", "purge"].contains(&case.verb()) && case.has_stalled()
+        (["pause", "change"].contains(&case.verb()) || case.is_purge()) && case.has_stalled()
+    }),
+    part(PURGED, |case| case.is_purge() && case.they_have_more("num_ack_pending")),
+    part(PURGED, |case| {
+        let count = |got: &str| got.matches("delivery=").count() - got.matches("ery=1 ").count();
+        let again = case.consumer_text("got").map(count);
+        let lines = case.steps.iter().map(Step::to_string);
+        let mut later = lines.skip_while(|line| !line.contains("-NAK") && line != "idle");
+        let has_purged = later.any(|line| line.contains("purge") || line.contains("Nats-Rollup"));
+        has_purged && again[OURS] > again[THEIRS]
     }),
     part("a `no_wait` pull that waits at `max_ack_pending`", |case| {
         let ends = case.consumer_text("got").map(|got| got.matches("[404 No Messages]").count());
@@ -145,7 +168,7 @@ pub(crate) const TABLE: &[Intended] = &[
     }),
     part(ACK_ALL, |case| {
         case.verb().ends_with("ack")
-            && case.they_keep_more()
+            && (case.they_keep_more() || case.they_have_more("num_redelivered"))
             && case.script_has(r#""ack_policy":"all""#)
             && case.script_has("max_deliver")
     }),
@@ -154,15 +177,18 @@ pub(crate) const TABLE: &[Intended] = &[
             let limits = ["max_bytes", "min_pending", "min_ack_pending", "id"];
             limits.iter().any(|limit| pull.fields.contains_key(*limit))
         };
+        let begins_again = case.is_restart() || case.verb() == "reset";
         let skips = case.we_have_more("num_pending") || case.we_have_more("delivered.consumer_seq");
         case.setting("deliver_policy") == "last_per_subject"
             && ((skips && case.steps_of_consumer("pull").any(is_picky))
                 || (case.step_removes() && case.we_have_more("num_pending"))
                 || (case.has_stalled() && case.stream_has_lost_messages())
-                || (case.is_restart() && case.is(&["num_pending", "got"])))
+                || (begins_again && case.is(&["num_pending", "got"])))
     }),
     part("a consumer that begins beyond the end of the stream", |case| {
-        let is_counted = case.verb() == "batch" && case.they_have_more("num_pending");
+        let has_more =
+            case.they_have_more("num_pending") || case.they_have_more("delivered.consumer_seq");
+        let is_counted = has_more && (case.verb() == "batch" || case.script_has("restart"));
         let is_kept = case.is(&["messages"]) && case.script_has("interest");
         (is_counted || is_kept) && case.a_consumer_was_ahead()
     }),
@@ -183,6 +209,8 @@ pub(crate) const TABLE: &[Intended] = &[
 ];
 
 const PIN: &str = "priority_groups.pinned_client_id";
+const PURGED: &str = "messages that wait for their acks at a purge or rollup";
+const FULL_BATCH: &str = "an atomic batch for a full stream with `discard: new`";
 const FLOORS: &str = "`delivered` and `ack_floor` beside messages that are filtered out or removed";
 const COUNTS: &str = "the number of pending messages, when a new message or a purge removes others";
 const LAST_DELIVERY: &str = "a message that has reached `max_deliver`";
