@@ -206,6 +206,7 @@ impl Consumer {
         self.given_up.clear();
         self.displaced.clear();
         self.unnoted_before = 0;
+        self.reset_from = self.reset_from.max(self.cursor.next());
         self.cursor.restart(next);
         self.delivered = Progress {
             consumer_sequence: 0,

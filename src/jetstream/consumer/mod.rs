@@ -135,6 +135,8 @@ pub struct Consumer {
     filtered_since: Sequence,
     /// Messages before this one may have been delivered before a crash, without a note in the log.
     unnoted_before: Sequence,
+    /// Clients may still have messages before this one, from before a reset.
+    reset_from: Sequence,
     displaced: Displaced,
     notes: Notes,
     side: Side,
@@ -206,6 +208,7 @@ impl Consumer {
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
         consumer.delivered = marks.delivered;
         consumer.floor = marks.floor;
+        consumer.reset_from = marks.reset_from;
         consumer.replay_from(log);
         consumer.restore_pending(state, log, time.now);
         if marks.lasts_end > 0 {
@@ -247,6 +250,7 @@ impl Consumer {
             given_up: SequenceSet::default(),
             filtered_since: 0,
             unnoted_before: 0,
+            reset_from: 0,
             displaced: Displaced::default(),
             notes: Notes::default(),
             side,

@@ -179,6 +179,7 @@ impl Consumer {
             delivered: self.delivered,
             floor: self.floor,
             lasts_end: self.cursor.lasts_end(),
+            reset_from: self.reset_from,
         }
     }
 }

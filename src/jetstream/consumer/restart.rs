@@ -69,10 +69,11 @@ impl Consumer {
 
     /// To be called before [`Consumer::ack`]. An ack for a message that the consumer has yet to
     /// deliver shows that the message was delivered just before a crash, and so were those before
-    /// it. They are pending again, so that their acks count.
+    /// it. They are pending again, so that their acks count. An ack from before a reset shows
+    /// nothing.
     pub fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) {
         let acked = numbers.stream_sequence;
-        if acked < self.cursor.next() || acked >= self.unnoted_before {
+        if acked < self.cursor.next().max(self.reset_from) || acked >= self.unnoted_before {
             return;
         }
         let is_other = log.time_of(acked).is_some_and(|at| at != numbers.time);

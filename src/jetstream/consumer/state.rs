@@ -39,6 +39,9 @@ pub(super) struct Marks {
     pub(super) floor: Progress,
     /// The end of the part in which only the last message of each subject is delivered.
     pub(super) lasts_end: Sequence,
+    /// Messages before this one were delivered before a reset. A record has it at its end, and only
+    /// while it lies behind `next`.
+    pub(super) reset_from: Sequence,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +138,7 @@ impl ConsumerState {
             delivered: record.progress()?,
             floor: record.progress()?,
             lasts_end: record.number()?,
+            reset_from: 0,
         };
         let floor = self.marks.floor.stream_sequence;
         self.pending = self.pending.split_off(&floor.saturating_add(1));
@@ -164,6 +168,9 @@ impl ConsumerState {
                 wait,
             };
             self.pending.insert(sequence, delivered);
+        }
+        if version > 1 && !record.0.is_empty() {
+            self.marks.reset_from = record.number()?;
         }
         if record.0.is_empty() {
             Ok(())
@@ -198,6 +205,9 @@ pub(super) fn write(
         record.difference(before.2, time);
         before = (sequence, delivered.consumer_sequence, time);
     });
+    if marks.reset_from > marks.next {
+        record.number(marks.reset_from);
+    }
     record.0
 }
 
@@ -321,6 +331,7 @@ mod tests {
             delivered: progress(9),
             floor: progress(floor),
             lasts_end: 7,
+            reset_from: 0,
         }
     }
 

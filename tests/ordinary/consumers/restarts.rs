@@ -8,6 +8,7 @@ use std::time::Duration;
 
 on_both_servers!(
     the_delay_of_a_nak_outlasts_a_restart,
+    a_late_ack_does_not_undo_a_reset,
     a_pause_may_last_until_the_year_10000
 );
 
@@ -60,6 +61,22 @@ fn an_ack_counts_for_a_delivery_just_before_a_crash() {
         expect_messages(&mut client, 1);
         assert_eq!(fetch_one(&mut client).payload(), b"4");
     }
+}
+
+fn a_late_ack_does_not_undo_a_reset(launch: Launch) {
+    let mut server = StoringServer::start(launch);
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "C", EXPLICIT);
+    fill(&mut client, "s", 3);
+    let messages = client.fetch("S", "C", 3, LONG);
+    client.must("CONSUMER.RESET.S.C", "");
+    server.restart("INT");
+    let mut client = server.client();
+    client.send(&messages[2].reply, "", &[], b"+ACK");
+    // nats-server takes acks and pulls on different goroutines.
+    thread::sleep(SHORT);
+    assert_eq!(payloads(&client.fetch("S", "C", 3, LONG)), ["1", "2", "3"]);
 }
 
 fn a_pause_may_last_until_the_year_10000(launch: Launch) {
