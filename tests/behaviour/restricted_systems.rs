@@ -3,6 +3,7 @@
 //! doctor` agrees with the start. If something necessary is missing, both name it.
 
 use crate::support::actors::{TEST_TIMEOUT, join};
+use crate::support::filter::may_change_mounts;
 use crate::support::filter::{Answer, Filter};
 use crate::support::{Folder, Launch, http};
 use libc::{
@@ -106,14 +107,6 @@ fn files_cannot_be_written(shards: u32) {
         let reason = format!("{file}: read-only file system");
         assert!(said.contains(&reason), "{said}");
     }
-}
-
-fn may_change_mounts() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        eprintln!("skipped: only root can change what a process sees of the file system");
-    }
-    is_root
 }
 
 fn a_missing_io_uring_is_reported(shards: u32) {

@@ -271,3 +271,12 @@ fn install(program: &[libc::sock_filter]) -> io::Result<()> {
     // SAFETY: the kernel reads the program, which lives until the call is over.
     done(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const filter) }.into())
 }
+
+/// Whether the test may give a process disks or a network of its own. Says so if it may not.
+pub(crate) fn may_change_mounts() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("skipped: only root can change what a process sees of the file system");
+    }
+    is_root
+}

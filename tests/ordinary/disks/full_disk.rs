@@ -1,6 +1,7 @@
 //! Streams on a small volume. These tests need root.
 
 use super::tools::{PATIENCE, await_health, await_shrinking, bytes_on_disk, health, publish_many};
+use crate::support::filter::may_change_mounts;
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, wait_until};
 use serde_json::Value;
@@ -99,6 +100,9 @@ fn await_room(client: &mut ApiClient, subject: &str) {
 
 #[test]
 fn the_default_limit_comes_before_the_end_of_the_disk() {
+    if !may_change_mounts() {
+        return;
+    }
     let mut volume = SmallVolume::start(12, "");
     let mut client = with_queue(&volume);
     let stored = fill(&mut client, "jobs", 128);
@@ -114,6 +118,9 @@ fn the_default_limit_comes_before_the_end_of_the_disk() {
 
 #[test]
 fn acks_free_a_disk_that_the_stream_has_filled() {
+    if !may_change_mounts() {
+        return;
+    }
     let mut volume = SmallVolume::start(8, NO_LIMIT);
     let mut client = with_queue(&volume);
     let stored = fill(&mut client, "jobs", 1000);
@@ -135,6 +142,9 @@ fn acks_free_a_disk_that_the_stream_has_filled() {
 
 /// Fills a stream halfway and the disk to its last byte. Then `free` removes the messages.
 fn frees_a_disk_that_others_have_filled(free: impl FnOnce(&mut ApiClient)) {
+    if !may_change_mounts() {
+        return;
+    }
     let mut volume = SmallVolume::start(8, NO_LIMIT);
     let mut client = with_queue(&volume);
     publish_many(&mut client, "jobs", 3000, 1000);
@@ -191,6 +201,9 @@ fn a_deletion_frees_a_disk_that_others_have_filled() {
 
 #[test]
 fn space_that_others_free_is_used() {
+    if !may_change_mounts() {
+        return;
+    }
     let volume = SmallVolume::start(8, NO_LIMIT);
     let mut client = with_queue(&volume);
     volume.fill_up();

@@ -2,6 +2,7 @@
 //! own, which needs root.
 
 use crate::cluster::mesh::{Config, Kind, links, poll};
+use crate::support::filter::may_change_mounts;
 use crate::support::{Folder, Server};
 use std::net::UdpSocket;
 use std::process::Command;
@@ -22,6 +23,9 @@ type Asked = Arc<Mutex<Vec<String>>>;
 /// Runs the calling test again, in a process with a loopback network of its own. Its name server
 /// answers 127.0.0.1 after `delay`, or never.
 fn with_name_server(delay: Option<Duration>, test: impl FnOnce(&Asked)) {
+    if !may_change_mounts() {
+        return;
+    }
     if env::var_os(IS_ISOLATED).is_none() {
         let this = thread::current();
         let again = Command::new("unshare")
