@@ -19,6 +19,9 @@ pub enum Written {
 /// The key in lower case, as Go compares it with the name of a field. Two letters outside ASCII
 /// count as letters inside it.
 pub fn fold(key: &str) -> String {
+    if key.is_ascii() {
+        return key.to_ascii_lowercase();
+    }
     let fold = |letter: char| match letter {
         '\u{17f}' => 's',
         '\u{212a}' => 'k',

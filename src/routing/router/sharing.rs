@@ -33,11 +33,12 @@ impl Shares {
         self.ends.clear();
         self.ends
             .resize(group.here as usize + group.elsewhere.len(), 0);
-        for _ in 0..run.count {
+        let counts = &mut self.ends[..];
+        self.drawn.extend((0..run.count).map(|_| {
             let share = share_of(rng.below(among), group);
-            self.drawn.push(share);
-            self.ends[share] += 1;
-        }
+            counts[share] += 1;
+            share
+        }));
         let mut before = 0;
         for end in &mut self.ends {
             before += std::mem::replace(end, before);
@@ -45,9 +46,10 @@ impl Shares {
         // Until all messages are sorted, a share ends where its next message goes.
         let len = run.first.tail.len();
         self.tails.resize(run.count * len, 0);
+        let (ends, tails) = (&mut self.ends[..], &mut self.tails[..]);
         for (tail, share) in run.tails().zip(&self.drawn) {
-            let end = &mut self.ends[*share];
-            self.tails[*end * len..][..len].copy_from_slice(tail);
+            let end = &mut ends[*share];
+            tails[*end * len..][..len].copy_from_slice(tail);
             *end += 1;
         }
     }
