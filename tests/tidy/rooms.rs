@@ -8,10 +8,6 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         "everything else uses it, so it knows nothing of NATS",
     ),
     (
-        &["top"],
-        "it is a program of its own, which reads a server's monitoring pages",
-    ),
-    (
         &["subject"],
         "it checks subjects and patterns, for clients and for the configuration",
     ),
@@ -78,6 +74,10 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
     (
         &["monitor", "system", "lookup", "http", "peering"],
         "they read snapshots and emit directives",
+    ),
+    (
+        &["top"],
+        "it is a program of its own, which reads a server's monitoring pages",
     ),
     (
         &["supervisor"],

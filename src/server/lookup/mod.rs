@@ -12,7 +12,6 @@
 //! | `resolver` | tokens from memory, a directory or a URL |
 //! | `requests` | the server's requests to services of its clients |
 
-mod https;
 mod requests;
 mod resolver;
 

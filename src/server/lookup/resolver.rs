@@ -1,10 +1,12 @@
 //! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
 
-use super::https;
+use crate::runtime::files::tls_files::ThisMachine;
 use crate::runtime::files::token_files;
+use crate::runtime::https;
 use std::sync::Arc;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, token_in};
 use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};
+use trunkline_protocols::wire::tls::acceptor::World;
 use ureq::Agent;
 
 /// A URL without its user and password, and these as the value of the header `Authorization`.
@@ -43,7 +45,8 @@ impl TokenSource {
             .build();
         let agent = match &trust.resolver {
             Resolver::Url { base, tls } if base.to_ascii_lowercase().starts_with("https:") => {
-                https::agent(config, tls).map_err(|why| format!("resolver_tls: {why}"))?
+                https::agent(config, tls, |path| ThisMachine.read(path))
+                    .map_err(|why| format!("resolver_tls: {why}"))?
             }
             _ => config.new_agent(),
         };

@@ -15,6 +15,7 @@
 //! | [`listener`], [`unix_listener`] | listening sockets |
 //! | [`acceptor`] | new connections, and which shard gets them |
 //! | `peer_credentials` | the process at the other end of a Unix socket |
+//! | `https` | the server as a client of a resolver, and `trunkline top` as one of the monitor |
 //! | **threads** | |
 //! | [`thread`], `engine` | the thread of a shard, and what it needs of the kernel |
 //! | [`environment`] | what that thread gets of the other threads |
@@ -45,6 +46,7 @@ mod engine;
 pub mod environment;
 pub mod files;
 pub(crate) mod http_body;
+pub(crate) mod https;
 pub mod idle;
 mod inbox;
 pub mod listener;

@@ -8,14 +8,13 @@ use super::request::Source;
 use super::sample::{Connections, Sample};
 use super::state::Options;
 use super::streams::Streams;
-use rustls::crypto::aws_lc_rs;
+use crate::runtime::https;
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
-use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
+use trunkline_configuration::model::ResolverTls;
 
 /// The time for one page.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -114,10 +113,9 @@ impl Reader {
             // A refusal says more than its status.
             .http_status_as_error(false)
             .user_agent(concat!("trunkline-top/", env!("CARGO_PKG_VERSION")))
-            .tls_config(tls_config(source)?)
             .build();
         Ok(Reader {
-            agent: config.new_agent(),
+            agent: agent(config, source)?,
             base: source.base.clone(),
             started: Instant::now(),
         })
@@ -198,51 +196,23 @@ fn explained(error: &str, base: &str) -> String {
     if error.contains("InvalidContentType") {
         let plain = base.replacen("https:", "http:", 1);
         format!("the port does not speak TLS; try {plain}")
-    } else if error.contains("UnknownIssuer") {
+    } else if error.contains("UnknownIssuer") || error.contains("CaUsedAsEndEntity") {
         format!("{error}; -cacert names the file of an authority to trust")
     } else {
         error.to_owned()
     }
 }
 
-fn tls_config(source: &Source) -> Result<TlsConfig, String> {
-    let mut config = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()))
-        .disable_verification(source.is_unverified);
+fn agent(config: ureq::config::Config, source: &Source) -> Result<ureq::Agent, String> {
     if !source.base.starts_with("https:") {
-        return Ok(config.build());
+        return Ok(config.new_agent());
     }
-    let authorities = match &source.authorities {
-        Some(path) => certificates(path)?,
-        None => rustls_native_certs::load_native_certs()
-            .certs
-            .iter()
-            .map(|der| Certificate::from_der(der).to_owned())
-            .collect(),
+    let tls = ResolverTls {
+        ca_file: source.authorities.clone(),
+        identity: source.certificate.clone().zip(source.key.clone()),
+        insecure: source.is_unverified,
     };
-    config = config.root_certs(RootCerts::Specific(Arc::new(authorities)));
-    if let (Some(certificate), Some(key)) = (&source.certificate, &source.key) {
-        let client = ClientCert::new_with_certs(&certificates(certificate)?, private_key(key)?);
-        config = config.client_cert(Some(client));
-    }
-    Ok(config.build())
-}
-
-fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
-    let text = read(path)?;
-    let certificate = |item| match item {
-        Ok(PemItem::Certificate(certificate)) => Some(certificate),
-        _ => None,
-    };
-    let certificates: Vec<_> = parse_pem(&text).filter_map(certificate).collect();
-    if certificates.is_empty() {
-        return Err(format!("{} has no certificate", path.display()));
-    }
-    Ok(certificates)
-}
-
-fn private_key(path: &Path) -> Result<PrivateKey<'static>, String> {
-    PrivateKey::from_pem(&read(path)?).map_err(|_| format!("{} has no private key", path.display()))
+    https::agent(config, &tls, read)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {

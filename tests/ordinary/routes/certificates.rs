@@ -113,6 +113,22 @@ fn files_may_begin_with_a_byte_order_mark() {
     started.expect("the server starts");
 }
 
+#[test]
+fn top_trusts_the_certificate_in_its_cacert() {
+    let own = SelfSigned::usual();
+    let launch = Launch::trunkline(1).flags(["-ms", "-1"]);
+    let server = launch.config_line(&own.block()).start();
+    let server = server.expect("the server starts");
+    let url = format!("https://localhost:{}", server.monitor().port());
+    for (trusted, expected) in [(&own, true), (&SelfSigned::usual(), false)] {
+        let mut top = std::process::Command::new(env!("CARGO_BIN_EXE_trunkline"));
+        top.arg("top")
+            .args([&url, "-o", "-", "-d", "0.1", "--cacert"]);
+        let output = top.arg(&trusted.certificate).output().expect("it runs");
+        assert_eq!(output.status.success(), expected, "{output:?}");
+    }
+}
+
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

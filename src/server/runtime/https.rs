@@ -1,7 +1,7 @@
-//! HTTPS to a resolver. All of it may block.
+//! HTTPS to a resolver or a monitoring port. All of it may block.
 //!
-//! ureq takes no verifier of certificates. So it gets its TLS from here, and a resolver is trusted
-//! by the same rules as any other server.
+//! ureq takes no verifier of certificates. So it gets its TLS from here, and all servers are
+//! trusted by the same rules.
 
 use crate::runtime::files::tls_files::ThisMachine;
 use rustls::pki_types::pem::PemObject;
@@ -22,12 +22,15 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error};
 
+/// Reads a file with certificates or a key.
+type ReadFile = fn(&Path) -> Result<Vec<u8>, String>;
+
 /// An agent that speaks TLS on all of its connections.
 ///
 /// # Errors
 /// If a file cannot be used.
-pub(super) fn agent(config: Config, tls: &ResolverTls) -> Result<Agent, String> {
-    let tls = TlsConnector(Arc::new(client_config(tls)?));
+pub(crate) fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent, String> {
+    let tls = TlsConnector(Arc::new(client_config(tls, read)?));
     let connector = ().chain(TcpConnector::default()).chain(tls);
     Ok(Agent::with_parts(
         config,
@@ -36,10 +39,10 @@ pub(super) fn agent(config: Config, tls: &ResolverTls) -> Result<Agent, String> 
     ))
 }
 
-fn client_config(tls: &ResolverTls) -> Result<ClientConfig, String> {
+fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let authorities = Authorities::of_readable(match &tls.ca_file {
-        Some(path) => certificates(path)?,
+        Some(path) => certificates(path, read)?,
         None if tls.insecure => Vec::new(),
         None => ThisMachine.system_authorities()?,
     });
@@ -55,14 +58,14 @@ fn client_config(tls: &ResolverTls) -> Result<ClientConfig, String> {
     let Some((chain, path)) = &tls.identity else {
         return Ok(builder.with_no_client_auth());
     };
-    let key = PrivateKeyDer::from_pem_slice(&ThisMachine.read(path)?);
+    let key = PrivateKeyDer::from_pem_slice(&read(path)?);
     let key = key.map_err(|_| format!("{} has no private key", path.display()))?;
-    let config = builder.with_client_auth_cert(certificates(chain)?, key);
+    let config = builder.with_client_auth_cert(certificates(chain, read)?, key);
     config.map_err(|error| format!("the key in {} cannot be used: {error}", path.display()))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = ThisMachine.read(path)?;
+fn certificates(path: &Path, read: ReadFile) -> Result<Vec<CertificateDer<'static>>, String> {
+    let text = read(path)?;
     let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
     match all.is_empty() {
         true => Err(format!("{} has no certificate", path.display())),
