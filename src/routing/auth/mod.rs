@@ -38,4 +38,4 @@ pub use nonce::{Nonce, NonceKey};
 pub use password::{Claimant, PasswordCheck};
 pub use permissions::Permissions;
 pub use reload_verdict::{Eviction, ReloadVerdict};
-pub use servers::admits_server;
+pub use servers::{ServerCredentials, admits_server, judges_servers_alike};

@@ -1,4 +1,5 @@
-//! Whether another server may join the cluster. *Once per link, off the shards.*
+//! Whether another server may join the cluster. *Off the shards: for each new link, and after
+//! a reload.*
 //!
 //! The rules are nats-server's (`auth.go`, `isRouterAuthorized`).
 
@@ -6,7 +7,43 @@ use super::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::password::{Compared, Password};
 use trunkline_configuration::config::Cluster;
+use trunkline_configuration::config::cluster::Login;
 use trunkline_configuration::model::Secret;
+use trunkline_protocols::wire::tls::peer::PeerCertificate;
+
+/// What another server has shown in the handshake of a link.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerCredentials {
+    /// `None` if this server has dialled: then the other one does not log in.
+    pub login: Option<Login>,
+    pub certificate: Option<PeerCertificate>,
+}
+
+impl ServerCredentials {
+    /// Whether the key of the certificate is among `pinned_certs`, if there are any.
+    pub fn is_pinned(&self, cluster: &Cluster) -> bool {
+        let pinned = cluster
+            .tls
+            .as_ref()
+            .and_then(|tls| tls.pinned_certs.as_ref());
+        let key = self.certificate.as_ref().map(|own| &own.key_sha256);
+        pinned.is_none_or(|pinned| key.is_some_and(|key| pinned.contains(key)))
+    }
+
+    /// Whether the login holds. This may take as long as [`admits_server`].
+    pub fn is_admitted(&self, cluster: &Cluster) -> bool {
+        let certificate = self.certificate.as_ref().map(CertificateFacts::from);
+        self.login.as_ref().is_none_or(|login| {
+            admits_server(cluster, &login.user, &login.password, certificate.as_ref())
+        })
+    }
+}
+
+/// Whether all credentials get the same verdict under both configurations.
+pub fn judges_servers_alike(one: &Cluster, other: &Cluster) -> bool {
+    let checks_urls = one.tls.as_ref().is_some_and(|tls| tls.checks_known_urls);
+    one.login == other.login && one.tls == other.tls && (!checks_urls || one.routes == other.routes)
+}
 
 /// Whether a server with this login and this certificate of its own may join. With a bcrypt hash,
 /// this takes as long as its cost says.
@@ -61,7 +98,7 @@ fn is_for(name: &str, host: &str) -> bool {
 mod tests {
     use super::*;
     use trunkline_configuration::config::Tls;
-    use trunkline_configuration::config::cluster::{Login, RouteUrl};
+    use trunkline_configuration::config::cluster::RouteUrl;
 
     fn certificate(dns_name: &str) -> CertificateFacts {
         CertificateFacts {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::config::cluster::{Cluster, RouteUrl};
+use trunkline_configuration::config::cluster::{Cluster, Login, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::GossipMode;
 
 /// Targets that are not configured. Other servers name them.
@@ -151,6 +151,17 @@ impl Dials {
             }
         } else if self.learnt().count() < LEARNT_MAX {
             self.add(url, origin, Some(server.to_owned()), state);
+        }
+    }
+
+    /// Gives the learnt targets another login. Those that have failed are dialled at once.
+    pub(super) fn log_in_with(&mut self, login: Option<&Login>, now: Now) {
+        let all = self.targets.iter_mut();
+        for target in all.filter(|target| target.origin != Origin::Configured) {
+            target.url.login = login.cloned();
+            if target.failures.is_some() && matches!(target.state, State::Due(_)) {
+                target.state = State::Due(now);
+            }
         }
     }
 

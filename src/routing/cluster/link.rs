@@ -91,6 +91,10 @@ pub enum Dismissal {
     Removed,
     /// The server has joined a cluster with another name.
     Renamed,
+    /// After a reload, the login of the remote does not hold any more.
+    Unauthorized,
+    /// After a reload, the key of the remote is not among the pinned ones.
+    Unpinned,
 }
 
 impl LinkFacts {

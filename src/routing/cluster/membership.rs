@@ -8,10 +8,12 @@
 //! - A remote is known as long as it has a link.
 //! - Nothing here is called for a server that has not logged in.
 
+mod logins;
 pub(super) mod slots;
 
 use super::dials::{Dial, DialFailure, DialId, Dials, Origin, Presence, State, Target};
 use super::link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot};
+use crate::auth::ServerCredentials;
 use slots::Pins;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,9 +25,7 @@ use trunkline_configuration::base::fnv::fnv_1a_32;
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::config::cluster::{
-    Cluster, Compression, Login, POOL_SIZE_MAX, RouteUrl,
-};
+use trunkline_configuration::config::cluster::{Cluster, Compression, POOL_SIZE_MAX, RouteUrl};
 use trunkline_configuration::config::host_port;
 use trunkline_protocols::protocol::info::{Topology, Urls};
 use trunkline_protocols::protocol::route::greeting::{GossipMode, ROUTE_PROTOCOL, RouteInfo};
@@ -58,6 +58,7 @@ pub struct Introduction {
     pub address: SocketAddr,
     pub compression: Compression,
     pub round_trip: Duration,
+    pub credentials: ServerCredentials,
 }
 
 /// What the driver has to do.
@@ -120,13 +121,14 @@ struct Remote {
     was_silent: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Established {
     link: Link,
     since: Now,
     /// `None` if the remote has dialled.
     dial: Option<DialId>,
     is_synced: bool,
+    credentials: ServerCredentials,
 }
 
 impl Membership {
@@ -406,7 +408,11 @@ impl Membership {
         setup.own.cluster.clone_from(&before.cluster);
         (setup.own.cluster_dynamic, setup.own.ldm) = (before.cluster_dynamic, before.ldm);
         let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
+        let login = self.login();
         let before = std::mem::replace(&mut self.setup, setup);
+        if login != self.login() {
+            self.dials.log_in_with(self.login().as_ref(), now);
+        }
         self.follow_slots(before.options.pool_size, &before.pinned);
         self.follow_routes(now);
         if !has_same_permissions {
@@ -511,6 +517,7 @@ impl Membership {
                 since: now,
                 dial,
                 is_synced: false,
+                credentials: met.credentials,
             },
         );
         if let Some(old) = old {
@@ -583,15 +590,6 @@ impl Membership {
             let url = RouteUrl { login, ..url };
             self.dials.learn(&info.server_id, url, origin, now);
         }
-    }
-
-    /// The login for servers that are not configured. A hash is no password, so then it is that of
-    /// a configured route.
-    fn login(&self) -> Option<Login> {
-        let options = &self.setup.options;
-        let of_routes = options.routes.iter().filter_map(|url| url.login.as_ref());
-        let mut all = options.login.iter().chain(of_routes);
-        all.find(|one| !one.password.looks_like_bcrypt()).cloned()
     }
 
     /// Sends this server's `INFO` on all links.

@@ -4,6 +4,7 @@ use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE};
 use super::membership::slots::ADOPTED_MAX;
 use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
 use super::*;
+use crate::auth::ServerCredentials;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
@@ -45,6 +46,7 @@ fn met(info: RouteInfo) -> Introduction {
         address: ([10, 0, 0, 1], 6222).into(),
         compression: Compression::Off,
         round_trip: Duration::ZERO,
+        credentials: ServerCredentials::default(),
     }
 }
 

@@ -22,14 +22,14 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use trunkline_configuration::base::log::Level;
-use trunkline_configuration::config::cluster::Compression;
+use trunkline_configuration::config::cluster::{Compression, Login};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::reply;
 use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL_MIN, RouteConnect, RouteInfo};
 use trunkline_protocols::wire::s2::S2;
-use trunkline_protocols::wire::tls::Secured;
 use trunkline_protocols::wire::tls::handshake::TlsHandshake;
-use trunkline_routing::auth::{CertificateFacts, admits_server};
+use trunkline_protocols::wire::tls::peer::PeerCertificate;
+use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::cluster::{Dial, DialFailure, Introduction, LinkFacts, LinkNews, Refusal};
 
 /// For connecting to one address.
@@ -70,13 +70,19 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
 }
 
 async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Failure> {
-    let secured = secure(shared, connection, None).await?;
+    let rules_number = shared.rules_number.get();
+    let certificate = secure(shared, connection, None).await?;
     let within = shared.membership.borrow().setup().options.auth_timeout();
     let late = |_| Failure::Told("Authentication Timeout".to_owned());
     let login = timeout(within, read_login(shared, connection)).await;
     let (connect, round_trip) = login.map_err(late)??;
+    let login = Some(Login {
+        user: connect.user.clone(),
+        password: Secret::new(&connect.pass),
+    });
+    let credentials = ServerCredentials { login, certificate };
     let rest = async {
-        check_login(shared, &connect, secured).await?;
+        check_login(shared, &connect, credentials.clone()).await?;
         let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
@@ -94,7 +100,9 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
             address: connection.address,
             compression,
             round_trip,
+            credentials,
         };
+        check_rules(shared, rules_number)?;
         Ok(shared.change(|membership, now| membership.accepted(met, now))?)
     };
     timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
@@ -119,16 +127,13 @@ async fn read_login(
 async fn check_login(
     shared: &Shared,
     connect: &RouteConnect,
-    secured: Option<Secured>,
+    credentials: ServerCredentials,
 ) -> Result<(), Failure> {
     let options = shared.membership.borrow().setup().options.clone();
-    let (user, password) = (connect.user.clone(), Secret::new(&connect.pass));
-    let certificate = secured.as_ref().and_then(|secured| secured.peer.first());
-    let certificate = certificate.map(CertificateFacts::from);
     let turn = Arc::clone(&shared.passwords).acquire_owned().await;
     let is_admitted = spawn_blocking(move || {
         let _turn = turn;
-        admits_server(&options, &user, &password, certificate.as_ref())
+        credentials.is_admitted(&options)
     });
     let text = if !is_admitted.await.unwrap_or(false) {
         NOT_AUTHORIZED
@@ -140,6 +145,15 @@ async fn check_login(
         return Ok(());
     };
     Err(Failure::Told(text.to_owned()))
+}
+
+/// Ends a handshake that has begun under other rules. The server that has dialled tries again.
+fn check_rules(shared: &Shared, rules_number: u64) -> Result<(), Broken> {
+    let text = "the configuration was reloaded during the handshake";
+    match shared.rules_number.get() == rules_number {
+        true => Ok(()),
+        false => Err(Broken::Failed(text.to_owned())),
+    }
 }
 
 /// Makes one link to the server at an address.
@@ -191,13 +205,12 @@ async fn dial_address(
     let socket = socket.map_err(late)?.map_err(Broken::from)?;
     let round_trip = shared.clock.now().since(began);
     let mut connection = Connection::new(socket, address);
-    secure(shared, &mut connection, Some(&dial.url.host)).await?;
-    let joined = timeout(
-        HANDSHAKE_WITHIN,
-        join(shared, dial, &mut connection, round_trip),
-    )
-    .await;
-    let facts = joined.map_err(late)??;
+    let rules_number = shared.rules_number.get();
+    let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
+    let joined = join(shared, dial, &mut connection, round_trip, certificate);
+    let met = timeout(HANDSHAKE_WITHIN, joined).await.map_err(late)??;
+    check_rules(shared, rules_number)?;
+    let facts = shared.change(|membership, now| membership.dialled(dial.id, met, now))?;
     Ok((connection, facts))
 }
 
@@ -206,7 +219,8 @@ async fn join(
     dial: &Dial,
     connection: &mut Connection,
     round_trip: Duration,
-) -> Result<LinkFacts, DialFailure> {
+    certificate: Option<PeerCertificate>,
+) -> Result<Introduction, DialFailure> {
     let info = connection.expect_info().await?;
     // The port for clients speaks a lower level, and would take the password of the route.
     if info.proto < ROUTE_PROTOCOL_MIN {
@@ -238,13 +252,16 @@ async fn join(
         .send(&[&request.line(), reply::PING].concat())
         .await?;
     connection.expect_consent().await?;
-    let met = Introduction {
+    Ok(Introduction {
         info,
         address: connection.address,
         compression,
         round_trip,
-    };
-    shared.change(|membership, now| membership.dialled(dial.id, met, now))
+        credentials: ServerCredentials {
+            login: None,
+            certificate,
+        },
+    })
 }
 
 /// Says as much as a dialled server needs to find a conflict of names itself, and to log it.
@@ -282,11 +299,12 @@ fn login(own: &RouteInfo, dial: &Dial) -> RouteConnect {
 }
 
 /// Speaks TLS if the cluster has it: as a client with the host that was dialled, or as a server.
+/// Returns the certificate of the other server.
 async fn secure(
     shared: &Shared,
     connection: &mut Connection,
     dialled: Option<&str>,
-) -> Result<Option<Secured>, Broken> {
+) -> Result<Option<PeerCertificate>, Broken> {
     let Some(connector) = shared.tls.borrow().clone() else {
         return Ok(None);
     };
@@ -302,7 +320,7 @@ async fn secure(
     )
     .await;
     let late = |_| Broken::Failed("TLS route handshake timeout".to_owned());
-    secured.map_err(late)?.map(Some)
+    Ok(secured.map_err(late)??.peer.into_iter().next())
 }
 
 fn agreed_compression(

@@ -14,6 +14,8 @@
 //! Invariants
 //! - Each handshake has a time limit, and their number is limited. A new one ends the oldest.
 //! - A shard gets a link before any order about that link.
+//! - A reload that changes which servers are let in applies to all links. Those that exist are
+//!   judged again, and a handshake that has begun before it makes no link.
 
 mod connection;
 mod handshakes;
@@ -36,14 +38,15 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use tokio::time::sleep;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::wire::tls::Connector;
-use trunkline_routing::cluster::{self, Effect, LinkNews, Membership, MeshStatus};
+use trunkline_routing::auth::judges_servers_alike;
+use trunkline_routing::cluster::{self, Dismissal, Effect, LinkNews, Membership, MeshStatus};
 
 /// Accepted connections whose handshakes are not over.
 const HANDSHAKES_MAX: usize = 256;
@@ -115,6 +118,7 @@ impl Peering {
                 names: Names::default(),
                 has_changed: [Notify::new(), Notify::new()],
                 passwords: Arc::new(Semaphore::new(1)),
+                rules_number: Cell::new(0),
                 stranger_logged_at: Cell::new(None),
                 clock,
                 logger,
@@ -151,6 +155,8 @@ struct Shared {
     has_changed: [Notify; 2],
     /// One password is compared at a time, so guesses take one core at most.
     passwords: Arc<Semaphore>,
+    /// Counts the reloads that have changed which servers are let in.
+    rules_number: Cell<u64>,
     stranger_logged_at: Cell<Option<Now>>,
     clock: Clock,
     logger: Logger,
@@ -194,18 +200,55 @@ impl Shared {
         self.logger.log(Record::new(level, text));
     }
 
-    async fn follow(&self, mut orders: UnboundedReceiver<Order>, accepting: &JoinHandle<()>) {
+    async fn follow(
+        self: Rc<Self>,
+        mut orders: UnboundedReceiver<Order>,
+        accepting: &JoinHandle<()>,
+    ) {
         while let Some(order) = orders.recv().await {
             match order {
                 Order::Reload(setup) => {
                     let Setup { cluster, tls } = *setup;
                     self.tls.replace(tls);
-                    self.change(|membership, now| membership.reload(cluster, now));
+                    let is_alike = self.change(|membership, now| {
+                        let before = &membership.setup().options;
+                        let is_alike = judges_servers_alike(before, &cluster.options);
+                        membership.reload(cluster, now);
+                        is_alike
+                    });
+                    if !is_alike {
+                        self.rules_number.set(self.rules_number.get() + 1);
+                        spawn_local(Rc::clone(&self).judge_links());
+                    }
                 }
                 Order::LameDuck => {
                     accepting.abort();
                     self.change(|membership, _| membership.enter_lame_duck());
                 }
+            }
+        }
+    }
+
+    /// Closes the links whose credentials do not hold any more. Ends when the rules change again,
+    /// because another task takes over then.
+    async fn judge_links(self: Rc<Self>) {
+        let rules_number = self.rules_number.get();
+        let options = Arc::new(self.membership.borrow().setup().options.clone());
+        let all = self.membership.borrow().credentials();
+        for credentials in all {
+            let why = if credentials.is_pinned(&options) {
+                // Not behind `passwords`: the guesses of strangers must not delay this.
+                let (judged, options) = (credentials.clone(), Arc::clone(&options));
+                let is_admitted = spawn_blocking(move || judged.is_admitted(&options)).await;
+                (!is_admitted.unwrap_or(false)).then_some(Dismissal::Unauthorized)
+            } else {
+                Some(Dismissal::Unpinned)
+            };
+            if self.rules_number.get() != rules_number {
+                return;
+            }
+            if let Some(why) = why {
+                self.change(|membership, now| membership.lock_out(&credentials, why, now));
             }
         }
     }

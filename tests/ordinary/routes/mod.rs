@@ -3,6 +3,7 @@
 mod certificates;
 mod imports;
 mod links;
+mod lockouts;
 mod mixed_jetstream;
 mod names;
 mod queue_groups;

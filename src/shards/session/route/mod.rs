@@ -159,6 +159,18 @@ impl Route {
             LinkOrder::Close(Dismissal::Replaced) => return Err(CloseReason::DuplicateRoute),
             LinkOrder::Close(Dismissal::Removed) => return Err(CloseReason::RouteRemoved),
             LinkOrder::Close(Dismissal::Renamed) => return Err(CloseReason::ClusterNameConflict),
+            LinkOrder::Close(Dismissal::Unauthorized) => {
+                self.log(Level::Error, "authentication error", context);
+                return Err(CloseReason::AuthenticationFailure);
+            }
+            LinkOrder::Close(Dismissal::Unpinned) => {
+                self.log(
+                    Level::Info,
+                    "Disconnected due to pinned certs reload",
+                    context,
+                );
+                return Err(CloseReason::TlsHandshakeFailure);
+            }
         }
         Ok(())
     }

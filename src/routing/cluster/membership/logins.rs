@@ -1,0 +1,58 @@
+//! The login of this server, and the credentials of the remotes after a reload. *Control path.*
+//!
+//! A password may be a bcrypt hash, so the driver judges the credentials, and reports those that
+//! have failed.
+
+use super::Membership;
+use crate::auth::ServerCredentials;
+use crate::cluster::dials::Origin;
+use crate::cluster::link::{Dismissal, LinkNews, LinkOrder};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::cluster::Login;
+
+impl Membership {
+    /// What the remotes have shown for their links, without repetitions.
+    pub fn credentials(&self) -> Vec<ServerCredentials> {
+        let mut all = Vec::new();
+        for one in self.remotes.values().flat_map(|one| one.links.values()) {
+            if !all.contains(&one.credentials) {
+                all.push(one.credentials.clone());
+            }
+        }
+        all
+    }
+
+    /// Closes the links that were made with these credentials. A remote that is known only because
+    /// it has logged in is not dialled any more, and also loses the links that were dialled to it.
+    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal, now: Now) {
+        let mut closed = Vec::new();
+        for (server, remote) in &self.remotes {
+            let links = remote.links.values();
+            if !links.clone().any(|one| one.credentials == *credentials) {
+                continue;
+            }
+            for one in links {
+                let target = one.dial.and_then(|dial| self.dials.get(dial));
+                let is_dialled_back = target.is_some_and(|one| one.origin == Origin::Accepted);
+                if is_dialled_back || one.credentials == *credentials {
+                    closed.push(one.link);
+                }
+            }
+            self.dials
+                .forget(server, |origin| origin == Origin::Accepted);
+        }
+        for link in closed {
+            self.order(link, LinkOrder::Close(why));
+            self.hear(link.number, LinkNews::Ended { was_silent: false }, now);
+        }
+    }
+
+    /// The login for servers that are not configured. A hash is no password, so then it is that of
+    /// a configured route.
+    pub(super) fn login(&self) -> Option<Login> {
+        let options = &self.setup.options;
+        let of_routes = options.routes.iter().filter_map(|url| url.login.as_ref());
+        let mut all = options.login.iter().chain(of_routes);
+        all.find(|one| !one.password.looks_like_bcrypt()).cloned()
+    }
+}
