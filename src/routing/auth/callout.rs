@@ -10,10 +10,14 @@ use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::claims::authorization::{Grant, SUBJECT};
 use trunkline_configuration::model::{self, Callout, Credentials, Secret};
 use trunkline_protocols::protocol::connect::ConnectOptions;
+
+pub(super) const CALLOUT_CHANGED: Refusal =
+    Refusal::Credentials("The auth callout has changed during the login");
 
 /// Which service decides about a client.
 #[derive(Clone, Debug)]
@@ -34,6 +38,23 @@ pub struct Delegation {
 }
 
 impl Delegation {
+    /// Checks that the answer for the delegation `asked` still counts. `self` is what the same
+    /// client gets `now`.
+    pub(super) fn confirm(&self, asked: &Delegation, now: Duration) -> Result<(), Refusal> {
+        let [user, asked_user] = [self, asked].map(|one| one.shown.as_ref().map(|user| &user.key));
+        if (self.account, &self.issuer, &self.xkey, user)
+            != (asked.account, &asked.issuer, &asked.xkey, asked_user)
+        {
+            return Err(CALLOUT_CHANGED);
+        }
+        match &self.shown {
+            Some(user) if user.ends_at.min(user.account_ends_at) <= now => {
+                Err(Refusal::Credentials("User authentication expired"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The nkey or name that the client has given, or that of the default user. It is no secret.
     pub fn named_user<'a>(&'a self, connect: &'a ConnectOptions) -> Option<&'a str> {
         let of_default = self.default_user.as_ref().map_or("", Credentials::name);

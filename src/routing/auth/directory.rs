@@ -2,7 +2,7 @@
 //!
 //! The order of the checks and the names of the refusals are nats-server's (`auth.go`).
 
-use super::callout::{CalloutRules, Delegation};
+use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
@@ -251,7 +251,8 @@ impl Directory {
         }
     }
 
-    /// Judges the answer of the service to which a client was delegated.
+    /// Judges the answer of the service to which a client was delegated. Time has passed, and the
+    /// accounts may have changed, so the client's own credentials are judged again too.
     ///
     /// # Errors
     /// Why the client is not let in.
@@ -261,6 +262,11 @@ impl Directory {
         delegation: &Delegation,
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
+        match self.examine(claim) {
+            Verdict::Delegated(now) => now.confirm(delegation, claim.now)?,
+            Verdict::Refused(refusal) => return Err(refusal),
+            Verdict::Granted(_) | Verdict::Check(..) => return Err(CALLOUT_CHANGED),
+        }
         match (&self.rules, &self.callout) {
             (LoginRules::Tokens(rules), _) => rules.accept(grant, delegation, claim),
             (_, Some(callout)) => callout.accept(grant, delegation, claim),

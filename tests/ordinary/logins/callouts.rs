@@ -1,6 +1,9 @@
 //! Which responses of a callout count, what its service learns, and what its users are.
 
-use super::realm::{Realm, WITHIN, admitted, is_admitted, knock, may_publish, unix_now};
+use super::realm::{
+    FOR_EVER, Realm, UPDATE, WITHIN, admitted, is_admitted, knock, may_publish, member_of, unix_now,
+};
+use crate::cluster::mesh::poll;
 use crate::support::tokens::{free, token};
 use crate::support::websocket::WebSocket;
 use crate::support::{Launch, RawClient, Server};
@@ -16,6 +19,8 @@ on_both_servers!(
     the_request_has_the_cluster_and_the_default_user,
     the_request_has_the_sentinel_and_the_name_of_the_client,
     a_client_without_connect_is_delegated,
+    a_sentinel_without_subscriptions_is_refused,
+    a_sentinel_must_still_hold_when_the_service_answers,
     a_user_without_a_name_keeps_that_of_its_client,
 );
 
@@ -297,4 +302,63 @@ fn a_user_without_a_name_keeps_that_of_its_client(launch: Launch) {
         may_publish(&mut client, "secret"),
         "default permissions are for configured users"
     );
+}
+
+fn a_sentinel_must_still_hold_when_the_service_answers(launch: Launch) {
+    let realm = Realm::new();
+    let server = realm.start(launch);
+    let mut admin = member_of(&server, &realm.system);
+    for case in ["unchanged", "revoked", "signer", "expired"] {
+        let [own, sentinel] = [(); 2].map(|()| KeyPair::new_user());
+        let signer = KeyPair::new_account();
+        let mut nats = json!({
+            "authorization": {"auth_users": [own.public_key()]},
+            "signing_keys": [signer.public_key()],
+        });
+        let account = realm.account(nats.clone());
+        let jwt = token(&account, &own, "user", free(), json!({}));
+        let client = admitted(knock(&server, json!({ "jwt": jwt }), Some(&own)));
+        let mut service = Service::on(client, account);
+        let mut rights = free();
+        rights["issuer_account"] = json!(service.issuer.public_key());
+        let expires = if case == "expired" { unix_now() + 4 } else { 0 };
+        let jwt = token(&signer, &sentinel, "user", rights, json!({"exp": expires}));
+        let mut client = knock(&server, json!({ "jwt": jwt }), Some(&sentinel));
+        service.read();
+        match case {
+            "revoked" => nats["revocations"] = json!({sentinel.public_key(): FOR_EVER}),
+            "signer" => nats["signing_keys"] = json!([]),
+            _ => nats["tags"] = json!(["new"]),
+        }
+        let pushed = admin.ask(UPDATE, &realm.token(&service.issuer, nats));
+        assert_eq!(pushed["data"]["code"], 200);
+        assert!(poll(|| unix_now() > expires));
+        service.grant(free(), json!({}));
+        // nats-server closes some of these connections without a word.
+        let is_let_in = match client.line() {
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => false,
+            line => !line.expect("an answer").starts_with(b"-ERR"),
+        };
+        assert_eq!(is_let_in, case == "unchanged", "{case}");
+    }
+}
+
+#[test]
+fn a_user_that_has_ended_before_it_is_let_in_does_nothing() {
+    let realm = Realm::new();
+    let (account, user) = (realm.account(json!({})), KeyPair::new_user());
+    let server = realm.start(Launch::trunkline(1));
+    let jwt = token(&account, &user, "user", free(), json!({"exp": -5}));
+    let mut client = knock(&server, json!({ "jwt": jwt }), Some(&user));
+    client.expect_line("-ERR 'User Authentication Expired'");
+}
+
+fn a_sentinel_without_subscriptions_is_refused(launch: Launch) {
+    let (realm, user) = (Realm::new(), KeyPair::new_user());
+    let (server, service, _) = start_with_operator(launch, &realm, &KeyPair::new_account());
+    let mut rights = free();
+    rights["subs"] = json!(0);
+    let jwt = token(&service.issuer, &user, "user", rights, json!({}));
+    let mut client = knock(&server, json!({ "jwt": jwt }), Some(&user));
+    client.expect_line("-ERR 'maximum subscriptions exceeded'");
 }

@@ -2,7 +2,8 @@
 //!
 //! A bcrypt hash, an account that is not loaded and an auth callout take longer than a shard has
 //! time. Meanwhile the session handles nothing: it keeps what the client has sent already, the rest
-//! stays in the socket, and the time limit for logging in goes on.
+//! stays in the socket, and the time limit for logging in goes on. Afterwards the directory and the
+//! time of that moment decide, not those of the `CONNECT`.
 //!
 //! nats-server allows more than one `CONNECT`. The subscriptions of the user before then end.
 
@@ -161,17 +162,7 @@ impl Client {
     fn examine(&mut self, search: Search, purpose: Purpose, context: &mut Context<'_>) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
         self.take_user_of_certificate(directory, context);
-        let options = &self.user.profile.options;
-        for signed in [&options.signature, &options.jwt] {
-            if !signed.is_empty() {
-                context.router.charge(price::SIGNATURE);
-            }
-        }
-        if !options.proxy_signature.is_empty() {
-            context
-                .router
-                .charge(directory.proxy_count() * price::SIGNATURE);
-        }
+        self.pay_for_signatures(directory, context);
         let verdict = self.user.claim(context, |claim| directory.examine(claim));
         if directory.takes_tokens() && !matches!(verdict, Verdict::Granted(_)) {
             context.router.charge(price::TEMPLATES);
@@ -198,6 +189,20 @@ impl Client {
         }
     }
 
+    fn pay_for_signatures(&self, directory: &Directory, context: &mut Context<'_>) {
+        let options = &self.user.profile.options;
+        for signed in [&options.signature, &options.jwt] {
+            if !signed.is_empty() {
+                context.router.charge(price::SIGNATURE);
+            }
+        }
+        if !options.proxy_signature.is_empty() {
+            context
+                .router
+                .charge(directory.proxy_count() * price::SIGNATURE);
+        }
+    }
+
     /// Asks the service of an auth callout. It has the whole time limit, as in nats-server.
     fn delegate(
         &mut self,
@@ -205,6 +210,10 @@ impl Client {
         purpose: Purpose,
         context: &mut Context<'_>,
     ) -> Handled {
+        let shown = delegation.shown.as_ref();
+        if shown.is_some_and(|user| user.subscriptions_max == Some(0)) {
+            return Err(self.user.refuse_subscriptions(context));
+        }
         let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
         self.login.deadline = Some(context.now.after(timeout + CALLOUT_GRACE));
         context.requests.changed.push(self.user.endpoint.id);
@@ -233,6 +242,7 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Handled {
         let directory = context.settings.directory(self.user.endpoint.kind);
+        self.pay_for_signatures(directory, context);
         let accepted = self.user.claim(context, |claim| {
             directory.accept(&grant, &delegation, claim)
         });
@@ -404,7 +414,11 @@ impl Client {
         self.login.ends = self.user.end(context);
         context.requests.changed.push(self.user.endpoint.id);
         self.user.report_connected(context);
-        Ok(())
+        // What the client has sent meanwhile would be handled before the timer.
+        match self.login.ends {
+            (at, reason) if at <= context.now => Err(reason),
+            _ => Ok(()),
+        }
     }
 
     /// Lets the client in.
