@@ -36,5 +36,12 @@ fn parse(range: &str) -> Option<(IpAddr, u32)> {
     let is_number = !bits.is_empty() && bits.bytes().all(|byte| byte.is_ascii_digit());
     let bits: u32 = bits.parse().ok().filter(|_| is_number)?;
     let bits_max = if network.is_ipv4() { 32 } else { 128 };
-    (bits <= bits_max).then_some((network, bits))
+    // As in Go, a range within `::ffff:0:0/96` is one of IPv4 addresses.
+    let range = match (network, bits.checked_sub(96)) {
+        (IpAddr::V6(_), Some(rest)) if network.to_canonical().is_ipv4() => {
+            (network.to_canonical(), rest)
+        }
+        _ => (network, bits),
+    };
+    (bits <= bits_max).then_some(range)
 }

@@ -56,7 +56,11 @@ impl From<&PeerCertificate> for CertificateFacts {
         CertificateFacts {
             emails: own.emails.clone(),
             dns_names: own.dns_names.clone(),
-            uris: own.uris.clone(),
+            uris: own
+                .uris
+                .iter()
+                .map(|uri| with_lower_case_scheme(uri))
+                .collect(),
             subject: own
                 .subject
                 .iter()
@@ -184,6 +188,12 @@ impl CertificateFacts {
         let wanted = attributes.filter(|attribute| attribute.oid == oid);
         wanted.map(|attribute| &*attribute.value).collect()
     }
+}
+
+/// A URI as Go prints it.
+fn with_lower_case_scheme(uri: &str) -> String {
+    let (scheme, rest) = uri.split_at(uri.find(':').unwrap_or(0));
+    scheme.to_ascii_lowercase() + rest
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Permissions of a user, compiled.
 
 use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
 use trunkline_configuration::model;
 use trunkline_configuration::model::{AllowResponses, SubjectRules};
-use trunkline_configuration::subject::{Pattern, PatternSet};
+use trunkline_configuration::subject::{Pattern, PatternSet, intersection};
 
 /// The subjects that a user may publish and subscribe to. A denied subject stays denied if `allow`
 /// has it too.
@@ -62,6 +63,23 @@ impl Permissions {
     /// Denied subjects. No subscription gets their messages.
     pub fn hidden(&self) -> Option<&Arc<PatternSet>> {
         Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
+    }
+
+    /// Whether a subscription with a wildcard or a queue group overlaps a denied subject. As in
+    /// nats-server, only a client that has made one is also denied the stored messages with such
+    /// subjects. Others read them through their inboxes.
+    pub fn overlaps_hidden(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let is_narrow = queue.is_empty() && Pattern::new(pattern).is_some_and(Pattern::is_literal);
+        let overlaps = |entry: &String| {
+            let denied = entry.split_whitespace().next().unwrap_or_default();
+            intersection(denied.as_bytes(), pattern).is_some()
+        };
+        !is_narrow && self.written.subscribe.deny.iter().any(overlaps)
+    }
+
+    /// The most steps of a budget that [`Permissions::overlaps_hidden`] takes.
+    pub fn price_of_overlap(&self) -> usize {
+        self.written.subscribe.deny.len() * price::NODE
     }
 
     /// How many parts the compiled lists have.

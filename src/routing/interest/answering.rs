@@ -5,7 +5,7 @@
 //! account that are in the audience, and nothing else.
 
 use super::cache::Found;
-use super::fanout::{Answer, GroupFanout, Hop, Recipients};
+use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
 use super::patterns::Patterns;
 use super::popularity::{FEW, Popularity};
 use super::space::{Audience, Layer, Scope};
@@ -36,6 +36,8 @@ pub struct Known<'a> {
 pub(super) struct Scratch {
     pub(super) patterns: Vec<PatternId>,
     pub(super) plain: Vec<SubscriptionId>,
+    /// The plain subscriptions from which the subject is hidden.
+    left_out: Vec<SubscriptionId>,
     pub(super) links: Vec<Slot>,
     pub(super) walk: Walk,
     pub(super) head: Vec<u8>,
@@ -69,6 +71,25 @@ impl Interest {
             subscribers: &self.own,
             budget: &mut self.budget,
         })
+    }
+
+    /// The subscriptions that an answer leaves out ([`Answer::is_filtered`]), with what delivering
+    /// needs.
+    #[cold]
+    pub fn left_out(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+    ) -> (Vec<SubscriptionId>, &mut Tallies, &Subscribers) {
+        let mut left_out = Vec::new();
+        if let Some(subject) = Subject::new(subject) {
+            let hash = self.hasher.hash_bytes(subject.as_bytes());
+            if self.resolve(scope, subject, hash).is_filtered() {
+                left_out = std::mem::take(&mut self.scratch.left_out);
+            }
+        }
+        self.budget.charge(left_out.len() * price::DELIVERY);
+        (left_out, &mut self.tallies, &self.own)
     }
 
     fn known_once(&mut self) -> Known<'_> {
@@ -173,8 +194,15 @@ impl Interest {
         self.budget
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * parts);
         scratch.walk.visited += recipients as u64;
+        let mut kind = match scratch.walk.names_last {
+            true => AnswerKind::Particular,
+            false => AnswerKind::General,
+        };
         if !own.hidden.is_empty() {
-            own.keep_shown(&mut scratch.plain, bytes);
+            own.keep_shown(&mut scratch.plain, &mut scratch.left_out, bytes);
+            if !scratch.left_out.is_empty() {
+                kind = AnswerKind::Filtered;
+            }
         }
         let load = load_elsewhere(patterns, popularity, &scratch.patterns);
         let hops = hops(&own.accounts, &self.responses, scope, bytes);
@@ -210,7 +238,7 @@ impl Interest {
         let importer = own.accounts.get(account);
         let imports = importer.map_or(0, |importer| importer.services.price());
         self.budget.charge(own.meter.take() + imports);
-        answer.is_general = !scratch.walk.names_last;
+        answer.kind = kind;
         answer
     }
 }

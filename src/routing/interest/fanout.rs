@@ -35,8 +35,18 @@ pub struct Answer {
     /// the cache must not be longer than one cache line.
     pub(super) area: Area,
     pub(super) used: bool,
-    /// No wildcard pattern names the last token of the subject ([`super::once`]).
-    pub(super) is_general: bool,
+    pub(super) kind: AnswerKind,
+}
+
+/// What has decided about the recipients of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnswerKind {
+    /// Patterns of which no wildcard pattern names the last token of the subject ([`super::once`]).
+    General,
+    /// Other patterns.
+    Particular,
+    /// Permissions too: plain subscriptions are left out, because the subject is hidden from them.
+    Filtered,
 }
 
 /// The recipients of messages with one subject.
@@ -150,7 +160,7 @@ impl Answer {
             subject_len,
             area: Area::default(),
             used: true,
-            is_general: false,
+            kind: AnswerKind::Particular,
         }
     }
 
@@ -167,6 +177,12 @@ impl Answer {
     #[inline]
     pub fn recipients(&self) -> &Recipients {
         &self.recipients
+    }
+
+    /// Whether plain subscriptions are left out because the subject is hidden from them.
+    #[inline]
+    pub fn is_filtered(&self) -> bool {
+        self.kind == AnswerKind::Filtered
     }
 
     /// The ways into other accounts.

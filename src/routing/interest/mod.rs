@@ -165,9 +165,29 @@ impl Interest {
     /// subscriptions, the caller also calls [`Interest::outdate_all`].
     pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
         match hidden {
-            Some(hidden) => self.own.hidden.insert(slot, hidden),
+            Some(subjects) => self.own.hidden.insert(
+                slot,
+                subscribers::Hidden {
+                    subjects,
+                    applies_to_shown: false,
+                },
+            ),
             None => self.own.hidden.remove(&slot),
         };
+    }
+
+    /// Until the next [`Interest::hide`], what is hidden from a connection also counts for the
+    /// subjects that deliveries of JetStream show.
+    pub fn hide_shown(&mut self, slot: Slot) {
+        if let Some(hidden) = self.own.hidden.get_mut(&slot) {
+            hidden.applies_to_shown = true;
+        }
+    }
+
+    /// Charges the work of [`Subscribers::is_shown_hidden`].
+    #[inline]
+    pub fn pay_for_hiding(&mut self) {
+        self.budget.charge(self.own.meter.take());
     }
 
     /// The keyed hash of the shard, for tables of its sessions whose keys clients choose.

@@ -9,11 +9,11 @@
 //! `_INBOX.abc.*` has the patterns that match whatever the last token is. It is complete for a
 //! subject if no pattern names that subject's last token:
 //! - No literal pattern is equal to the subject. This is looked up each time.
-//! - No wildcard pattern has a literal token in that place ([`Answer::is_general`]).
+//! - No wildcard pattern has a literal token in that place ([`AnswerKind::General`]).
 
 use super::answering::hops;
 use super::cache::Found;
-use super::fanout::{Answer, Recipients};
+use super::fanout::{Answer, AnswerKind, Recipients};
 use super::space::{Layer, Scope};
 use super::{Interest, Memo};
 use trunkline_configuration::base::budget::price;
@@ -38,7 +38,7 @@ impl Interest {
         }
         let memo = self.general_answer(scope, bytes)?;
         let general = self.cache.answer(memo);
-        if !general.is_general {
+        if general.kind != AnswerKind::General {
             return None;
         }
         let (recipients, sid) = match general.recipients() {

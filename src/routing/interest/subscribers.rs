@@ -28,9 +28,17 @@ pub struct Subscribers {
     pub(super) shadows: Shadows,
     pub(super) accounts: Arc<Accounts>,
     /// Subjects whose messages a connection must not get. Few connections have any.
-    pub(super) hidden: HashMap<Slot, Arc<PatternSet>, Keyed>,
+    pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
     /// The work of making answers, beyond that for each recipient.
     pub(super) meter: Meter,
+}
+
+/// What a connection must not get.
+#[derive(Debug)]
+pub(super) struct Hidden {
+    pub(super) subjects: Arc<PatternSet>,
+    /// They count for the subject that a delivery of JetStream shows, too.
+    pub(super) applies_to_shown: bool,
 }
 
 /// One subscription of a connection of this shard.
@@ -169,21 +177,44 @@ impl Subscribers {
         let Some(hidden) = self.hidden.get(&self.subscriptions[id].slot) else {
             return false;
         };
-        self.meter.count(hidden.price());
-        hidden.matches(&self.name_for(id, subject), queue)
+        self.meter.count(hidden.subjects.price());
+        hidden.subjects.matches(&self.name_for(id, subject), queue)
     }
 
-    /// Removes the plain subscriptions from which a subject is hidden. A connection may have
-    /// thousands of them, so its rules are asked once.
-    pub(super) fn keep_shown(&self, plain: &mut Vec<SubscriptionId>, subject: &[u8]) {
+    /// Whether a subscription must not get a delivery that shows this subject.
+    pub fn is_shown_hidden(&self, id: SubscriptionId, shown: &[u8]) -> bool {
+        let hidden = self.hidden.get(&self.subscriptions[id].slot);
+        hidden.is_some_and(|hidden| {
+            hidden.applies_to_shown && {
+                self.meter.count(hidden.subjects.price());
+                hidden.subjects.matches(shown, self.queue_of(id))
+            }
+        })
+    }
+
+    pub fn slot_of(&self, id: SubscriptionId) -> Slot {
+        self.subscriptions[id].slot
+    }
+
+    /// Moves the plain subscriptions from which a subject is hidden to `left_out`. A connection may
+    /// have thousands of them, so its rules are asked once.
+    pub(super) fn keep_shown(
+        &self,
+        plain: &mut Vec<SubscriptionId>,
+        left_out: &mut Vec<SubscriptionId>,
+        subject: &[u8],
+    ) {
+        left_out.clear();
         let mut verdicts: HashMap<Slot, bool, Keyed> = HashMap::default();
         plain.retain(|id| {
             let slot = self.subscriptions[*id].slot;
             let is_shown = || !self.is_hidden(*id, subject, b"");
-            match self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
+            let stays = match self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
                 true => *verdicts.entry(slot).or_insert_with(is_shown),
                 false => is_shown(),
-            }
+            };
+            left_out.extend((!stays).then_some(*id));
+            stays
         });
     }
 

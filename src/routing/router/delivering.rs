@@ -94,6 +94,8 @@ pub(super) struct Scratch {
     head: Vec<u8>,
     /// A head with another subject than that of the answer.
     shown_head: Vec<u8>,
+    /// A recipient is denied the subject that the message shows.
+    pub(super) has_withheld: bool,
     pub(super) shares: Shares,
     /// A run as several recipients get it.
     text: Vec<u8>,
@@ -261,6 +263,10 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(shown) = self.watch.shown().filter(is_client) else {
             return self.deliver_with(copy, slot, id, head);
         };
+        if self.subscribers.hides_some() && self.subscribers.is_shown_hidden(id, shown) {
+            self.scratch.has_withheld = true;
+            return false;
+        }
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers.write_shown_head(id, shown, &mut head);
         let is_taken = self.deliver_with(copy, slot, id, &head);

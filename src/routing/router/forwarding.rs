@@ -109,10 +109,14 @@ impl Router {
             }
             true
         };
-        let reached;
+        let mut reached;
         (reached, routed.count) =
             delivering.route_by(&copy, answer, budget, Fanout::price, deliver);
         routed.is_response = plain && answer.hops().is_some();
+        let is_filtered = plain && answer.is_filtered();
+        if self.finish_shown(&copy, is_filtered, None, &mut watch) {
+            reached = routed.count;
+        }
         watch.conclude(&self.interest, subject);
         while let Some(unserved) = self.scratch.unserved.pop() {
             let place = named.binary_search_by_key(&unserved, |(index, _)| *index);
@@ -157,7 +161,9 @@ impl Router {
         let Some(known) = self.interest.answer(scope, subject, &mut Memo::default()) else {
             return;
         };
+        let may_hide_shown = watch.shown().is_some() && known.subscribers.hides_some();
         let hops_min = match known.answer.recipients() {
+            _ if may_hide_shown => FOR_TRUNKLINES_ONLY,
             Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
             _ => HANDED_ON,
         };
@@ -171,6 +177,7 @@ impl Router {
         known.budget.charge(names.len() * price::PICK);
         let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
         delivering.deliver_picks(&copy, known.answer, names.iter().copied(), false);
+        self.finish_shown(&copy, false, None, &mut watch);
     }
 }
 

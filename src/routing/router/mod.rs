@@ -12,6 +12,7 @@
 //! | `links`, `forwarding` | interest and messages between this server and others |
 //! | `outbox`, `batch` | bytes for each connection |
 //! | `receivers` | whether a message of JetStream would reach anybody |
+//! | `shown` | permissions for deliveries of JetStream |
 //! | `budget` | what routing may cost |
 //! | `observed`, `watch` | deliveries that the log, clients or traces observe |
 //!
@@ -39,6 +40,7 @@ mod publishing;
 mod receivers;
 mod receiving;
 mod sharing;
+mod shown;
 mod watch;
 
 #[cfg(test)]
@@ -293,6 +295,11 @@ impl Router {
     /// subscriptions, the caller also calls [`Router::outdate_answers`].
     pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
         self.interest.hide(slot, hidden);
+    }
+
+    /// See [`Interest::hide_shown`].
+    pub fn hide_shown(&mut self, slot: Slot) {
+        self.interest.hide_shown(slot);
     }
 
     /// Whether messages of a subject have a recipient.

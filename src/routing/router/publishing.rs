@@ -133,6 +133,10 @@ impl Router {
                 _ if IS_FIRST && answer.hops().is_some() => return Published::Imported,
                 _ => (reached, done) = delivering.route(&copy, answer, budget),
             }
+            let is_filtered = answer.is_filtered();
+            if self.finish_shown(&copy, is_filtered, no_echo, &mut watch) {
+                reached = done;
+            }
         }
         watch.conclude(&self.interest, subject);
         if IS_FIRST {

@@ -36,8 +36,15 @@ impl Router {
         if name_of_pull(subject).is_some() {
             return self.is_pull_wanted(subject);
         }
-        let is_plain = !has_white_space(subject);
-        is_plain && self.is_heard(Scope::published(account), subject, &mut Memo::default())
+        if has_white_space(subject) {
+            return false;
+        }
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        // A subscription from which the subject is hidden gets deliveries that show another one.
+        known.is_some_and(|known| {
+            known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
+        })
     }
 
     #[cold]

@@ -78,14 +78,17 @@ impl Router {
         let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
         let mut count = carried.run.count;
         let mut is_response = false;
+        let is_filtered =
+            delivering.watch.shown().is_some() && carried.plain && answer.is_filtered();
         let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
         if answer.has_links() {
             let reached;
             (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
             is_response = carried.plain && answer.hops().is_some_and(responds);
-            if carried.plain && !is_response {
+            if carried.plain && !is_response && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
+            self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
             watch.conclude(&self.interest, subject);
             return Some(Received { count, is_response });
         }
@@ -93,7 +96,7 @@ impl Router {
             let reached;
             (reached, count) = delivering.route_here(&copy, answer, budget);
             is_response = !IS_FIRST && answer.hops().is_some_and(responds);
-            let is_dropped = reached < count && !is_response;
+            let is_dropped = reached < count && !is_response && !is_filtered;
             if is_dropped && !is_for_moving(answer, delivering.outboxes) {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
@@ -114,6 +117,7 @@ impl Router {
                 gone.push(name);
             }
         }
+        self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
         if !gone.is_empty() {
             let run = &carried.run.beginning(count);
             self.miss_groups(Copy { run, ..copy }, &gone, &watch);

@@ -91,7 +91,9 @@ impl TraceRequest {
 
 /// Whether only the server may publish to a subject. `is_system`: in the system account.
 pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
-    subject.starts_with(b"_GR_.") || subject.starts_with(b"$NRG.") && !is_system
+    subject.starts_with(b"_GR_.")
+        || subject.starts_with(b"$GR.")
+        || subject.starts_with(b"$NRG.") && !is_system
 }
 
 /// The headers for the server behind the link `hop`. `None` if they ask it for no trace.

@@ -165,6 +165,14 @@ impl ConnectedUser {
         self.granted = permissions.map(|permissions| Box::new(Granted::new(permissions)));
     }
 
+    /// Until the client gets other permissions, it gets no stored message with a denied subject.
+    pub(super) fn hide_shown(&mut self, context: &mut Context<'_>) {
+        if let Some(granted) = &mut self.granted {
+            granted.hides_shown = true;
+            context.router.hide_shown(self.endpoint.id.slot);
+        }
+    }
+
     /// Tells the router what the permissions mean for deliveries to the client.
     fn limit_deliveries(&self, granted: Option<&Permissions>, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
@@ -187,6 +195,9 @@ impl ConnectedUser {
         self.member.subscriptions.renumber(subscriptions, interest);
         if let Some(granted) = &self.granted {
             self.limit_deliveries(Some(granted.permissions()), context);
+            if granted.hides_shown {
+                context.router.hide_shown(id.slot);
+            }
             if granted.permissions().hidden().is_some() {
                 context.router.outdate_answers();
             }
@@ -277,25 +288,25 @@ impl ConnectedUser {
         Err(CloseReason::TlsHandshakeFailure)
     }
 
+    /// Returns whether the subscription stays, and overlaps a denied subject.
     pub(super) fn end_if_forbidden(
         &mut self,
         id: SubscriptionId,
         permissions: &Permissions,
         context: &mut Context<'_>,
-    ) {
-        context
-            .router
-            .charge(price::LOOK_UP + permissions.price_of_subscribe());
+    ) -> bool {
+        let steps = permissions.price_of_subscribe() + permissions.price_of_overlap();
+        context.router.charge(price::LOOK_UP + steps);
         let interest = context.router.interest();
         // The subscription may have had its last delivery meanwhile, and another one may have its
         // number. That one is not this client's, because the client makes no subscriptions now.
         let is_own = |(_, slot)| slot == self.endpoint.id.slot;
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
-            return;
+            return false;
         }
         let (pattern, queue) = (interest.wish_of(id).1, interest.queue_of(id));
         if permissions.may_subscribe(pattern, queue) {
-            return;
+            return permissions.overlaps_hidden(pattern, queue);
         }
         let (subject, queue) = (pattern.to_vec(), queue.to_vec());
         let sid = interest.subscription(id).sid.clone();
@@ -316,6 +327,7 @@ impl ConnectedUser {
         let user = self.profile.proven_user();
         let text = format!("Removed sub {subject}{using} (sid {sid}) for {user} - not authorized");
         context.log.add(Level::Info, text);
+        false
     }
 
     /// What services and events may say of the client.

@@ -32,6 +32,8 @@ pub(super) struct Granted {
     responses: Option<Responses>,
     /// The work of searches that is not paid for.
     steps: usize,
+    /// A subscription has overlapped a denied subject ([`Permissions::overlaps_hidden`]).
+    pub(super) hides_shown: bool,
 }
 
 impl Granted {
@@ -45,6 +47,7 @@ impl Granted {
             remembered_bytes: 0,
             responses: responses.map(|limits| Responses::new(limits, REMEMBERED_REPLIES_MAX)),
             steps: 0,
+            hides_shown: false,
         }
     }
 

@@ -5,6 +5,8 @@ mod doors;
 mod every_listener;
 mod realm;
 mod resolvers;
+mod spellings;
+mod stored_subjects;
 mod token_files;
 mod token_spelling;
 mod token_updates;

@@ -25,6 +25,8 @@ pub(super) struct Revision {
     permissions: Option<Arc<Permissions>>,
     /// Subscriptions that have not been looked at. Some may have ended meanwhile.
     unseen: Vec<SubscriptionId>,
+    /// One that stays overlaps a denied subject.
+    hides_shown: bool,
 }
 
 /// With more subscriptions than this, they end in any order: sorting a million takes longer than a
@@ -102,6 +104,7 @@ impl Client {
         self.revision = Some(Box::new(Revision {
             permissions,
             unseen,
+            hides_shown: false,
         }));
         self.revise(context);
         Ok(())
@@ -116,7 +119,7 @@ impl Client {
         };
         while let Some(id) = revision.unseen.pop() {
             if let Some(permissions) = &revision.permissions {
-                self.user.end_if_forbidden(id, permissions, context);
+                revision.hides_shown |= self.user.end_if_forbidden(id, permissions, context);
             }
             if context.router.is_spent() && !revision.unseen.is_empty() {
                 self.revision = Some(revision);
@@ -125,6 +128,9 @@ impl Client {
             }
         }
         self.user.take_permissions(revision.permissions, context);
+        if revision.hides_shown {
+            self.user.hide_shown(context);
+        }
         context.router.outdate_answers();
         true
     }

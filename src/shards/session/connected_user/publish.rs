@@ -299,5 +299,5 @@ fn trace_mapping(endpoint: &Endpoint, from: &[u8], to: &[u8], context: &mut Cont
 }
 
 fn is_gateway_reply(subject: &[u8]) -> bool {
-    subject.starts_with(b"_GR_.")
+    subject.starts_with(b"_GR_.") || subject.starts_with(b"$GR.")
 }

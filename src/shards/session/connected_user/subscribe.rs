@@ -30,6 +30,13 @@ impl ConnectedUser {
             self.log_refused_subscription(&error, subscribe, context);
             return self.endpoint.send_error(&error, context);
         }
+        if let Some(granted) = self.granted.as_ref().filter(|granted| !granted.hides_shown) {
+            let permissions = granted.permissions();
+            context.router.charge(permissions.price_of_overlap());
+            if permissions.overlaps_hidden(subject, queue) {
+                self.hide_shown(context);
+            }
+        }
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }
