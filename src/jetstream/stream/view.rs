@@ -60,7 +60,7 @@ impl View {
         self.check_sequences(examination)?;
         let has_schedule = examination.schedule()?;
         self.check_scheduler(examination)?;
-        let rollup = self.check_rollup(examination)?;
+        let rollup = self.check_rollup(examination, has_schedule)?;
         Ok((rollup, has_schedule))
     }
 
@@ -106,18 +106,23 @@ impl View {
         }
     }
 
-    /// A message can replace what is stored, but nothing of its batch.
-    fn check_rollup(&self, examination: &Examination<'_>) -> Result<Option<Rollup>, ApiError> {
+    /// A message can replace what is stored, but nothing of its batch. A schedule replaces the
+    /// messages of its subject.
+    fn check_rollup(
+        &self,
+        examination: &Examination<'_>,
+        has_schedule: bool,
+    ) -> Result<Option<Rollup>, ApiError> {
         let rollup = examination.rollup(super::checks::Origin::Client)?;
         let subject = examination.message.subject.as_bytes();
-        match rollup {
+        match rollup.or_else(|| has_schedule.then_some(Rollup::Subject)) {
             Some(Rollup::Subject) if self.subjects.contains_key(subject) => {
                 Err(errors::STREAM_ROLLUP_FAILED.with("batch rollup sub invalid"))
             }
             Some(Rollup::All) if self.messages > 0 => {
                 Err(errors::STREAM_ROLLUP_FAILED.with("batch rollup all invalid"))
             }
-            rollup => Ok(rollup),
+            _ => Ok(rollup),
         }
     }
 

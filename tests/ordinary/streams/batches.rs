@@ -175,3 +175,24 @@ fn the_required_level_of_a_batch_is_not_stored(launch: Launch) {
         "{headers}"
     );
 }
+
+on_both_servers!(a_schedule_replaces_no_message_of_its_batch);
+
+fn a_schedule_replaces_no_message_of_its_batch(launch: Launch) {
+    let server = StoringServer::start(launch);
+    let mut client = server.client();
+    let fields = r#""subjects":["s.*"],"allow_atomic":true,"allow_msg_schedules":true"#;
+    client.add_stream("S", fields);
+    let first = ["Nats-Batch-Id: b", "Nats-Batch-Sequence: 1"];
+    client.request("s.a", &first, b"plain");
+    let last = [
+        "Nats-Batch-Id: b",
+        "Nats-Batch-Sequence: 2",
+        "Nats-Batch-Commit: 1",
+        "Nats-Schedule: @at 2200-01-01T00:00:00Z",
+        "Nats-Schedule-Target: s.b",
+    ];
+    let answer = client.request("s.a", &last, b"later").json();
+    assert_eq!(answer["error"]["err_code"], 10111, "{answer}");
+    assert_eq!(client.state("S")["messages"], 0);
+}
