@@ -88,6 +88,11 @@ impl Case<'_> {
         self.name.starts_with("stream.state") && theirs > ours
     }
 
+    pub(crate) fn we_keep_more(&self) -> bool {
+        let [ours, theirs] = self.stream("messages");
+        self.name.starts_with("stream.state") && ours > theirs
+    }
+
     /// Whether a sequence that the stream has given has no message now.
     pub(crate) fn stream_has_lost_messages(&self) -> bool {
         let first = numbers(self.now, "stream.config.first_seq")[OURS].max(1);
@@ -129,6 +134,14 @@ impl Case<'_> {
 
     pub(crate) fn they_have_more(&self, field: &str) -> bool {
         self.consumer(field)[OURS] < self.consumer(field)[THEIRS]
+    }
+
+    /// Whether the consumer has ever been at its `max_ack_pending`.
+    pub(crate) fn was_full(&self) -> bool {
+        self.ever(|seen| {
+            let of = |field| numbers(seen, &self.field(field))[OURS];
+            (1..=of("num_ack_pending")).contains(&of("config.max_ack_pending"))
+        })
     }
 
     pub(crate) fn has_new_filter(&self) -> bool {

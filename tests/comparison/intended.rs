@@ -5,6 +5,7 @@
 //! the observations allow, because it hides every fault that meets it.
 
 use crate::case::{Case, OURS, THEIRS};
+use crate::generate::CONSUMERS;
 use crate::observation::Observation;
 use crate::script::Step;
 use serde_json::Value;
@@ -34,7 +35,11 @@ pub(crate) const TABLE: &[Intended] = &[
         let is_next = ours == case.stream("last_seq")[OURS] + 1;
         case.verb() == "purge" && case.stream("messages") == [0, 0] && is_next && theirs < ours
     }),
-    part("removed messages after a restart", |case| case.is_restart() && case.they_keep_more()),
+    part("the messages of a stream after a restart", |case| {
+        let is_unchanged = case.before()[OURS].get(case.name) == case.now[OURS].get(case.name);
+        let has_changed = case.name.starts_with("stream.state") && is_unchanged;
+        (case.is_restart() && case.they_keep_more()) || (case.verb() == "kill" && has_changed)
+    }),
     part("a sealed stream after a restart", |case| {
         let is_lost = case.now[THEIRS].get("stream.error.code") == "404";
         let is_opened = case.is(&["allow_rollup_hdrs", "deny_purge"]);
@@ -47,11 +52,20 @@ pub(crate) const TABLE: &[Intended] = &[
         case.verb() == "batch" && case.is(&["description"]) && errors == ["10077"; 2]
     }),
     part(FULL_BATCH, |case| {
+        let error = case.now[OURS].get("answer.error.description");
+        let is_taken = case.now[THEIRS].get("answer.error.code").is_empty();
+        case.verb() == "batch"
+            && error == "maximum messages per subject exceeded"
+            && is_taken
+            && case.script_has("interest")
+    }),
+    part(FULL_BATCH, |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
         // Through an import, nats-server counts a header that it does not store.
         let fits = case.step_removes() || case.script_has(r#""path""#);
-        let is_half = errors[THEIRS] == "10077" && case.they_keep_more();
-        case.verb() == "batch" && (is_half || (fits && errors == ["", "10077"]))
+        case.verb() == "batch"
+            && errors[THEIRS] == "10077"
+            && (case.they_keep_more() || (fits && errors[OURS] != "10077"))
     }),
     ignore("`multi_last` with `up_to_seq` above the last sequence", |case| {
         let up_to = case.resolved.fields.get("up_to_seq").and_then(Value::as_i64);
@@ -99,7 +113,7 @@ pub(crate) const TABLE: &[Intended] = &[
     }),
     part(COUNTS, |case| case.step_has(r#"Rollup":"all"#) && case.they_have_more("num_pending")),
     part(COUNTS, |case| {
-        let is_partial = case.verb() == "purge" && case.step_has("filter");
+        let is_partial = case.verb() == "purge" && !case.resolved.fields.is_empty();
         is_partial && case.is_filtered() && case.they_have_more("num_pending")
     }),
     part(COUNTS, |case| {
@@ -108,8 +122,9 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.step_removes()
             && case.is(&["got"])
     }),
-    part("a message that a later one of its atomic batch removes", |case| {
-        case.verb() == "batch" && case.step_removes() && case.is(&["got"])
+    part("a message that is removed just when a client can take it", |case| {
+        let makes_room = case.verb() == "idle" && case.was_full();
+        (case.verb() == "batch" || makes_room) && case.step_removes() && case.is(&["got"])
     }),
     part(LAST_DELIVERY, |case| {
         let is_limited = case.setting("max_deliver") != "-1";
@@ -127,24 +142,29 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.we_have_more("delivered.consumer_seq")
     }),
     part("a client that waits while its consumer is resumed or updated, or the stream is purged", |case| {
-        (["pause", "change"].contains(&case.verb()) || case.is_purge()) && case.has_stalled()
+        let is_unanswered = case.is(&["got"]) && case.consumer_text("got")[THEIRS].is_empty();
+        (["pause", "change"].contains(&case.verb()) || case.is_purge())
+            && (case.has_stalled() || (is_unanswered && case.they_have_more("num_waiting")))
     }),
-    part(PURGED, |case| case.is_purge() && case.they_have_more("num_ack_pending")),
+    part(PURGED, |case| {
+        case.is_purge()
+            && (case.they_have_more("num_ack_pending") || case.we_have_more("num_redelivered"))
+    }),
     part(PURGED, |case| {
         let count = |got: &str| got.matches("delivery=").count() - got.matches("ery=1 ").count();
         let again = case.consumer_text("got").map(count);
         let lines = case.steps.iter().map(Step::to_string);
-        let mut later = lines.skip_while(|line| !line.contains("-NAK") && line != "idle");
-        let has_purged = later.any(|line| line.contains("purge") || line.contains("Nats-Rollup"));
+        let makes_due = |line: &str| ["-NAK", "idle", "change"].iter().any(|it| line.contains(it));
+        let mut later = lines.skip_while(|line| !makes_due(line));
+        let has_purged = later.any(|line| {
+            let ends_schedule = line == "idle" && case.script_has("Nats-Schedule");
+            line.contains("purge") || line.contains("Nats-Rollup") || ends_schedule
+        });
         has_purged && again[OURS] > again[THEIRS]
     }),
     part("a `no_wait` pull that waits at `max_ack_pending`", |case| {
         let ends = case.consumer_text("got").map(|got| got.matches("[404 No Messages]").count());
-        let was_full = case.ever(|seen| {
-            let of = |field| seen[OURS].get(&case.field(field));
-            !of("num_ack_pending").is_empty() && of("num_ack_pending") == of("config.max_ack_pending")
-        });
-        ends[OURS] != ends[THEIRS] && was_full && case.verb() != "pull"
+        ends[OURS] != ends[THEIRS] && case.was_full() && case.verb() != "pull"
     }),
     part("a consumer whose filter was updated", |case| {
         let removes = |step: &Step| step.fields.values().all(Value::is_null);
@@ -155,9 +175,12 @@ pub(crate) const TABLE: &[Intended] = &[
             || (case.has_new_filter() && (keeps_removed || looks_back || case.has_stalled()))
     }),
     part(ACK_ALL, |case| {
-        case.setting("ack_policy") == "all"
-            && case.step_removes()
-            && case.is(&["num_ack_pending"])
+        let has_waited = case.before()[OURS].get(&case.field("num_ack_pending")) != "0";
+        let shows_now = case.step_removes() && case.is(&["num_ack_pending", "got"]);
+        let shows_later = case.is_restart()
+            && case.stream_has_lost_messages()
+            && case.we_have_more("num_ack_pending");
+        case.setting("ack_policy") == "all" && has_waited && (shows_now || shows_later)
     }),
     part(ACK_ALL, |case| {
         let has_redelivered = case.ever(|seen| seen[OURS].get(&case.field("got")).contains("ery=2"));
@@ -191,6 +214,20 @@ pub(crate) const TABLE: &[Intended] = &[
         let is_counted = has_more && (case.verb() == "batch" || case.script_has("restart"));
         let is_kept = case.is(&["messages"]) && case.script_has("interest");
         (is_counted || is_kept) && case.a_consumer_was_ahead()
+    }),
+    part("interest retention, when a restart ends a consumer with `mem_storage`", |case| {
+        let has_ended = |name: &&str| {
+            case.before()[OURS].get(&format!("{name}.config.mem_storage")) == "true"
+        };
+        let is_interest = case.now[OURS].get("stream.config.retention") == "interest";
+        case.is_restart() && is_interest && CONSUMERS.iter().any(has_ended) && case.we_keep_more()
+    }),
+    part("an ack of a message that is neither pending nor within the filter", |case| {
+        let mut changes = case.steps.iter().filter(|step| step.verb() == "change");
+        case.verb().ends_with("ack")
+            && case.we_keep_more()
+            && case.script_has("reset")
+            && changes.any(|step| step.fields.contains_key("filter_subject"))
     }),
     part("consumers that exist when `retention` is updated", |case| {
         let mut updates = case.steps.iter().filter(|step| step.verb() == "update");
