@@ -182,6 +182,7 @@ errors! {
     MESSAGE_SCHEDULES_ROLLUP_INVALID: 10192, 400, "message schedules invalid rollup";
     STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_INVALID: 10193, 400, "missing sequence for expected last sequence per subject";
     STREAM_OFFLINE: 10194, 500, "stream is offline: {err}";
+    CONSUMER_OFFLINE: 10195, 500, "consumer is offline: {err}";
     CONSUMER_PRIORITY_GROUP_WITH_POLICY_NONE: 10196, 400, "consumer can not have priority groups when policy is none";
     CONSUMER_PINNED_TTL_WITHOUT_PRIORITY_POLICY: 10197, 400, "PinnedTTL cannot be set when PriorityPolicy is none";
     ATOMIC_PUBLISH_TOO_LARGE: 10199, 400, "atomic publish batch is too large: {size}";

@@ -123,6 +123,11 @@ impl ConsumerState {
         (self.pending.is_empty() && (sequences == 0 || are_all_left)).then_some(sequences)
     }
 
+    /// Whether no message needs an ack any more that was delivered in an earlier state.
+    pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
+        self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
+    }
+
     /// Applies a later change.
     ///
     /// # Errors

@@ -36,6 +36,8 @@ pub(super) struct Sleepers {
     pub(super) retries: BTreeSet<(Now, u32)>,
     /// The account may have any streams: its directory could not be listed.
     pub(super) are_unlisted: bool,
+    /// The streams that came up with damage about which a user must decide.
+    pub(super) damaged: BTreeSet<String>,
     /// What an operator should know.
     pub(super) troubles: Vec<String>,
 }
@@ -347,6 +349,9 @@ impl Home {
         for lost in &report.lost {
             let (first, last) = (lost.start(), lost.end());
             self.report(&name, &format!("has lost messages {first} to {last}"));
+        }
+        for file in &report.missing {
+            self.report(&name, &format!("misses its file {}", file.name()));
         }
         if report != Report::default() {
             self.report(&name, "has damaged files: stop the server and check them");

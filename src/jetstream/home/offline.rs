@@ -202,13 +202,17 @@ impl Home {
         }
     }
 
-    /// The offline streams, each with the reason. The empty name stands for streams
-    /// that are not known.
-    pub fn offline_streams(&self) -> impl Iterator<Item = (&str, &'static str)> {
+    /// The streams that are offline or wait for a user, each with the rest of a sentence that says
+    /// so. The empty name stands for streams that are not known.
+    pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.sleepers.are_unlisted.then_some(("", UNLISTED));
         let known = self.registrar.offline().iter();
-        unlisted
-            .into_iter()
-            .chain(known.map(|(name, why)| (&**name, *why)))
+        let known = known.map(|(name, why)| (&**name, *why));
+        let offline = unlisted.into_iter().chain(known);
+        let offline = offline.map(|(name, why)| (name, format!("is offline: {why}")));
+        offline.chain(self.sleepers.damaged.iter().filter_map(|name| {
+            let held = self.streams.get(*self.by_name.get(name)?)?;
+            Some((&**name, held.stream.open_damage()?))
+        }))
     }
 }

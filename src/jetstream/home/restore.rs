@@ -89,11 +89,16 @@ impl Home {
     ) -> Option<Stream> {
         let seed = self.rng.next_u64();
         let stream = Stream::restored(Rc::clone(&self.server), log, states, seed, self.time)?;
-        for consumer in stream.unread_consumers(states) {
-            let name = &stream.config().name;
+        let name = &stream.config().name;
+        for (consumer, what) in stream.damaged_consumers() {
+            let account = &self.account;
             let text =
-                format!("Consumer {consumer:?} of stream {name:?} cannot be read, and is lost");
+                format!("Consumer {consumer:?} of stream {name:?} of account {account:?} {what}");
             self.sleepers.troubles.push(text);
+        }
+        if let Some(what) = stream.open_damage() {
+            self.report(name, &what);
+            self.sleepers.damaged.insert(name.clone());
         }
         Some(stream)
     }

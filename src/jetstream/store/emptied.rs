@@ -7,7 +7,7 @@ use super::orders::{FileNumber, Work};
 use super::segment::Segment;
 use super::states::Hold;
 use super::{Log, Sequence};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Files without a message.
@@ -20,6 +20,10 @@ pub(super) struct Emptied {
     failed: Vec<FileNumber>,
     /// The next sequence at the last [`Log::retry`] that found the open segment spent.
     spent_at: Option<Sequence>,
+    /// How often a segment has lost its last message.
+    pub(super) count: u64,
+    /// Those that the log had given up, and that somebody has put back. They are set aside.
+    pub(super) unexpected: BTreeSet<FileNumber>,
 }
 
 /// An open segment without messages is worth a new file if it has so many bytes.
@@ -33,6 +37,7 @@ impl Emptied {
     /// Notes that a segment has lost its last message.
     pub(super) fn add(&mut self, file: FileNumber) {
         self.due.entry(file).or_default();
+        self.count += 1;
     }
 
     pub(super) fn among(&self, files: Range<FileNumber>) -> impl Iterator<Item = FileNumber> {
@@ -58,7 +63,13 @@ impl Files {
         for number in &numbers {
             self.emptied.due.remove(number);
         }
-        let works = numbers.iter().map(|number| (*number, Work::Remove));
+        let unexpected = &self.emptied.unexpected;
+        let works = numbers
+            .iter()
+            .map(|number| match unexpected.contains(number) {
+                true => (*number, Work::Quarantine),
+                false => (*number, Work::Remove),
+            });
         let works = works.chain([(any, Work::SyncDirectory)]).collect();
         self.orders.add(Purpose::Remove(numbers), works);
     }
@@ -130,8 +141,9 @@ impl Log {
                     // It needs a commit record first, or this file has the only one.
                     self.changes += 1;
                 }
-                due = Some(self.changes);
                 if let Some(files) = &mut self.files {
+                    self.changes += u64::from(files.manifests.must_release(number));
+                    due = Some(self.changes);
                     files.emptied.due.insert(number, due);
                 }
             }

@@ -10,6 +10,7 @@
 //! | `compaction.rs` | copies what is left of others |
 //! | `erasing.rs` | overwrites deleted messages |
 //! | `states.rs` | knows where the states beside the messages are |
+//! | `manifest.rs` | writes down which files there are |
 //! | `end.rs` | marks the end of the log at a clean stop |
 //!
 //! Invariant: work that has failed is tried again, at the latest after [`Log::retry`].
@@ -20,6 +21,7 @@ use super::emptied::Emptied;
 use super::end::EndMark;
 use super::erasing::{Erasure, Erasures};
 use super::leftovers::Leftovers;
+use super::manifest::Manifests;
 use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
 use super::ranges::Ranges;
 use super::reading::Reads;
@@ -47,6 +49,7 @@ pub(super) struct Files {
     pub(super) compactor: Compactor,
     pub(super) leftovers: Leftovers,
     pub(super) end_mark: EndMark,
+    pub(super) manifests: Manifests,
     /// The damage that was found when the log was opened, and by reads since.
     pub(super) report: Option<Box<Report>>,
     /// Cutting, removing or overwriting has failed. Such work waits for [`Log::retry`].
@@ -113,6 +116,7 @@ impl Files {
             compactor: Compactor::default(),
             leftovers: Leftovers::default(),
             end_mark: EndMark::default(),
+            manifests: Manifests::default(),
             report: None,
             is_resting: false,
             erasures: Erasures::default(),

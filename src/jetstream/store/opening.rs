@@ -10,19 +10,21 @@
 //!   the kernel only, and what is shown must be durable. A sync alone would not do. If one has
 //!   failed before, the kernel takes the pages for written. Logs with a checkpoint need none of
 //!   this.
-//! - No file is removed because it is unknown. Files go if a later one says that they were given
-//!   up, if they were never written, or if they are copies that were not finished. Others are put
-//!   into quarantine.
+//! - No file is removed because it is unknown. Files go if they were never written, or if they
+//!   are copies that were not finished. Others are put into quarantine.
+//! - What damage or a missing file may have cost a state is reported: `doubts.rs`, `manifest.rs`.
 //! - No sequence is given again that the end mark names. A damaged last segment gets no more
 //!   records.
 //! - No length from a file is used before it has been compared with what is left.
 
+use super::doubts::{Doubt, Doubts, Place};
 use super::end::EndMark;
 use super::files::Files;
 use super::head::{HEAD_BYTES, Head};
+use super::manifest::{self, Manifest, Standing};
 use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
 use super::record::{Commit, Record, Salt, parse};
-use super::scan::Scan;
+use super::scan::{Scan, salt_at_end};
 use super::segment::{Segment, SegmentFile};
 use super::{Log, Sequence, ranges};
 use bytes::Bytes;
@@ -68,6 +70,13 @@ pub struct Opening {
     report: Report,
     /// The next sequence at the last damage, until the next record says how many are lost.
     damage: Option<Sequence>,
+    doubts: Doubts,
+    /// The last manifest, and where it stands.
+    manifest: Option<(Manifest, Place)>,
+    /// The last file with a valid wave.
+    last_written: FileNumber,
+    /// For each segment, the sequence after those of the segments before it.
+    starts: Vec<(FileNumber, Sequence)>,
 }
 
 #[derive(Debug)]
@@ -96,6 +105,8 @@ struct File {
     least: u32,
     /// There is a later segment.
     is_followed: bool,
+    /// No later file has a head, and nothing can be read where its own should be.
+    is_headless_end: bool,
 }
 
 /// The records of one segment that are still to be taken in.
@@ -148,6 +159,14 @@ pub struct Report {
     pub misplaced: u64,
     /// Files that belong to no log, or are damaged as a whole.
     pub quarantined: Vec<FileNumber>,
+    /// Segments that the log needs, and that are not there.
+    pub missing: Vec<FileNumber>,
+    /// Segments that the log had given up. They are put into quarantine when no state rests on them.
+    pub unexpected: Vec<FileNumber>,
+    /// Where records are lost of which nothing is known. Ascending.
+    pub gaps: Vec<Place>,
+    /// The states that may not be as they were written last.
+    pub doubts: BTreeMap<Box<[u8]>, Doubt>,
 }
 
 /// Larger files are not ours.
@@ -194,6 +213,10 @@ impl Opening {
             states: BTreeMap::new(),
             report: Report::default(),
             damage: None,
+            doubts: Doubts::default(),
+            manifest: None,
+            last_written: FileNumber(0),
+            starts: Vec::new(),
         };
         for (number, _) in &files {
             let (offset, bytes) = (0, HEAD_BYTES);
@@ -294,6 +317,7 @@ impl Opening {
         let newest = self.end_mark.and_then(|mark| mark.previous);
         for ((number, bytes), head) in files.rev() {
             let head = Head::from_bytes(head);
+            let is_headless_end = head.is_none() && later.is_none();
             let own = head.filter(|head| head.stream == self.directory.number);
             if own.is_some_and(|head| head.is_copy && head.number != *number) {
                 self.order(*number, Work::Remove, false);
@@ -306,10 +330,11 @@ impl Opening {
                 let is_it = |head: Head| head.salt == newest.salt && !head.is_copy;
                 later.is_none() && newest.number == *number && head.is_none_or(is_it)
             });
-            if later.is_some() && previous.is_none_or(|previous| previous.number < *number) {
-                // A later segment began without it.
-                self.order(*number, Work::Remove, false);
-            } else if let (true, Ok(bytes)) = (*bytes <= FILE_BYTES_MAX, u32::try_from(*bytes)) {
+            // A later segment began without it: its first wave has failed, or it was put there.
+            let is_stray =
+                later.is_some() && previous.is_none_or(|previous| previous.number < *number);
+            let head = head.filter(|_| !is_stray);
+            if let (true, Ok(bytes)) = (*bytes <= FILE_BYTES_MAX, u32::try_from(*bytes)) {
                 self.files.push_front(File {
                     number: *number,
                     bytes,
@@ -322,6 +347,7 @@ impl Opening {
                     },
                     head,
                     is_followed: later.is_some(),
+                    is_headless_end,
                     known: match head {
                         Some(head) if head.is_copy => Some(bytes),
                         _ => known.map(|known| known.length),
@@ -392,8 +418,15 @@ impl Opening {
                 Err(error) => return Step::Failed(error),
             }
         }
-        let Some(salt) = file.salt else {
-            // A crash came before its first wave was durable, or its head is damaged.
+        // A copy that was not finished has the salt of its segment.
+        let is_new = |salt: &Salt| {
+            let segments = self.log.iter().flat_map(|log| log.segments.iter());
+            let mut files = segments.filter_map(|segment| segment.file.as_ref());
+            files.all(|file| file.salt != *salt)
+        };
+        let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
+        let Some(salt) = file.salt.or_else(found) else {
+            // A crash came before its first wave was durable, its head is damaged, or it is a stray.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else {
@@ -403,6 +436,7 @@ impl Opening {
             return self.read_next();
         };
         let next = self.log.as_ref().map_or(self.first, |log| log.next);
+        self.starts.push((file.number, next));
         // Sequences may be used up before a segment, without being durable. But if files are
         // missing or damaged in between, only its head knows the sequence.
         let before = self
@@ -469,7 +503,7 @@ impl Opening {
                     continue;
                 }
                 if range.start > records.done {
-                    self.note_damage();
+                    self.note_damage(&records.scan, records.done..range.start);
                 }
                 let (offset, record) = (range.start, records.scan.record(range.start));
                 let bytes = record.map_or(range.end - range.start, <[u8]>::len);
@@ -484,7 +518,10 @@ impl Opening {
                 return Step::More;
             } else {
                 if records.scan.end() as usize > records.done || records.scan.is_cut {
-                    self.note_damage();
+                    self.note_damage(&records.scan, records.done..records.scan.end() as usize);
+                }
+                if records.scan.is_cut {
+                    self.doubts.gaps.push(self.place(records.done));
                 }
                 let segment = self.log.as_ref().and_then(|log| log.segments.back());
                 self.is_damaged |= records.scan.damaged > 0;
@@ -514,6 +551,16 @@ impl Opening {
             Record::Commit(commit) => self.confirm_head(commit.next),
             _ => {}
         }
+        let place = self.place(offset);
+        if let Record::ChangeState { name, change } = *record
+            && name == manifest::NAME
+        {
+            self.doubts.forget(name);
+            let manifest = Manifest::from_bytes(FileNumber(place.0), change);
+            self.manifest = manifest.map(|manifest| (manifest, place));
+            return;
+        }
+        self.doubts.note(record, place);
         let Some(log) = &mut self.log else {
             return;
         };
@@ -576,6 +623,7 @@ impl Opening {
                 log.last_time = commit.last_time;
                 self.first_alive = commit.first;
                 self.last_commit = Some(*commit);
+                self.last_written = number;
             }
         }
     }
@@ -600,7 +648,16 @@ impl Opening {
         }
     }
 
-    fn note_damage(&mut self) {
+    /// An offset in the present segment.
+    fn place(&self, offset: usize) -> Place {
+        let file = self.starts.last().map_or(0, |(file, _)| file.0);
+        (file, super::record::length(offset))
+    }
+
+    fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
+        let place = self.place(bytes.start);
+        self.doubts
+            .note_damage(scan.bytes(bytes), scan.salt(), place);
         let next = self.log.as_ref().map(|log| log.next);
         self.damage = self.damage.or(next);
     }
@@ -630,6 +687,8 @@ impl Opening {
                 }
                 _ => {
                     self.reach_end_mark(&mut log);
+                    self.compare_with_manifest(&mut log);
+                    self.report_doubts(&mut log);
                     self.report.remove_lost(&(0..=first.saturating_sub(1)));
                     log.mark_opened(self.next_ticket, &self.report);
                     return Step::Done(Box::new(Opened {
@@ -651,10 +710,15 @@ impl Opening {
         let last = last.filter(|file| file.durable > 0).map(|file| file.number);
         // The segments after a copy are lost. Nothing can be added to it.
         let mut is_closed = self.is_copy || self.is_damaged;
+        let mut missing = None;
         if let Some(mark) = self.end_mark {
-            if let Some(newest) = mark.previous.filter(|newest| Some(newest.number) > last) {
-                let missing = (newest.number, newest.length.into());
-                self.report.damaged.push(missing);
+            missing = mark.previous.filter(|newest| Some(newest.number) > last);
+            if let Some(newest) = missing {
+                self.report
+                    .damaged
+                    .push((newest.number, newest.length.into()));
+                self.report.missing.push(newest.number);
+                self.doubts.gaps.push((newest.number.0, 0));
                 is_closed = true;
             }
             if log.next < mark.base {
@@ -665,8 +729,74 @@ impl Opening {
         if let Some(files) = &mut log.files {
             files.end_mark = EndMark::found(self.end_mark);
             if is_closed && last.is_some() {
-                let file = files.next_file();
+                let mut file = files.next_file();
+                file.missing_previous = missing;
+                let missing = missing.map(|missing| (missing.number, file.number));
+                files.manifests.missing.extend(missing);
                 log.segments.push_back(Segment::new(log.next, Some(file)));
+            }
+        }
+    }
+
+    /// Reports the files that the manifest names and that are not there, and the reverse.
+    fn compare_with_manifest(&mut self, log: &mut Log) {
+        let Some(files) = &mut log.files else {
+            return;
+        };
+        let Some((mut manifest, place)) = self.manifest.take() else {
+            // What is missing must be written down, also beside a single segment.
+            let is_needed = !files.manifests.missing.is_empty();
+            files.manifests.written = is_needed.then(Manifest::default);
+            return;
+        };
+        // After a later one, files may have been removed that this one needs.
+        let is_last = manifest.file == self.last_written
+            && !self.doubts.has_loss_after(manifest::NAME, place);
+        for (number, standing) in &manifest.closed {
+            let index = self.starts.partition_point(|(file, _)| file < number);
+            let Some((next, start)) = self.starts.get(index).filter(|(file, _)| file != number)
+            else {
+                continue;
+            };
+            let before = match standing {
+                Standing::Needed if is_last => *next,
+                Standing::Missing { before } => *before,
+                Standing::Needed | Standing::Spare => continue,
+            };
+            files.manifests.missing.push((*number, before));
+            self.report.missing.push(*number);
+            self.doubts.gaps.push((number.0, 0));
+            let base = log.segments.get(index).map_or(0, |segment| segment.base);
+            if !self.report.lost.iter().any(|lost| lost.contains(start)) {
+                self.report.add_lost(*start, base);
+            }
+        }
+        self.report.lost.sort_by_key(|lost| *lost.start());
+        for segment in log.segments.iter().filter(|segment| segment.alive() == 0) {
+            let number = segment.number();
+            let is_unexpected = match manifest.closed.get(&number) {
+                None => number < manifest.file,
+                Some(standing) => matches!(standing, Standing::Missing { .. }),
+            };
+            if is_unexpected {
+                files.emptied.unexpected.insert(number);
+                self.report.unexpected.push(number);
+            }
+        }
+        if !is_last {
+            // No segment has this number, so the next wave writes a manifest.
+            manifest.file = FileNumber(0);
+        }
+        files.manifests.written = Some(manifest);
+    }
+
+    fn report_doubts(&mut self, log: &mut Log) {
+        self.doubts.forget(manifest::NAME);
+        self.report.doubts = self.doubts.of(&self.states);
+        self.report.gaps.clone_from(&self.doubts.gaps);
+        if let Some(files) = &mut log.files {
+            for (name, file) in self.doubts.lost() {
+                files.states.note_lost(name, file);
             }
         }
     }

@@ -57,6 +57,18 @@ pub(super) enum Record<'a> {
     Erased,
 }
 
+impl<'a> Record<'a> {
+    /// The state that it is about.
+    pub(super) fn state_name(&self) -> Option<&'a [u8]> {
+        match *self {
+            Record::PutState { name, .. }
+            | Record::ChangeState { name, .. }
+            | Record::RemoveState { name } => Some(name),
+            _ => None,
+        }
+    }
+}
+
 /// Ends a wave. Without it, the wave is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Commit {
@@ -161,10 +173,64 @@ pub(super) fn has_kind(record: &[u8]) -> bool {
     matches!(record.get(8..10), Some([MESSAGE..=ERASED, 0]))
 }
 
+/// Whether a record, which may be damaged, is of a kind that is not about a state.
+pub(super) fn is_without_state(record: &[u8]) -> bool {
+    matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
+}
+
 fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
+    let start = salt.0 ^ place(record, offset);
+    crc32c::crc32c_append(start, record.get(8..).unwrap_or_default())
+}
+
+fn place(record: &[u8], offset: u32) -> u32 {
     // An odd factor keeps all offsets different.
-    let place = offset.wrapping_mul(0x9e37_79b1) ^ length(record.len()).rotate_left(16);
-    crc32c::crc32c_append(salt.0 ^ place, record.get(8..).unwrap_or_default())
+    offset.wrapping_mul(0x9e37_79b1) ^ length(record.len()).rotate_left(16)
+}
+
+/// Of CRC-32C, with the lowest bit first.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// The longest record in which a wrong bit is looked for: that takes about a millisecond.
+const MENDED_BYTES_MAX: usize = 64 << 10;
+
+/// The first record of `bytes` as it was written, if only its length or one bit is wrong. A record
+/// with a wrong length must fill `bytes`.
+pub(super) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
+    let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
+    let is_possible = |record: &&[u8]| (HEAD_BYTES..=MENDED_BYTES_MAX).contains(&record.len());
+    if is_possible(&bytes) && difference(bytes)? == 0 {
+        return Some(bytes.to_vec());
+    }
+    let mut record = first(bytes).filter(is_possible)?.to_vec();
+    let difference = difference(&record)?;
+    if difference.is_power_of_two() {
+        return Some(record);
+    }
+    // What a wrong bit does to the checksum depends only on its distance from the end.
+    let mut effect = 1;
+    for bit in (8 * 8..8 * record.len()).rev() {
+        effect = (effect >> 1) ^ (POLYNOMIAL * (effect & 1));
+        if effect == difference {
+            record[bit / 8] ^= 1 << (bit % 8);
+            return Some(record);
+        }
+    }
+    None
+}
+
+/// The salt with which a short record at `offset` is good. There is one for any bytes, so only a
+/// second record can confirm it.
+pub(super) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
+    let mut register = !u32_at(record, 4)?;
+    for byte in record.get(8..)?.iter().rev() {
+        for _ in 0..8 {
+            let lowest = register >> 31;
+            register = ((register ^ (POLYNOMIAL * lowest)) << 1) | lowest;
+        }
+        register ^= u32::from(*byte);
+    }
+    Some(Salt(!register ^ place(record, offset)))
 }
 
 /// What a record says. `None` if the lengths in its head do not fit, or if its kind is unknown.
@@ -225,4 +291,26 @@ pub(super) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
 /// A length as records have it. [`super::MESSAGE_BYTES_MAX`] is far below the limit.
 pub(super) fn length(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_tells_its_salt_and_what_it_was_before_one_bit_changed() {
+        let (mut record, salt, offset) = (Vec::new(), Salt(0x8765_4321), 4711);
+        let (name, value) = (&b"c."[..], &b"a value"[..]);
+        write(&mut record, &Record::PutState { name, value });
+        seal(&mut record, salt, offset);
+        assert_eq!(salt_of(&record, offset), Some(salt));
+        for bit in 0..8 * record.len() {
+            let mut damaged = record.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mended = mended(&damaged, salt, offset).expect("one bit");
+            assert_eq!(mended[8..], record[8..], "{bit}");
+        }
+        record[33] ^= 3;
+        assert_eq!(mended(&record, salt, offset), None);
+    }
 }

@@ -28,6 +28,25 @@ pub(super) struct Scan {
     pub(super) is_cut: bool,
 }
 
+/// The salt of a segment whose head is lost, if the file ends with the commit record of a wave that
+/// was not its first. Then the head was durable, and no crash has torn it.
+pub(super) fn salt_at_end(data: &[u8]) -> Option<Salt> {
+    // A commit record ends with a sequence, whose highest bytes are zero like reserved space.
+    let written = data.iter().rposition(|byte| *byte != 0)? + 1;
+    (written..written + 8).find_map(|end| {
+        let at = end.checked_sub(COMMIT_BYTES)?;
+        let last = record::first(data.get(at..end)?)?;
+        let Record::Commit(commit) = record::parse(last)? else {
+            return None;
+        };
+        let salt = record::salt_of(last, length(at))?;
+        let start = commit.start as usize;
+        let at = start.checked_sub(COMMIT_BYTES).filter(|_| start <= at)?;
+        let before = record::verified(data.get(at..start)?, salt, length(at))?;
+        matches!(record::parse(before)?, Record::Commit(_)).then_some(salt)
+    })
+}
+
 impl Scan {
     /// Looks at the records of a file from `start` on. `known`: the length of the segment, if
     /// another file says it.
@@ -77,6 +96,15 @@ impl Scan {
     /// The end of the valid part, as far as the scan has come.
     pub(super) fn end(&self) -> u32 {
         length(self.at)
+    }
+
+    /// Bytes of the file, which may be damaged.
+    pub(super) fn bytes(&self, range: Range<usize>) -> &[u8] {
+        self.data.get(range).unwrap_or_default()
+    }
+
+    pub(super) fn salt(&self) -> Salt {
+        self.salt
     }
 
     /// The valid part from `offset` on.

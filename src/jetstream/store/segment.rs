@@ -7,7 +7,7 @@
 //!   left takes little memory.
 
 use super::content::Content;
-use super::head;
+use super::head::{self, Previous};
 use super::orders::FileNumber;
 use super::record::{self, Record, Salt, length};
 use super::subjects::SubjectId;
@@ -60,6 +60,8 @@ pub(super) struct SegmentFile {
     pub(super) former_length: Option<u32>,
     /// In a copy: bytes of records that are no messages. Another copy would have them too.
     pub(super) other_bytes: u32,
+    /// The segment before it, if that is missing. The head names it, so that it can be put back.
+    pub(super) missing_previous: Option<Previous>,
 }
 
 /// Where a message is, and what is asked about it without reading it. 24 bytes.
@@ -135,6 +137,7 @@ impl SegmentFile {
             removed_in: Vec::new(),
             former_length: None,
             other_bytes: 0,
+            missing_previous: None,
         }
     }
 }

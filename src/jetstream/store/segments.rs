@@ -62,6 +62,10 @@ impl Segments {
 
     /// The segment before `index`, as the head of this one names it.
     pub(super) fn previous_of(&self, index: usize) -> Option<Previous> {
+        let own = self.get(index).and_then(|segment| segment.file.as_ref());
+        if let Some(missing) = own.and_then(|file| file.missing_previous) {
+            return Some(missing);
+        }
         let file = self.get(index.checked_sub(1)?)?.file.as_ref()?;
         Some(Previous {
             number: file.number,

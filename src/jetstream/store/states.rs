@@ -94,6 +94,19 @@ impl States {
         self.by_name.get(name).is_some_and(|state| state.is_removed)
     }
 
+    /// The oldest file with the latest value of a state.
+    pub(super) fn oldest_value(&self) -> Option<FileNumber> {
+        self.values.first().map(|(file, _)| *file)
+    }
+
+    /// Notes that only damage in `file` tells of a state. So the file stays until the owner has
+    /// dealt with it.
+    pub(super) fn note_lost(&mut self, name: &[u8], file: FileNumber) {
+        if self.latest(name).is_none() || self.is_removed(name) {
+            self.put(name, b"", file);
+        }
+    }
+
     pub(super) fn removals_bytes(&self) -> u64 {
         self.removals.len() as u64 * REMOVAL_BYTES
     }

@@ -16,10 +16,9 @@
 use super::files::{Orders, Purpose};
 use super::head::{HEAD_BYTES, Head};
 use super::orders::{FileError, FileNumber, Work};
-use super::ranges;
 use super::record::{self, Commit, Record};
 use super::segment::{Segment, SegmentFile};
-use super::{Log, Position, Sequence};
+use super::{Log, Position, Sequence, manifest, ranges};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
@@ -189,6 +188,7 @@ impl Log {
             self.open_segment(0);
         }
         self.append_removed(&removed);
+        self.append_manifest();
         let (next, last_time) = (self.next, self.last_time);
         let previous = self.segments.previous_of(self.segments.len() - 1);
         let (Some(files), Some(segment)) = (&mut self.files, self.segments.back_mut()) else {
@@ -295,6 +295,8 @@ impl Log {
                         }
                     }
                     Some(Record::Commit(_)) | None => {}
+                    // The next wave has its own.
+                    Some(record) if record.state_name() == Some(manifest::NAME) => {}
                     Some(record) => {
                         if let Record::Removed(ranges) = record {
                             removed.extend(ranges::read(ranges));

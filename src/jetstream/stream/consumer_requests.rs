@@ -186,6 +186,9 @@ impl Stream {
     }
 
     fn shown_consumer(&self, name: &str) -> Result<ConsumerInfo, ApiError> {
+        if self.damage.offline_consumers.contains(name) {
+            return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
+        }
         let mut info = self.consumer_info(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
         add_server(&mut info.config.metadata, &self.server.version);
         Ok(info)

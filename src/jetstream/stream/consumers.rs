@@ -286,6 +286,7 @@ impl Stream {
             .insert(consumer, Time::since_epoch(time.wall));
         let created = (name.into(), Event::Created);
         self.consumers.events.push_back(created);
+        self.forget_offline_consumer(name);
         self.save(&config_of(name));
     }
 
@@ -293,7 +294,7 @@ impl Stream {
     /// go, but for those of a work queue.
     pub fn remove_consumer(&mut self, name: &str) -> bool {
         let Some(key) = self.consumers.names.remove(name) else {
-            return false;
+            return self.forget_offline_consumer(name);
         };
         let Some(mut entry) = self.consumers.entries.remove(key) else {
             return false;

@@ -23,6 +23,7 @@ mod checks;
 mod consumer_requests;
 mod consumers;
 mod counters;
+mod damage;
 mod direct;
 mod disk;
 mod displaced;
@@ -59,6 +60,7 @@ use super::json::{self, Time};
 use super::store::{Log, LogState, Position, Removal, Sequence};
 use batches::Batches;
 use counters::Waiting;
+use damage::Damage;
 use direct::Copies;
 use fast::FastBatches;
 use ids::MessageIds;
@@ -81,7 +83,7 @@ pub use outgoing::Outgoing;
 pub use publish::{BATCHES_BYTES_MAX, Room};
 pub use request::{Request, refusal};
 pub use resting::Resting;
-pub use saved::is_readable;
+pub use saved::{has_open_damage, is_readable};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.
 #[derive(Clone, Copy, Debug)]
@@ -130,6 +132,7 @@ pub struct Stream {
     /// Whether a job still reads what was there before a restart.
     is_remembering: bool,
     consumers: Consumers,
+    damage: Damage,
     /// Of the present call.
     time: Moment,
     /// The name of a subject, for a moment.
@@ -193,6 +196,7 @@ impl Stream {
             listings: VecDeque::new(),
             is_remembering: false,
             consumers: Consumers::default(),
+            damage: Damage::default(),
             time: Moment {
                 now: Now::ZERO,
                 wall: 0,
@@ -298,6 +302,7 @@ impl Stream {
         self.check_growth(self.config_bytes, config_bytes)?;
         self.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.config, config);
+        self.confirm_config();
         self.save(saved::STREAM);
         self.follow_update(&old);
         Ok(())
@@ -361,7 +366,7 @@ impl Stream {
     fn max_age(&self) -> Option<u64> {
         u64::try_from(self.config.max_age.0)
             .ok()
-            .filter(|age| *age > 0)
+            .filter(|age| *age > 0 && !self.damage.is_unconfirmed)
     }
 
     /// Whether a consumer wants messages of this subject. Streams with interest retention keep no
@@ -369,6 +374,7 @@ impl Stream {
     fn has_interest(&self, subject: &[u8]) -> bool {
         self.config.retention != Retention::Interest
             || self.consumers.want(subject, &self.log.meter)
+            || self.has_unknown_interest()
     }
 
     /// Removes a message, and tells the consumers. Returns whether it was there.

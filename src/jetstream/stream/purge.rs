@@ -121,7 +121,8 @@ pub(super) struct TrimSubjects(SubjectWalk);
 
 impl TrimSubjects {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let Some(max) = StreamConfig::limit(stream.config.max_msgs_per_subject) else {
+        let max = StreamConfig::limit(stream.config.max_msgs_per_subject);
+        let Some(max) = max.filter(|_| !stream.damage.is_unconfirmed) else {
             return Rest::Idle;
         };
         let mut slice = stream.slice_of_removals();
@@ -157,7 +158,7 @@ impl Release {
     }
 
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if stream.config.retention == Retention::Limits {
+        if stream.config.retention == Retention::Limits || stream.has_unknown_interest() {
             return Rest::Idle;
         }
         let mut subject = Vec::new();

@@ -1,6 +1,6 @@
 //! Which streams may stay unread after a start. *At the start.*
 
-use super::saved::{Created, STREAM, config_of, progress, read};
+use super::saved::{Created, STREAM, config_of, has_open_damage, progress, read};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
@@ -23,7 +23,7 @@ impl Resting {
         let (config, created) = Resting::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
-        if !is_empty && have_times {
+        if !is_empty && have_times || has_open_damage(states) {
             return None;
         }
         let mut consumers = 0;
@@ -37,7 +37,7 @@ impl Resting {
                     let is_counted = left(state, &own, states.get(consumer)).is_some();
                     !own.is_push() && !has_timer && is_counted
                 }
-                None => true,
+                None => states.contains_key(&[&name[..], b"."].concat()[..]),
             };
             if !rests {
                 return None;
@@ -52,8 +52,8 @@ impl Resting {
 
     /// The configuration of any stream among the states of its log, and when it was created.
     pub fn config_in(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<(StreamConfig, Time)> {
-        let Created { config, created } = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
-        Some((config, created))
+        let own = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
+        Some((own.config, own.created))
     }
 
     /// The messages that a consumer of such a stream has left.

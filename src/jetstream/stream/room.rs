@@ -60,6 +60,9 @@ impl Stream {
 
     /// Removes what the limits do not allow any more after a message of `subject`.
     pub(super) fn make_room(&mut self, subject: &[u8]) {
+        if self.damage.is_unconfirmed {
+            return;
+        }
         if let Some(max) = StreamConfig::limit(self.config.max_msgs_per_subject) {
             for _ in 0..self.removed_at_once() {
                 match self.log.subject(subject) {
@@ -77,7 +80,7 @@ impl Stream {
     /// Removes the oldest messages beyond `max_msgs` and `max_bytes`. A stream that discards new
     /// messages loses none to these limits, also when an update lowers them or seals the stream.
     pub(super) fn remove_beyond_limits(&mut self) -> Rest {
-        if self.config.discard == Discard::New {
+        if self.config.discard == Discard::New || self.damage.is_unconfirmed {
             return Rest::Idle;
         }
         let messages_max = StreamConfig::limit(self.config.max_msgs).unwrap_or(u64::MAX);

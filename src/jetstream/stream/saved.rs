@@ -9,6 +9,7 @@
 //!
 //! No name of a consumer has a dot.
 
+use super::damage::{Damage, safe_progress};
 use super::headers::{Name, PublishHeaders};
 use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
@@ -20,10 +21,10 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
-use crate::store::{Filter, Found, Log, Lookup, SavedState, Sequence};
+use crate::store::{Doubt, Filter, Found, Log, Lookup, SavedState, Sequence};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use trunkline_configuration::base::budget::price;
 
@@ -33,6 +34,9 @@ use trunkline_configuration::base::budget::price;
 pub(super) struct Created<T> {
     pub(super) config: T,
     pub(super) created: Time,
+    /// Only of a stream.
+    #[serde(skip_serializing_if = "Damage::is_none")]
+    pub(super) damage: Damage,
 }
 
 /// The name of the stream's configuration.
@@ -51,15 +55,22 @@ impl Stream {
         let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.time = time;
-        for (name, saved) in states {
-            let Some(name) = consumer_of(name) else {
-                continue;
-            };
-            let (Ok(text), Some(own)) = (std::str::from_utf8(name), read(saved)) else {
-                continue;
-            };
-            let progress = states.get(name).and_then(progress);
-            restore_consumer(&mut stream, text, own, progress.as_ref());
+        stream.damage = own.damage;
+        let mut doubts = BTreeMap::new();
+        if let Some(report) = stream.log.damage() {
+            stream.damage.add(report, stream.config.retention);
+            doubts.clone_from(&report.doubts);
+        }
+        let names = states.keys().chain(doubts.keys());
+        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
+        for name in names {
+            if restore_consumer(&mut stream, name, states, &doubts).is_none() {
+                stream.damage.offline_consumers.insert(name.to_owned());
+                for state in [&config_of(name)[..], name.as_bytes()] {
+                    let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
+                    stream.damage.remains.extend(saved);
+                }
+            }
         }
         let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
         let ids_from = stream.log.at_time(time.wall.saturating_sub(window));
@@ -95,22 +106,17 @@ impl Stream {
         !self.is_remembering
     }
 
-    /// The consumers that [`Stream::restored`] has left out, because it could not read them.
-    pub fn unread_consumers(&self, states: &BTreeMap<Box<[u8]>, SavedState>) -> Vec<String> {
-        let names = states.keys().filter_map(|name| consumer_of(name));
-        let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
-        names
-            .filter(|name| self.consumers.get(name).is_none())
-            .collect()
-    }
-
     /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
     /// removed: it would keep all later files on the disk. Returns whether there was such a state.
     pub fn renew_outdated_state(&mut self) -> bool {
         let Some(name) = self.log.outdated_state() else {
             return false;
         };
-        if !self.save(&name) {
+        if self.damage.needs_user() && *name != *STREAM {
+            // The file that tells of the damage may go next.
+            self.save(STREAM);
+        }
+        if !self.save(&name) && !self.save_remains(&name) {
             self.log.remove_state(&name);
         }
         true
@@ -133,6 +139,7 @@ impl Stream {
             return Some(json::write(&Created {
                 config: &self.config,
                 created: self.created,
+                damage: self.damage.clone(),
             }));
         }
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
@@ -147,6 +154,7 @@ impl Stream {
         Some(json::write(&Created {
             config: &info.config,
             created: info.created,
+            damage: Damage::default(),
         }))
     }
 }
@@ -165,24 +173,53 @@ pub(super) fn config_of(consumer: &str) -> Vec<u8> {
     format!("{consumer}.").into_bytes()
 }
 
-/// The reverse of [`config_of`]. `None` for other states.
-fn consumer_of(name: &[u8]) -> Option<&[u8]> {
-    name.strip_suffix(b".").filter(|name| !name.is_empty())
+/// The consumer whose configuration or progress a state is.
+fn consumer_of(state: &[u8]) -> Option<&str> {
+    let name = std::str::from_utf8(state.strip_suffix(b".").unwrap_or(state));
+    name.ok().filter(|name| !name.is_empty())
 }
 
+/// `None` if damage has taken a record that the consumer cannot do without.
 fn restore_consumer(
     stream: &mut Stream,
     name: &str,
-    own: Created<ConsumerConfig>,
-    progress: Option<&ConsumerState>,
-) {
+    states: &BTreeMap<Box<[u8]>, SavedState>,
+    doubts: &BTreeMap<Box<[u8]>, Doubt>,
+) -> Option<()> {
+    let config = config_of(name);
+    let of_config = doubts.get(&config[..]).copied();
+    let of_progress = doubts.get(name.as_bytes()).copied();
+    if of_config == Some(Doubt::Lost) || stream.damage.offline_consumers.contains(name) {
+        return None;
+    }
+    let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
     let (parent, log, time) = (stream.parent(), &stream.log, stream.time);
-    let consumer = match progress {
-        Some(progress) => Consumer::restored(name, own.config, &parent, progress, log, time),
-        None => Consumer::new(name, own.config, &parent, log, time),
+    let (consumer, is_set_back) = match states.get(name.as_bytes()) {
+        Some(saved) => {
+            let (progress, is_set_back) = safe_progress(saved, of_progress)?;
+            let consumer = Consumer::restored(name, own.config, &parent, &progress, log, time);
+            (consumer, is_set_back)
+        }
+        // Where it has begun may be lost.
+        None if of_config.or(of_progress).is_some() => return None,
+        None => (Consumer::new(name, own.config, &parent, log, time), false),
     };
     stream.consumers.insert(consumer, own.created);
     stream.consumers.start(name);
+    if is_set_back {
+        stream.damage.set_back.push(name.to_owned());
+    }
+    if of_progress.is_some() {
+        // Its further changes must not follow a gap.
+        stream.save(name.as_bytes());
+    }
+    Some(())
+}
+
+/// What the configuration of a stream says is left for a user to decide after damage.
+pub fn has_open_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
+    let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
+    own.is_some_and(|own| own.damage.needs_user())
 }
 
 pub(super) fn read<T: DeserializeOwned>(saved: &SavedState) -> Option<T> {

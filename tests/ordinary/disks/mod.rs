@@ -6,6 +6,8 @@ mod failed_flushes;
 mod failed_reads;
 mod full_disk;
 mod interrupted;
+mod lost_records;
+mod missing_files;
 mod rig;
 mod tools;
 mod workload;

@@ -678,14 +678,17 @@ fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     held.stream.log_mut().put_state(b"odd.", b"no JSON");
     world.ask("a.1", "");
     world.restart();
-    let trouble = world.home.next_trouble().expect("a report");
-    assert!(trouble.contains(r#""odd" of stream "S""#), "{trouble}");
+    let troubles: String = std::iter::from_fn(|| world.home.next_trouble()).collect();
+    assert!(troubles.contains(r#""odd" of stream "S""#), "{troubles}");
     let payload = "x".repeat(1 << 20);
     for _ in 0..64 {
         world.ask("a.1", &payload);
     }
     let bytes: usize = world.disk.files.values().map(|file| file.len()).sum();
     assert!(bytes < 32 << 20, "{bytes}");
+    world.restart();
+    let info = world.answer("CONSUMER.INFO.S.odd", &json!({}));
+    assert_eq!(info["error"]["err_code"], 10195, "{info}");
 }
 
 #[test]

@@ -153,14 +153,14 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 
-/// A stream is offline. Without a name, all streams of the account are.
-fn offline(account: &str, stream: &str, why: &str) -> Failure {
+/// A stream is offline or damaged. Without a name, all streams of the account are.
+fn unhealthy(account: &str, stream: &str, why: &str) -> Failure {
     let [of_account, of_stream] = [account, stream].map(go_quote);
     let (kind, subject) = match stream {
         "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
         _ => ("STREAM", format!("JetStream stream {of_stream}")),
     };
-    let text = format!("{subject} on account {of_account} is offline: {why}");
+    let text = format!("{subject} on account {of_account} {why}");
     let code = StatusCode::SERVICE_UNAVAILABLE;
     Failure::of_jetstream(code, kind, text, &[account, stream])
 }
@@ -189,14 +189,14 @@ async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Fa
     }
     for (id, found) in accounts
         .iter()
-        .filter(|(_, found)| !found.offline.is_empty())
+        .filter(|(_, found)| !found.unhealthy.is_empty())
     {
         let name = context.account_name(*id);
         let is_asked_for = |own: &str| stream.is_empty() || own.is_empty() || own == stream;
         if (account.is_empty() || account == name)
-            && let Some((own, why)) = found.offline.iter().find(|(own, _)| is_asked_for(own))
+            && let Some((own, why)) = found.unhealthy.iter().find(|(own, _)| is_asked_for(own))
         {
-            return Ok(Some(offline(name, own, why)));
+            return Ok(Some(unhealthy(name, own, why)));
         }
     }
     if account.is_empty() {

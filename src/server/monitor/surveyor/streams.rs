@@ -22,8 +22,8 @@ pub(in crate::monitor) struct StreamsOfAccount {
     pub(in crate::monitor) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub(in crate::monitor) is_restoring: bool,
-    /// The first streams that are offline, each with the reason. The empty name stands for all.
-    pub(in crate::monitor) offline: Vec<(String, &'static str)>,
+    /// The first streams that are not healthy, each with what ails it. The empty name stands for all.
+    pub(in crate::monitor) unhealthy: Vec<(String, String)>,
     pub(in crate::monitor) streams: Vec<StreamInfo>,
 }
 
@@ -79,7 +79,7 @@ impl Scan<'_> {
                         shard,
                         requests: found.requests,
                         is_restoring: found.is_restoring,
-                        offline: found.offline,
+                        unhealthy: found.unhealthy,
                         streams: Vec::new(),
                     });
                     of_account.streams.extend(found.streams);

@@ -12,10 +12,10 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::store::{
-    Checkpoint, FileError, FileNumber, FileOrder, FileResult, LogState, Opened, Opening, Report,
-    Step, Work,
+    Checkpoint, Doubt, FileError, FileNumber, FileOrder, FileResult, LogState, Opened, Opening,
+    Report, Step, Work,
 };
-use trunkline_jetstream::stream::is_readable;
+use trunkline_jetstream::stream::{has_open_damage, is_readable};
 
 /// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
 /// exit code: 0 if all is good, 1 if something is damaged, 2 if there is nothing to check.
@@ -134,8 +134,14 @@ fn check_stream(found: Found, path: &Path) -> Checked {
     checked.compare(&path.join(CHECKPOINT), number, &found.files, &opened);
     let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
     if is_unfinished && checked.faults.is_empty() && found.others.is_empty() {
-        let note = "its creation was not finished. The next start removes it";
-        checked.notes.push(note.to_owned());
+        match found.files.is_empty() {
+            true => checked
+                .notes
+                .push("its creation was not finished. A start removes it".into()),
+            false => checked
+                .faults
+                .push("its files are cut, or were never finished".into()),
+        }
     } else if !opened.states.contains_key(&b"."[..]) {
         let fault = "its configuration is lost, so the stream is offline";
         checked.faults.push(fault.to_owned());
@@ -146,6 +152,10 @@ fn check_stream(found: Found, path: &Path) -> Checked {
             let fault = format!("the state {name:?} cannot be read");
             checked.faults.push(fault);
         }
+    }
+    if has_open_damage(&opened.states) {
+        let fault = "earlier damage has cost it a configuration or a consumer: see /healthz";
+        checked.faults.push(fault.to_owned());
     }
     for other in found.others {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
@@ -233,9 +243,25 @@ impl Checked {
             let fault = format!("{} has {bytes} damaged bytes", file.name());
             self.faults.push(fault);
         }
-        for file in &report.quarantined {
-            let fault = format!("{} does not begin as a file of this stream", file.name());
+        for file in &report.missing {
+            self.faults.push(format!("{} is missing", file.name()));
+        }
+        for file in report.quarantined.iter().chain(&report.unexpected) {
+            let name = file.name();
+            let fault = format!("{name} is no part of the stream. A start sets it aside");
             self.faults.push(fault);
+        }
+        for (name, doubt) in &report.doubts {
+            let name = String::from_utf8_lossy(name);
+            let what = match name.strip_suffix('.') {
+                Some("") => "its configuration".to_owned(),
+                Some(name) => format!("the configuration of consumer {name:?}"),
+                None => format!("the progress of consumer {name:?}"),
+            };
+            self.faults.push(match doubt {
+                Doubt::Lost => format!("a record of {what} is lost"),
+                Doubt::Gaps { .. } => format!("a record of {what} may be lost"),
+            });
         }
         if report.misplaced > 0 {
             let fault = format!("{} messages are not in their order", report.misplaced);

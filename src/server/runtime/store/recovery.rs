@@ -8,8 +8,8 @@
 //! Several threads open streams side by side. The logs come out as values, and their homes take
 //! them in.
 //!
-//! A start removes only what is left of deleted streams, and streams whose creation was never
-//! finished. A stream that cannot be opened comes out as offline. A second directory of one stream
+//! A start removes only what is left of deleted streams, and directories of streams that have
+//! no file. A stream that cannot be opened comes out as offline. A second directory of one stream
 //! is set aside. The log names all else that is in the store.
 //!
 //! A log writes its last wave again and syncs it before it is used. For many streams that would be
@@ -147,7 +147,7 @@ fn open_all(
         let mut recovered = Vec::new();
         while let Some((found, seed)) = next() {
             let unread = unread(store, &found);
-            recovered.push(unread.unwrap_or_else(|| open(store, found, seed, logger)));
+            recovered.extend(unread.or_else(|| open(store, found, seed, logger)));
         }
         recovered
     };
@@ -259,8 +259,8 @@ fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -
     options.open(file)?.write_all(&bytes)
 }
 
-/// Opens one stream.
-fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Recovered {
+/// Opens one stream. `None` if its directory is set aside.
+fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Option<Recovered> {
     let directory = Arc::new(found.directory);
     let path = store.of(&directory);
     let log = |level, text: &str| {
@@ -268,6 +268,7 @@ fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Rec
         logger.log(Record::new(level, text));
     };
     let bytes = found.files.iter().map(|(_, length)| length).sum();
+    let had_files = !found.files.is_empty();
     // An attempt that has failed may have changed the files.
     let first = Opening::new(Arc::clone(&directory), found.files, 1, seed);
     let later = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
@@ -275,7 +276,7 @@ fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Rec
         .chain(later)
         .find_map(|opening| read(store, opening, log));
     let Some(opened) = opened else {
-        return offline(store, directory, bytes, Outage::Unreadable);
+        return Some(offline(store, directory, bytes, Outage::Unreadable));
     };
     tell(&opened, log);
     let is_damaged = !found.others.is_empty() || opened.report != Report::default();
@@ -284,10 +285,24 @@ fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Rec
         let is_unfinished = opened.states.is_empty()
             && opened.log.state().last == 0
             && !is_damaged
-            && find_files((*directory).clone(), &path).is_ok_and(|now| now.others.is_empty())
+            && find_files((*directory).clone(), &path)
+                .is_ok_and(|now| now.others.is_empty() && now.files.is_empty())
             && last_known(store, &directory).is_none();
         if !is_unfinished {
-            return offline(store, directory, bytes, Outage::LostConfig);
+            return Some(offline(store, directory, bytes, Outage::LostConfig));
+        }
+        if had_files {
+            // A crash in its creation leaves such files, but so does damage that empties them.
+            let Ok(new) = set_aside(&path) else {
+                return Some(offline(store, directory, bytes, Outage::LostConfig));
+            };
+            let text = format!(
+                "its files are empty: its creation was not finished, or they are damaged. It is \
+                 set aside as {}",
+                new.display()
+            );
+            log(Level::Error, &text);
+            return None;
         }
         log(
             Level::Warn,
@@ -297,10 +312,10 @@ fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Rec
         // Without a checkpoint, the next start reads the files again.
         let _ = write_checkpoint(&directory, &path, &opened);
     }
-    Recovered {
+    Some(Recovered {
         directory,
         restored: Restored::Read(opened),
-    }
+    })
 }
 
 /// Does the work of an opening. `None` if some of it fails.
@@ -345,6 +360,15 @@ fn tell(opened: &Opened, log: impl Fn(Level, &str)) {
     for (file, bytes) in &report.damaged {
         let text = format!("{} has {bytes} damaged bytes", file.name());
         log(Level::Error, &text);
+    }
+    for file in &report.missing {
+        log(Level::Error, &format!("{} is missing", file.name()));
+    }
+    for file in &report.unexpected {
+        let name = file.name();
+        let text =
+            format!("the stream has gone on without {name}, which is set aside as *.damaged");
+        log(Level::Warn, &text);
     }
     for file in &report.quarantined {
         let text = format!(

@@ -186,7 +186,10 @@ impl Chain<'_> {
                 File::open(&copy)?.sync_all()?;
                 fs::rename(copy, self.path(number))?;
             }
-            Work::Quarantine => self.quarantine(number)?,
+            Work::Quarantine => {
+                self.sync_others()?;
+                self.quarantine(number)?;
+            }
             Work::RemoveStream => self.store.remove(&self.stream)?,
         }
         Ok(Bytes::new())
@@ -237,7 +240,11 @@ impl Chain<'_> {
         let name = |count: u32| path.with_extension(format!("seg.damaged-{count}"));
         let mut names = (1..).map(name);
         let free = names.find(|name| !name.exists());
-        free.map_or(Ok(()), |free| fs::rename(&path, free))
+        match free.map_or(Ok(()), |free| fs::rename(&path, free)) {
+            // An earlier attempt has come so far.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 }
 

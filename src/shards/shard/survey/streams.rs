@@ -26,8 +26,8 @@ pub struct AccountStreams {
     pub requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub is_restoring: bool,
-    /// The first streams that are offline, each with the reason. The empty name stands for all.
-    pub offline: Vec<(String, &'static str)>,
+    /// The first streams that are not healthy, each with what ails it. The empty name stands for all.
+    pub unhealthy: Vec<(String, String)>,
     pub streams: Vec<StreamInfo>,
 }
 
@@ -63,12 +63,14 @@ impl Survey<'_> {
                 account,
                 after: last.config.name.clone(),
             });
-            let offline = home.offline_streams().take(SURVEYED_STREAMS);
+            let unhealthy = home.unhealthy_streams().take(SURVEYED_STREAMS);
             accounts.push(AccountStreams {
                 account,
                 requests: home.requests(),
                 is_restoring: home.is_restoring(),
-                offline: offline.map(|(name, why)| (name.to_owned(), why)).collect(),
+                unhealthy: unhealthy
+                    .map(|(name, why)| (name.to_owned(), why))
+                    .collect(),
                 streams,
             });
             if next.is_some() {
