@@ -18,6 +18,7 @@
 //!   it is copied ten times at most.
 //! - The newest closed segment stays as it is. In a work queue, its messages will go soon.
 //! - So does the oldest one until little is left: limits and work queues take messages from there.
+//! - When the disk gets full, much less is worth it, and the stream leaves room for the copy.
 //!
 //! Invariants
 //! - The new file takes the old one's place when everything is durable that made records needless.
@@ -32,7 +33,7 @@ use super::record::{self, Commit, Record, Salt, length};
 use super::segment::{Copied, Segment};
 use super::segments::Segments;
 use super::states::States;
-use super::{Sequence, ranges};
+use super::{Log, Sequence, ranges};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -47,6 +48,10 @@ pub(super) struct Compactor {
     failures: u32,
     /// After a failure, the work goes on after so many calls of [`super::Log::retry`].
     rests: u32,
+    /// The room on the disk, if that is little.
+    scarce_room: Option<u64>,
+    /// What new messages must leave of it, while copies make more.
+    room_wanted: u64,
 }
 
 /// A segment that is being copied.
@@ -103,6 +108,14 @@ const EARLY_PART: usize = 8;
 /// How much less than the removed messages must be left of the oldest segment.
 const OLDEST_FACTOR: u64 = 16;
 
+/// Room on the disk is scarce below this part of what the log holds. Then a copy is worth it if it
+/// frees [`SCARCE_GAIN_PART`] of what it writes.
+const SCARCE_PART: u64 = 3;
+const SCARCE_GAIN_PART: u64 = 8;
+
+/// So much is free at least on a disk that counts as full.
+const FULL_DISK_ROOM: u64 = 1 << 20;
+
 /// The rest after a failure is doubled with each further one, so many times at most.
 const REST_DOUBLINGS_MAX: u32 = 6;
 
@@ -144,10 +157,59 @@ impl Compactor {
     }
 }
 
+impl Log {
+    /// Says how much room the disk has for new messages.
+    pub fn set_disk_room(&mut self, room: u64) {
+        let is_scarce = room < self.bytes() / SCARCE_PART;
+        if let Some(files) = &mut self.files {
+            files.compactor.scarce_room = is_scarce.then_some(room);
+        }
+    }
+
+    /// The room on the disk that new messages must leave, so that the log can free more.
+    #[inline]
+    pub fn room_for_copies(&self) -> u64 {
+        let compactor = self.files.as_ref().map(|files| &files.compactor);
+        let pressed = compactor.filter(|compactor| compactor.scarce_room.is_some());
+        pressed.map_or(0, |compactor| compactor.room_wanted)
+    }
+}
+
 impl Files {
+    /// Whether nothing else is to be done to the file of a closed segment.
+    fn is_settled(&self, segment: &Segment) -> bool {
+        segment.file.as_ref().is_some_and(|file| {
+            file.durable == segment.content.end()
+                && !self.leftovers.has_tail(file.number)
+                && !self.has_erasures(file.number)
+        })
+    }
+
+    /// While room is scarce: the segment before `end` whose copy frees most for what it writes.
+    fn sparsest(&self, segments: &Segments, end: usize, bytes_max: usize) -> Option<usize> {
+        let room = self.compactor.scarce_room? + FULL_DISK_ROOM;
+        let gains = segments
+            .range(..end)
+            .enumerate()
+            .filter_map(|(index, segment)| {
+                let removed = u64::from(segment.removed_bytes());
+                let alive = u64::from(segment.alive_bytes());
+                // Limits and work queues empty the oldest one by themselves.
+                let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
+                let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
+                let can_begin = (1..=room).contains(&alive) && self.is_settled(segment);
+                (is_worth && can_begin).then(|| ((removed << 16) / alive, index))
+            });
+        gains.max().map(|(_, index)| index)
+    }
+
     /// Goes on with the copy of a segment, or begins one.
     pub(super) fn compact(&mut self, segments: &Segments, bytes_max: usize) {
-        if self.compactor.sparse.is_empty() && self.compactor.present.is_none() {
+        let compactor = &self.compactor;
+        if compactor.sparse.is_empty()
+            && compactor.present.is_none()
+            && compactor.scarce_room.is_none()
+        {
             return;
         }
         let is_working = |purpose: &Purpose| matches!(purpose, Purpose::Copy(_));
@@ -180,6 +242,7 @@ impl Files {
     }
 
     fn begin_compaction(&mut self, segments: &Segments, bytes_max: usize) {
+        self.compactor.room_wanted = 0;
         if self.compactor.is_resting() {
             return;
         }
@@ -213,19 +276,16 @@ impl Files {
             } else {
                 1
             };
-            let file = segment.file.as_ref()?;
-            let is_settled =
-                file.durable == segment.content.end() && !self.leftovers.has_tail(*number);
-            let can_begin =
-                is_settled && !self.has_erasures(*number) && segment.is_sparse(bytes_max, factor);
+            let can_begin = self.is_settled(segment) && segment.is_sparse(bytes_max, factor);
             can_begin.then_some(index)
         });
         for number in are_dense {
             self.compactor.sparse.remove(&number);
         }
-        let Some(index) = index else {
+        let Some(index) = index.or_else(|| self.sparsest(segments, newest, bytes_max)) else {
             return;
         };
+        self.compactor.room_wanted = segments[index].content.end().into();
         let Some(file) = &segments[index].file else {
             return;
         };

@@ -17,7 +17,8 @@ impl Stream {
 
     #[inline]
     pub(super) fn has_disk_for(&self, bytes: u64) -> bool {
-        self.log.storage() == Storage::Memory || bytes <= self.server.capacity.disk.room()
+        self.log.storage() == Storage::Memory
+            || bytes + self.log.room_for_copies() <= self.server.capacity.disk.room()
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.
@@ -37,6 +38,7 @@ impl Stream {
         let left = room.account.min(room.server).min(disk.room());
         let own = StreamConfig::limit(self.config.max_bytes).unwrap_or(u64::MAX);
         let bytes_max = own.min(self.log.bytes().saturating_add(left));
+        self.log.set_disk_room(disk.room());
         self.log.fit_segments(bytes_max, disk.is_full());
     }
 }

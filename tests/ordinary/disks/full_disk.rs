@@ -227,3 +227,20 @@ fn files_follow_what_a_stream_holds() {
     client.must("STREAM.PURGE.S", "");
     await_shrinking(server.store(), "S", 300_000);
 }
+
+/// Overwrites leave a part of each segment unused, and none of them half.
+#[test]
+fn a_bucket_that_takes_most_of_the_volume_can_be_overwritten() {
+    const KEYS: u64 = 560;
+    let volume = SmallVolume::start(40, "");
+    let mut client = volume.server.client();
+    client.add_stream("B", r#""subjects":["b.*"],"max_msgs_per_subject":1"#);
+    let value = vec![b'v'; 50_000];
+    let scattered =
+        (0..2 * KEYS).map(|turn| (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % KEYS);
+    for key in (0..KEYS).chain(scattered) {
+        let is_stored = || client.store(&format!("b.{key}"), &value)["error"].is_null();
+        assert!(wait_until(PATIENCE, is_stored), "key {key}");
+    }
+    assert_eq!(client.state("B")["messages"], KEYS);
+}
