@@ -161,7 +161,7 @@ pub struct Report {
     pub quarantined: Vec<FileNumber>,
     /// Segments that the log needs, and that are not there.
     pub missing: Vec<FileNumber>,
-    /// Segments that the log had given up. They are put into quarantine when no state rests on them.
+    /// Segments that the log had given up. They are set aside when no state rests on them.
     pub unexpected: Vec<FileNumber>,
     /// Where records are lost of which nothing is known. Ascending.
     pub gaps: Vec<Place>,
@@ -426,7 +426,7 @@ impl Opening {
         };
         let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
         let Some(salt) = file.salt.or_else(found) else {
-            // A crash came before its first wave was durable, its head is damaged, or it is a stray.
+            // A crash came before its first wave was durable, its head is lost, or it is a stray.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else {
