@@ -22,7 +22,7 @@ pub(in crate::monitor) struct StreamsOfAccount {
     pub(in crate::monitor) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub(in crate::monitor) is_restoring: bool,
-    /// The first streams that are not healthy, each with what ails it. The empty name stands for all.
+    /// The first unhealthy streams, each with the reason. The empty name stands for all.
     pub(in crate::monitor) unhealthy: Vec<(String, String)>,
     pub(in crate::monitor) streams: Vec<StreamInfo>,
 }

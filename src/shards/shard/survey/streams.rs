@@ -26,7 +26,7 @@ pub struct AccountStreams {
     pub requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub is_restoring: bool,
-    /// The first streams that are not healthy, each with what ails it. The empty name stands for all.
+    /// The first unhealthy streams, each with the reason. The empty name stands for all.
     pub unhealthy: Vec<(String, String)>,
     pub streams: Vec<StreamInfo>,
 }
