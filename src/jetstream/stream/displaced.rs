@@ -75,8 +75,8 @@ impl Stream {
         Ok(())
     }
 
-    /// By how much arrivals of `bytes` make the stream grow at most. A result up to `allowed` may be
-    /// far too high.
+    /// By how much arrivals of `bytes` make the stream grow at most. A result up to `allowed` may
+    /// be far too high.
     fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> u64 {
         let state = self.state();
         let limit = |value| match self.config.discard {

@@ -83,7 +83,8 @@ pub fn explain(
 }
 
 impl Explanation {
-    /// Sets verdict, reason and notes. Returns the rule as [`trunkline_configuration::model::Places`] names it.
+    /// Sets verdict, reason and notes. Returns the rule as
+    /// [`trunkline_configuration::model::Places`] names it.
     fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
         let (subject, written) = (operation.subject.as_bytes(), permissions.written());
         let queue = operation.queue.as_deref().unwrap_or_default().as_bytes();

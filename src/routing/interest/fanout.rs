@@ -144,7 +144,8 @@ impl Answer {
     /// for writing the head.
     ///
     /// # Panics
-    /// When the subject is longer than a [`Subject`](trunkline_configuration::subject::Subject) can be.
+    /// When the subject is longer than a [`Subject`](trunkline_configuration::subject::Subject) can
+    /// be.
     pub(super) fn new(
         subject: &[u8],
         sid: &[u8],

@@ -1,9 +1,9 @@
 //! Received bytes that sessions have not taken in yet, and which connection is next. *Hot path.*
 //!
 //! The shard takes in bytes of a connection until the connection has used up its share of the turn
-//! ([`trunkline_configuration::base::limits::HELPING_STEPS`]); the rest of its bytes waits. Connections that have had
-//! no share since their bytes came go before those that want another one. So a flooding client
-//! waits for the others, and they do not wait for it.
+//! ([`trunkline_configuration::base::limits::HELPING_STEPS`]); the rest of its bytes waits.
+//! Connections that have had no share since their bytes came go before those that want another one.
+//! So a flooding client waits for the others, and they do not wait for it.
 //!
 //! Invariants
 //! - The bytes of a connection are taken in in the order in which they came.

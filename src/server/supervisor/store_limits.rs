@@ -23,8 +23,8 @@ const ASSETS_PART: u64 = 4;
 /// The directory in `store_dir` that has the store.
 const STORE: &str = "jetstream";
 
-/// Finds the store, and what the machine has for JetStream: three quarters of what is free. What its files take
-/// already is added, so that a restart does not lower the limit.
+/// Finds the store, and what the machine has for JetStream: three quarters of what is free. What
+/// its files take already is added, so that a restart does not lower the limit.
 ///
 /// # Errors
 /// nats-server's text, if the limits of the accounts promise more than there is.
