@@ -1,7 +1,7 @@
 //! Streams, consumers, key-value and object stores through the official Rust client.
 
-use crate::clients::server::{Server, Servers};
-use crate::clients::{Failure, MIB, Outcome, QUIET, WAIT_MAX, check, check_equal, connect, numbers};
+use crate::server::{Server, Servers};
+use crate::{Failure, MIB, Outcome, QUIET, WAIT_MAX, check, check_equal, connect, numbers};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull, push};
 use async_nats::jetstream::kv::Operation;
 use async_nats::jetstream::message::PublishMessage;

@@ -1,7 +1,7 @@
 //! Server processes on loopback: started on a free port, killed, restarted on the same port, and
 //! always ended at the end.
 
-use crate::clients::Failure;
+use crate::Failure;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
