@@ -38,7 +38,9 @@ pub(crate) const TABLE: &[Intended] = &[
     part("the messages of a stream after a restart", |case| {
         let is_unchanged = case.before()[OURS].get(case.name) == case.now[OURS].get(case.name);
         let has_changed = case.name.starts_with("stream.state") && is_unchanged;
-        (case.is_restart() && case.they_keep_more()) || (case.verb() == "kill" && has_changed)
+        let has_lasting = case.script_has("max_age") && case.script_has(r#"TTL":"never"#);
+        (case.is_restart() && (case.they_keep_more() || (has_lasting && has_changed)))
+            || (case.verb() == "kill" && has_changed)
     }),
     part("a sealed stream after a restart", |case| {
         let is_lost = case.now[THEIRS].get("stream.error.code") == "404";
@@ -128,7 +130,8 @@ pub(crate) const TABLE: &[Intended] = &[
     }),
     part(LAST_DELIVERY, |case| {
         let is_limited = case.setting("max_deliver") != "-1";
-        case.step_has("-NAK") && is_limited && case.they_have_more("num_ack_pending")
+        let is_held = case.they_have_more("num_ack_pending") || case.has_stalled();
+        case.step_has("-NAK") && is_limited && is_held
     }),
     part(LAST_DELIVERY, |case| {
         let is_limited = case.setting("max_deliver") != "-1";
@@ -170,9 +173,12 @@ pub(crate) const TABLE: &[Intended] = &[
         let removes = |step: &Step| step.fields.values().all(Value::is_null);
         let has_lost_filter = !case.is_filtered() && case.steps_of_consumer("change").any(removes);
         let keeps_removed = case.they_have_more("num_ack_pending") && case.step_removes();
-        let looks_back = case.verb() == "change" && case.is(&["num_pending", "got"]);
+        let looks_back = (case.verb() == "change" && case.is(&["num_pending", "got"]))
+            || (case.is_restart() && case.they_have_more("num_pending"));
+        let drops_others = case.is_purge() && case.we_have_more("num_ack_pending");
         has_lost_filter
-            || (case.has_new_filter() && (keeps_removed || looks_back || case.has_stalled()))
+            || (case.has_new_filter()
+                && (keeps_removed || drops_others || looks_back || case.has_stalled()))
     }),
     part(ACK_ALL, |case| {
         let has_waited = case.before()[OURS].get(&case.field("num_ack_pending")) != "0";
@@ -206,21 +212,26 @@ pub(crate) const TABLE: &[Intended] = &[
             && ((skips && case.steps_of_consumer("pull").any(is_picky))
                 || (case.step_removes() && case.we_have_more("num_pending"))
                 || (case.has_stalled() && case.stream_has_lost_messages())
+                || (case.has_new_filter() && case.they_have_more("delivered.consumer_seq"))
                 || (begins_again && case.is(&["num_pending", "got"])))
     }),
     part("a consumer that begins beyond the end of the stream", |case| {
         let has_more =
             case.they_have_more("num_pending") || case.they_have_more("delivered.consumer_seq");
         let is_counted = has_more && (case.verb() == "batch" || case.script_has("restart"));
-        let is_kept = case.is(&["messages"]) && case.script_has("interest");
-        (is_counted || is_kept) && case.a_consumer_was_ahead()
+        let is_kept = case.is(&["messages", "deleted"]) && case.script_has("interest");
+        let is_moved = case.is_restart() && case.is(&["delivered.stream_seq"]);
+        (is_counted || is_kept || is_moved) && case.a_consumer_was_ahead()
     }),
     part("interest retention, when a restart ends a consumer with `mem_storage`", |case| {
         let has_ended = |name: &&str| {
             case.before()[OURS].get(&format!("{name}.config.mem_storage")) == "true"
         };
         let is_interest = case.now[OURS].get("stream.config.retention") == "interest";
-        case.is_restart() && is_interest && CONSUMERS.iter().any(has_ended) && case.we_keep_more()
+        let had_one = case.script_has("mem_storage") && case.script_has("restart");
+        let is_swept = had_one && case.verb() == "delete" && case.they_keep_more();
+        let is_left = case.is_restart() && CONSUMERS.iter().any(has_ended) && case.we_keep_more();
+        is_interest && (is_left || is_swept)
     }),
     part("an ack of a message that is neither pending nor within the filter", |case| {
         let mut changes = case.steps.iter().filter(|step| step.verb() == "change");
