@@ -8,7 +8,6 @@ use std::time::Duration;
 
 on_both_servers!(
     the_delay_of_a_nak_outlasts_a_restart,
-    a_late_ack_does_not_undo_a_reset,
     a_pause_may_last_until_the_year_10000
 );
 
@@ -20,6 +19,10 @@ fn the_delay_of_a_nak_outlasts_a_restart(launch: Launch) {
     fill(&mut client, "s", 2);
     let messages = client.fetch("S", "C", 2, LONG);
     client.ack(&messages[0], "-NAK 1h");
+    if !server.is_trunkline() {
+        // nats-server stores the state of a consumer some time after its answer.
+        thread::sleep(Duration::from_secs(1));
+    }
     server.restart("INT");
     let mut client = server.client();
     let again = fetch_one(&mut client);
@@ -63,8 +66,10 @@ fn an_ack_counts_for_a_delivery_just_before_a_crash() {
     }
 }
 
-fn a_late_ack_does_not_undo_a_reset(launch: Launch) {
-    let mut server = StoringServer::start(launch);
+/// nats-server may stop before it has stored the reset.
+#[test]
+fn a_late_ack_does_not_undo_a_reset() {
+    let mut server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);
     client.add_consumer("S", "C", EXPLICIT);
@@ -74,8 +79,6 @@ fn a_late_ack_does_not_undo_a_reset(launch: Launch) {
     server.restart("INT");
     let mut client = server.client();
     client.send(&messages[2].reply, "", &[], b"+ACK");
-    // nats-server takes acks and pulls on different goroutines.
-    thread::sleep(SHORT);
     assert_eq!(payloads(&client.fetch("S", "C", 3, LONG)), ["1", "2", "3"]);
 }
 

@@ -53,19 +53,35 @@ fn cluster(kind: Kind, accounts: &str) -> (Mesh, Folder) {
     (mesh, stores)
 }
 
-/// A client of the last server, once the others have a leader and can place a stream.
-fn with_stream(mesh: &Mesh, credentials: &str) -> ApiClient {
-    let mut client = ApiClient::join(&mesh.servers[2], credentials);
-    client.listen("created");
+/// Repeats a request until it succeeds. The others may have no leader yet. And the answer may come
+/// from a server that the request has not passed, before that server knows of the reply subject.
+fn create(client: &mut ApiClient, request: &str, config: &str) {
+    let inbox = format!("created.{}", request.replace('.', "_"));
+    client.listen(&inbox);
     let mut last = None;
     let is_created = poll(|| {
-        let config = br#"{"name":"S","subjects":["jobs.>"],"allow_direct":true}"#;
-        client.send("$JS.API.STREAM.CREATE.S", "created", &[], config);
+        client.send(
+            &format!("$JS.API.{request}"),
+            &inbox,
+            &[],
+            config.as_bytes(),
+        );
         last = client.next_within(Duration::from_secs(1));
         let answer = last.as_ref().filter(|answer| answer.status().is_none());
         answer.is_some_and(|answer| answer.json()["error"].is_null())
     });
     assert!(is_created, "{last:?}");
+    let unsubscribe = format!("UNSUB {inbox}\r\n");
+    client.raw.send(unsubscribe.as_bytes()).expect("it reads");
+    // Answers to earlier attempts may be on their way.
+    while client.next_within(Duration::from_millis(100)).is_some() {}
+}
+
+/// A client of the last server, once the others can place a stream.
+fn with_stream(mesh: &Mesh, credentials: &str) -> ApiClient {
+    let config = r#"{"name":"S","subjects":["jobs.>"],"allow_direct":true}"#;
+    let mut creator = ApiClient::join(&mesh.servers[2], credentials);
+    create(&mut creator, "STREAM.CREATE.S", config);
     let mut client = ApiClient::join(&mesh.servers[2], credentials);
     assert!(poll(|| {
         let answer = client.request("jobs.ann@acme", &[], b"job");
@@ -76,7 +92,9 @@ fn with_stream(mesh: &Mesh, credentials: &str) -> ApiClient {
 
 /// Creates a pull consumer, and fetches and acknowledges the first message with it.
 fn expect_pull(client: &mut ApiClient, name: &str) {
-    client.add_consumer("S", name, r#""ack_policy":"explicit""#);
+    let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+    let body = json!({ "stream_name": "S", "config": config }).to_string();
+    create(client, &format!("CONSUMER.CREATE.S.{name}"), &body);
     let mut messages = Vec::new();
     assert!(poll(|| {
         messages = client.fetch("S", name, 1, WITHIN);

@@ -11,6 +11,8 @@ const LIMITS: &str = "max_file_store: 1MB, max_memory_store: 1MB";
 
 /// Fills a store of 1 MiB through a stream, and goes on publishing.
 fn displace_in_every_way(client: &mut ApiClient) {
+    // nats-server may find the files of a deleted stream again under the same name.
+    let mut names = (0..).map(|number| format!("S{number}"));
     for storage in ["file", "memory"] {
         for (fields, headers, left) in [
             (r#""max_bytes":1048576"#, &[][..], 10),
@@ -20,14 +22,15 @@ fn displace_in_every_way(client: &mut ApiClient) {
             (r#""allow_rollup_hdrs":true"#, &["Nats-Rollup: sub"], 1),
             (r#""allow_rollup_hdrs":true"#, &["Nats-Rollup: all"], 1),
         ] {
-            client.add_stream("S", &format!(r#""storage":"{storage}",{fields}"#));
+            let name = &names.next().expect("numbers do not end");
+            client.add_stream(name, &format!(r#""storage":"{storage}",{fields}"#));
             for number in 1..=15 {
                 let headers = if number > 10 { headers } else { &[] };
-                let ack = store_with(client, "S", headers, LARGE);
+                let ack = store_with(client, name, headers, LARGE);
                 assert_eq!(ack["seq"], number, "{storage} {fields}: {ack}");
             }
-            assert_eq!(client.state("S")["messages"], left, "{storage} {fields}");
-            client.must("STREAM.DELETE.S", "");
+            assert_eq!(client.state(name)["messages"], left, "{storage} {fields}");
+            client.must(&format!("STREAM.DELETE.{name}"), "");
         }
     }
 }
