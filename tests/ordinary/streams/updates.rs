@@ -12,13 +12,13 @@ on_both_servers!(
 );
 
 fn the_answer_to_an_update_shows_the_lowered_limits(launch: Launch) {
-    let server = StoringServer::start(launch);
-    let mut client = server.client();
     for (limit, left) in [
         (r#""max_msgs":2"#, 2),
         (r#""max_bytes":100"#, 3),
         (r#""max_msgs_per_subject":1"#, 1),
     ] {
+        let server = StoringServer::start(launch.clone());
+        let mut client = server.client();
         client.add_stream("S", r#""storage":"file""#);
         for _ in 0..5 {
             assert_stored(&client.store("S", b"x"));
@@ -27,7 +27,6 @@ fn the_answer_to_an_update_shows_the_lowered_limits(launch: Launch) {
         assert_eq!(answer["state"]["messages"], left, "{limit}");
         update(&mut client, "S", r#""max_age":100000000"#);
         assert!(wait_until(PATIENCE, || client.state("S")["messages"] == 0));
-        client.must("STREAM.DELETE.S", "");
     }
 }
 
