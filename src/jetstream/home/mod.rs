@@ -444,6 +444,7 @@ impl Home {
         for key in self.by_name.values() {
             if let Some(held) = self.streams.get_mut(*key) {
                 held.stream.note_consumers();
+                held.stream.log_mut().retry_removals();
                 self.agenda.changed.add(*key);
             }
         }

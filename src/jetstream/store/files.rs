@@ -313,6 +313,14 @@ impl Log {
         }
     }
 
+    /// The server stops: tries again at once to remove what a failure has left behind. The next
+    /// start could not tell it from damage.
+    pub fn retry_removals(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.is_resting = false;
+        }
+    }
+
     /// The damage that was found when the log was opened or read, if any.
     pub fn damage(&self) -> Option<&Report> {
         self.files.as_ref()?.report.as_deref()

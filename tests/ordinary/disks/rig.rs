@@ -23,7 +23,8 @@ use trunkline::base::rng::Rng;
 
 const ERRORS: [i32; 4] = [libc::EMFILE, libc::EIO, libc::ENOSPC, libc::EACCES];
 
-const USUAL_SEEDS: Range<u32> = 0..8;
+/// With seed 314, a removal fails just before a stop.
+const USUAL_SEEDS: [u32; 9] = [0, 1, 2, 3, 4, 5, 6, 7, 314];
 const PLACES_A_SEED: usize = 12;
 
 /// Runs at once. Much of their time is the server's rest after a failure.
@@ -108,7 +109,8 @@ fn every_file_operation_may_fail() {
             .flat_map(|call| ERRORS.map(|error| Plan::single(call, error)))
             .collect(),
         None => range_in("FILE_FAULT_SEEDS", 0..calls)
-            .unwrap_or(USUAL_SEEDS)
+            .map_or_else(|| USUAL_SEEDS.to_vec(), Vec::from_iter)
+            .into_iter()
             .map(|seed| Plan::from_seed(seed, calls))
             .collect(),
     };
