@@ -22,7 +22,9 @@ macro_rules! on_1_2_and_4_shards {
     )+};
 }
 
-/// The same for functions that take a [`support::Launch`], and for `nats-server`.
+/// The same for functions that take a [`support::Launch`], and for `nats-server`. That one does
+/// much after it has answered, and loses races on a busy machine. Its test only shows that the
+/// expectation is right, so one of three attempts must pass. Trunkline has one attempt.
 macro_rules! on_both_servers {
     ($($behaviour:ident),+ $(,)?) => {$(
         mod $behaviour {
@@ -41,7 +43,9 @@ macro_rules! on_both_servers {
             }
             #[test]
             fn on_nats_server() {
-                super::$behaviour(Launch::nats_server().expect("nats-server is installed"));
+                let launch = || Launch::nats_server().expect("nats-server is installed");
+                let attempt = || std::panic::catch_unwind(|| super::$behaviour(launch())).is_ok();
+                assert!((0..3).any(|_| attempt()), "three attempts have failed");
             }
         }
     )+};
