@@ -26,7 +26,7 @@ fn connections_cause_nats_servers_events() {
         let mut told = Vec::new();
         let a = stage.join("a");
         told.push(("a comes", stage.hear(3)));
-        drop(a);
+        leave(&a);
         told.push(("a goes", stage.hear(3)));
         let b = stage.join("b");
         told.push(("b comes", stage.hear(3)));
@@ -37,7 +37,7 @@ fn connections_cause_nats_servers_events() {
         );
         told.push(("a second b has no room", stage.hear(1)));
         drop(second);
-        drop(b);
+        leave(&b);
         told.push(("b goes", stage.hear(3)));
         let mut wrong = stage.server.connect();
         said(&mut wrong, r#"CONNECT {"user":"a","pass":"wrong"}"#);
@@ -57,6 +57,11 @@ fn connections_cause_nats_servers_events() {
     }
 }
 
+/// A socket that is closed with an unread `INFO` is reset, and the event has another reason.
+fn leave(client: &RawClient) {
+    client.finish_sending().expect("the connection is open");
+}
+
 fn said(client: &mut RawClient, text: &str) {
     client.line().expect("the server greets");
     let text = format!("{text}\r\nPING\r\n");
@@ -72,7 +77,7 @@ fn clients_without_a_connect_cause_events() {
         quiet.line().expect("the server greets");
         quiet.sync().expect("the server answers");
         let mut told = vec![stage.hear(3)];
-        drop(quiet);
+        leave(&quiet);
         told.push(stage.hear(3));
         told
     };
