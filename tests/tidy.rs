@@ -93,7 +93,7 @@ const FENCES: &[Fence] = &[
     },
     Fence {
         word: "foldhash",
-        rooms: &[],
+        rooms: &["base"],
         why: "its fixed seeds are public, so clients can make all keys of a table collide: use `base::keyed::Keyed`",
     },
     Fence {

@@ -6,6 +6,7 @@ use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::sync::Arc;
 use trunkline::base::ids::{AccountId, Slot};
+use trunkline::base::keyed;
 use trunkline::interest::{Interest, Memo, Recipients, Scope, Wish};
 use trunkline::subject::Pattern;
 
@@ -21,6 +22,7 @@ pub(crate) struct Asking {
 }
 
 fn wanting(patterns: impl Iterator<Item = String>) -> Interest {
+    keyed::make_repeatable();
     let mut interest = Interest::new(Arc::default(), SEED);
     for pattern in patterns {
         let pattern = Pattern::new(pattern.as_bytes()).expect("a pattern");

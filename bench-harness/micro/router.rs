@@ -7,6 +7,7 @@ use gungraun::{library_benchmark, library_benchmark_group};
 use std::hint::black_box;
 use std::sync::Arc;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
 use trunkline::interest::{Memo, Scope, Wish};
 use trunkline::lanes;
@@ -39,6 +40,7 @@ pub(crate) struct Publishing {
 
 impl Publishing {
     fn new(payload_bytes: usize, subscribers: u32, queue: &[u8]) -> Publishing {
+        keyed::make_repeatable();
         let lanes = lanes::build(1, 1).pop().expect("one shard");
         let mut router = Router::new(
             lanes,

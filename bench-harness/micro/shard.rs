@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::auth::NonceKey;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId, Slot};
+use trunkline::base::keyed;
 use trunkline::base::limits::LANE_PARCELS;
 use trunkline::base::secrets::Secrets;
 use trunkline::config::Options;
@@ -34,6 +35,7 @@ pub(crate) struct Broker {
 impl Broker {
     /// Shards, and a publisher on the first one.
     pub(crate) fn new(shards: u8) -> Broker {
+        keyed::make_repeatable();
         let ends = lanes::build(shards, LANE_PARCELS);
         let shards = ends
             .into_iter()

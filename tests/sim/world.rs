@@ -17,6 +17,7 @@ use super::work::Work;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline::base::clock::Now;
+use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
 use trunkline::shard::Shard;
@@ -48,6 +49,7 @@ const CLIENTS_MAX: usize = 24;
 
 impl World {
     pub(crate) fn new(seed: u64, mutant: Mutant) -> World {
+        keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
         let knobs = Knobs::new(&mut rngs.faults, mutant);
         let ends = lanes::build(knobs.shards, knobs.lane_parcels);

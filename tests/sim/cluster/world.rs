@@ -9,6 +9,7 @@ use crate::promise::{Checked, Promise, broken};
 use crate::server_lines::{self, Line};
 use std::time::Duration;
 use trunkline::base::clock::Now;
+use trunkline::base::keyed;
 use trunkline::router::Counters;
 
 const STEP: Duration = Duration::from_micros(1);
@@ -63,6 +64,7 @@ enum Weather {
 
 impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+        keyed::make_repeatable();
         let (mut rngs, now) = (Rngs::new(seed), Now::ZERO);
         World {
             network: Network::new(mutant, now, &mut rngs),

@@ -15,6 +15,7 @@ use super::work::Work;
 use crate::chance::{Rngs, chance, range};
 use crate::settings::settings_with_streams;
 use std::time::Duration;
+use trunkline::base::keyed;
 
 #[derive(Debug)]
 pub(super) struct World {
@@ -57,6 +58,7 @@ const DRAINS_MAX: u32 = 200;
 
 impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+        keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
         let plan = Plan::new(&mut rngs.faults, mutant);
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
