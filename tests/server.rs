@@ -13,6 +13,7 @@ mod support;
 mod advisories;
 mod behaviour;
 mod cluster;
+mod containers;
 mod jetstream;
 mod message_trace;
 mod monitor;

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 use trunkline::config::{
-    Action, CommandLineError, FileRequest, Identity, Options, Pin, parse_command_line,
+    Action, CommandLineError, FileRequest, Identity, Io, Options, Pin, parse_command_line,
 };
 use trunkline::runtime::probe;
 use trunkline::runtime::store::{check, measure};
@@ -42,7 +42,12 @@ fn main() -> ExitCode {
             println!("{}", identity.version_line());
             ExitCode::SUCCESS
         }
-        Action::Doctor { shards, pin, store } => doctor(shards, pin, store.as_deref()),
+        Action::Doctor {
+            shards,
+            pin,
+            io,
+            store,
+        } => doctor(shards, pin, io, store.as_deref()),
         Action::Store(words) => {
             let say = &mut |line: &str| println!("{line}");
             ExitCode::from(check::run(&identity.program, &words, say))
@@ -109,12 +114,12 @@ fn run(
     }
 }
 
-fn doctor(shards: Option<u8>, pin: Pin, store: Option<&str>) -> ExitCode {
-    let mut findings = probe::examine(shards, pin);
+fn doctor(shards: Option<u8>, pin: Pin, io: Io, store: Option<&str>) -> ExitCode {
+    let mut examination = probe::examine(shards, pin, io);
+    let findings = &mut examination.findings;
     findings.extend(store.into_iter().flat_map(measure::examine));
-    for finding in &findings {
-        println!("{finding}");
-    }
+    print!("{examination}");
+    let findings = examination.findings;
     if findings.iter().any(|finding| finding.remedy.is_some()) {
         return ExitCode::FAILURE;
     }

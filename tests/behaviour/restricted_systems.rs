@@ -23,7 +23,7 @@ on_1_2_and_4_shards!(
     proc_is_missing,
     files_cannot_be_written,
     a_missing_io_uring_is_reported,
-    a_container_needs_a_profile_with_io_uring
+    a_container_has_io_uring_with_a_profile_only
 );
 
 /// systemd's group `@resources`. By default its filters kill a process for these calls.
@@ -117,7 +117,7 @@ fn a_missing_io_uring_is_reported(shards: u32) {
 }
 
 /// Of all calls that the broker needs, Docker's default profile refuses only io_uring.
-fn a_container_needs_a_profile_with_io_uring(shards: u32) {
+fn a_container_has_io_uring_with_a_profile_only(shards: u32) {
     io_uring_is_missed(&Launch::trunkline(shards).filtered(Filter::docker(&[])));
     let io_uring = [
         SYS_io_uring_setup,
@@ -127,8 +127,11 @@ fn a_container_needs_a_profile_with_io_uring(shards: u32) {
     runs(Launch::trunkline(shards).filtered(Filter::docker(&io_uring)));
 }
 
-/// Checks that the doctor and the start report the refusal of io_uring and possible reasons.
+/// Checks that the broker runs without io_uring. If that is demanded, the doctor and the start
+/// report the refusal and possible reasons.
 fn io_uring_is_missed(launch: &Launch) {
+    runs(launch.clone().flags(["--io", "auto"]));
+    let launch = launch.clone().flags(["--io", "io_uring"]);
     let doctor = output(&launch.clone().flags(["doctor"]));
     let said = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert_eq!(doctor.status.code(), Some(1), "{said}");

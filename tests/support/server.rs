@@ -45,7 +45,7 @@ enum Hindrance {
 
 impl Launch {
     /// Trunkline with connections on all of this many shards: the program in `$TRUNKLINE`, or the
-    /// one that was built with the tests.
+    /// one that was built with the tests. `$TRUNKLINE_IO` chooses its driver.
     pub(crate) fn trunkline(shards: u32) -> Self {
         let program = env::var_os("TRUNKLINE")
             .map_or_else(|| env!("CARGO_BIN_EXE_trunkline").into(), PathBuf::from);
@@ -58,6 +58,7 @@ impl Launch {
             hindrance: None,
         }
         .flags(["--shards", &shards.to_string(), "--placement", "spread"])
+        .flags(env::var("TRUNKLINE_IO").map(|io| format!("--io={io}")))
     }
 
     /// The real `nats-server`: the program in `$NATS_SERVER`, or the first one on the `PATH`. The

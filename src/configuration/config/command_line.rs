@@ -18,6 +18,7 @@ use super::file::FileRequest;
 use super::flags::{Flag, Flags};
 use super::help::{dashed, help_text, tls_help_text};
 use super::identity::Identity;
+use super::io::Io;
 use super::pin::Pin;
 use super::table::{
     Draft, OptionKind, Options, Request, ValueError, find_flag, parse_switch, rows,
@@ -45,6 +46,7 @@ pub enum Action {
         /// The number of shards that the server would have, if it is given.
         shards: Option<u8>,
         pin: Pin,
+        io: Io,
         /// A directory for streams whose disk is to be measured.
         store: Option<String>,
     },
@@ -157,9 +159,16 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
         Some("version") => return Ok(Action::Version),
         Some("help") => return Ok(Action::Help(help_text(identity))),
         Some("doctor") => {
-            let Options { shards, pin, .. } = draft.options;
+            let Options {
+                shards, pin, io, ..
+            } = draft.options;
             let store = directory_to_measure(&words[1..])?;
-            return Ok(Action::Doctor { shards, pin, store });
+            return Ok(Action::Doctor {
+                shards,
+                pin,
+                io,
+                store,
+            });
         }
         Some("store") => return Ok(Action::Store(words.split_off(1))),
         Some("top") => return Ok(Action::Top(words.split_off(1))),

@@ -23,6 +23,7 @@ use self::row::{MILLISECOND, address, block, integer, request, size, span, switc
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
 use super::host_port::HostPort;
+use super::io::Io;
 use super::jetstream::Jetstream;
 use super::labels::Labels;
 use super::log::{LogFormat, RemoteSyslog};
@@ -591,6 +592,11 @@ options! {
             flags: &["shards"], operand: "<number>", keys: &["shards"],
             reload: Refused("Shards"),
             shown: Some(|options| options.shards.map_or_else(|| "auto".to_owned(), |count| count.to_string())),
+        }
+        io: Io = text() {
+            help: "How shards use sockets: auto (io_uring if allowed), io_uring, epoll",
+            flags: &["io"], operand: "<driver>", keys: &["io"], default: "auto",
+            reload: Refused("Io"),
         }
         pin: Pin = text() {
             help: "Pin shards to cores: auto (not beside busy programs), always, never",

@@ -170,7 +170,12 @@ fn commands_come_after_flags() {
     assert_eq!(read(&["-h", "-v"]), Ok(Action::Version));
     let doctor = |shards, pin| {
         let store = None;
-        Ok(Action::Doctor { shards, pin, store })
+        Ok(Action::Doctor {
+            shards,
+            pin,
+            io: super::Io::Auto,
+            store,
+        })
     };
     assert_eq!(read(&["doctor"]), doctor(None, Pin::Auto));
     assert_eq!(

@@ -8,7 +8,7 @@ use crate::runtime::store::figures::StoreFigures;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::config::Options;
+use trunkline_configuration::config::{Io, Options};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::account::Accounts;
@@ -22,6 +22,8 @@ pub struct ServerState {
     pub accounts: Arc<Accounts>,
     /// The threads of the shards, in their order.
     pub threads: Vec<ThreadId>,
+    /// The driver that the shards run on.
+    pub io: Io,
     /// Why no shard is pinned to a core; `None` if they are.
     pub unpinned: Option<String>,
     /// When the current options were read.

@@ -4,8 +4,8 @@
 use super::balance::Loads;
 use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
+use super::driver::Driver;
 use super::peer_credentials;
-use super::ring::Ring;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{acceptfrom, getpeername, sockopt};
@@ -115,34 +115,33 @@ impl Acceptor {
     }
 
     /// Arms an accept on each listener that has none.
-    pub(super) fn arm(&mut self, ring: &mut Ring) {
+    pub(super) fn arm(&mut self, driver: &mut Driver) {
         self.retry_at = None;
         for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
             if let Some(socket) = listener.socket.as_ref().filter(|_| !listener.is_armed) {
-                ring.accept(socket.as_fd(), ListenerId(id));
+                driver.accept(socket.as_fd(), ListenerId(id));
                 listener.is_armed = true;
             }
         }
     }
 
     /// The accept of a listener has ended. It is armed again, a little later after an error.
-    pub(super) fn ended(&mut self, id: ListenerId, ring: &mut Ring) {
+    pub(super) fn ended(&mut self, id: ListenerId, driver: &mut Driver) {
         if let Some(listener) = self.listeners.get_mut(usize::from(id.0)) {
             listener.is_armed = false;
         }
         if self.retry_at.is_none() {
-            self.arm(ring);
+            self.arm(driver);
         }
     }
 
     /// Closes all listeners: for lame duck mode, or because the server stops.
-    pub(super) fn stop(&mut self, ring: &mut Ring) {
+    pub(super) fn stop(&mut self, driver: &mut Driver) {
         for (listener, id) in self.listeners.iter_mut().zip(0u8..) {
             if let Some(socket) = listener.socket.take() {
                 // The armed accept holds the socket a while longer. It must not listen meanwhile.
                 let _ = rustix::net::shutdown(&socket, rustix::net::Shutdown::Both);
-                ring.cancel_accept(ListenerId(id));
-                ring.close(socket);
+                driver.stop_accepting(socket, ListenerId(id));
             }
         }
         self.retry_at = None;

@@ -1,17 +1,18 @@
-//! The glommio executor and the ring of one shard. *Start-up.*
+//! The driver of one shard, and with io_uring its glommio executor. *Start-up.*
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"
 )]
 
+use super::driver::Driver;
 use super::machine::scheduler;
-use super::ring::Ring;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use std::io;
 use std::sync::PoisonError;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::config::Io;
 
 /// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer
 /// fires before the executor looks at its task queues. It then sleeps with a runnable task in the
@@ -23,26 +24,43 @@ const FILE_MEMORY: usize = 64 * 1024;
 /// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
 /// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
 /// restart comes sooner.
-pub(super) const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
+const LOCKED_MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOCKED_MEMORY_EVERY: Duration = Duration::from_millis(20);
+/// The same wait where epoll can take over. Each start with too low a limit takes so long.
+const LOCKED_MEMORY_WAIT_AUTO: Duration = Duration::from_secs(3);
 
 /// What a shard needs of the kernel. It stays on the thread that has built it.
 pub(super) struct Engine {
-    pub(super) executor: LocalExecutor,
-    pub(super) ring: Ring,
+    /// glommio needs io_uring.
+    pub(super) executor: Option<LocalExecutor>,
+    pub(super) driver: Driver,
+}
+
+/// How long a shard waits for memory that it may lock.
+pub(super) fn locked_memory_wait(wanted: Io) -> Duration {
+    match wanted {
+        Io::IoUring => LOCKED_MEMORY_WAIT_MAX,
+        Io::Auto | Io::Epoll => LOCKED_MEMORY_WAIT_AUTO,
+    }
 }
 
 impl Engine {
+    pub(super) fn on_epoll() -> io::Result<Engine> {
+        let (executor, driver) = (None, Driver::on_epoll()?);
+        Ok(Engine { executor, driver })
+    }
+
     fn build(shard: ShardId) -> io::Result<Engine> {
         // The ring comes first, because its errors say more than those of glommio.
-        let ring = Ring::new()?;
+        let driver = Driver::on_io_uring()?;
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))
             .io_memory(FILE_MEMORY)
             .preempt_timer(PREEMPT_EVERY)
             .make()
             .map_err(io::Error::from)?;
-        Ok(Engine { executor, ring })
+        let executor = Some(executor);
+        Ok(Engine { executor, driver })
     }
 
     /// Builds an engine. Tries again while there is no memory to lock, until `deadline`.
@@ -50,7 +68,7 @@ impl Engine {
     /// The shards build one after another. glommio locks more memory than it needs if there is
     /// some. If shards built at the same time, their order would decide whether the memory
     /// suffices.
-    pub(super) fn build_by(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
+    pub(super) fn on_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
         #[allow(clippy::disallowed_types)] // There are no messages yet.
         static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
         loop {
@@ -72,8 +90,8 @@ impl Engine {
 
 /// Builds the engines of so many shards, and keeps all until the last one is built, as a start
 /// does. Returns how many were built, and why the next one was not.
-pub(super) fn rehearse(shards: u8) -> (u8, Option<io::Error>) {
-    let deadline = Instant::now() + LOCKED_MEMORY_WAIT_MAX;
+pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
+    let deadline = Instant::now() + locked_memory_wait(wanted);
     let mut holds = Vec::new();
     let mut threads = Vec::new();
     let mut failure = None;
@@ -82,7 +100,7 @@ pub(super) fn rehearse(shards: u8) -> (u8, Option<io::Error>) {
         let (hold, held) = channel::<()>();
         let spawned = std::thread::Builder::new().spawn(move || {
             scheduler::ask_for_short_slices();
-            let (engine, outcome) = match Engine::build_by(deadline, ShardId(number)) {
+            let (engine, outcome) = match Engine::on_io_uring(deadline, ShardId(number)) {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(error) => (None, Err(error)),
             };

@@ -5,6 +5,7 @@ use super::balance::Loads;
 use super::clock::Clock;
 use super::directive::{CalloutJob, Reports};
 use super::doorbell::Doorbells;
+use super::driver_choice::DriverChoice;
 use super::idle::IdlePolicy;
 use super::password_worker::PasswordWorkers;
 use super::store::workers::StoreWorkers;
@@ -18,6 +19,7 @@ use trunkline_routing::cluster::LinkNews;
 #[derive(Clone, Debug)]
 pub struct Environment {
     pub bells: Doorbells,
+    pub driver_choice: DriverChoice,
     pub reports: Reports,
     pub logger: Logger,
     pub passwords: PasswordWorkers,

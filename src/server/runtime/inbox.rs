@@ -11,7 +11,7 @@
 //! - If some connections wait for a first share and some for another one, neither group waits for
 //!   more than one turn of the other. A single share may take all the time of a turn.
 
-use super::ring::buffers::Lent;
+use super::driver::buffers::Lent;
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use trunkline_configuration::base::ids::ConnectionId;

@@ -6,7 +6,7 @@
 //! | **a shard at work** | |
 //! | `pump` | the turn of a shard, and its steps |
 //! | `inbox` | received bytes that wait for their session |
-//! | `ring` | the shard's io_uring for sockets, and its receive buffers |
+//! | `driver` | the shard's io_uring or epoll, and its receive buffers |
 //! | `socket` | the sockets of the shard, and what is in flight on each |
 //! | [`balance`] | which shard serves a connection |
 //! | [`idle`] | what a shard does without work: spin, linger or sleep |
@@ -18,6 +18,7 @@
 //! | `https` | the server as a client of a resolver, and `trunkline top` as one of the monitor |
 //! | **threads** | |
 //! | [`thread`], `engine` | the thread of a shard, and what it needs of the kernel |
+//! | [`driver_choice`] | which driver all shards use |
 //! | [`environment`] | what that thread gets of the other threads |
 //! | [`directive`] | messages between threads |
 //! | [`doorbell`] | the mailbox of a shard, and how to wake it |
@@ -42,6 +43,8 @@ pub(crate) mod connection_permits;
 pub(crate) mod conversation;
 pub mod directive;
 pub mod doorbell;
+mod driver;
+pub mod driver_choice;
 mod engine;
 pub mod environment;
 pub mod files;
@@ -56,7 +59,6 @@ mod peer_credentials;
 pub mod probe;
 pub mod pulse;
 mod pump;
-mod ring;
 mod socket;
 pub mod store;
 pub mod tasks;

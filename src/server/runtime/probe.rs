@@ -1,15 +1,15 @@
-//! Whether this machine can run the broker. *Start-up, and `trunkline doctor`.*
+//! Whether this machine can run the broker, and on which driver. *Start-up, and `trunkline doctor`.*
 //!
 //! The broker asks this first. glommio ends the process when the kernel is too old, and "Operation
 //! not permitted" does not tell an operator which of five settings to change.
 
 use super::doorbell::Doorbells;
+use super::driver::{Driver, ring};
 use super::engine::{self, remedy};
 use super::machine::{cores, locked_memory};
-use super::ring;
 use std::fmt;
 use std::io;
-use trunkline_configuration::config::Pin;
+use trunkline_configuration::config::{Io, Pin};
 
 /// The oldest kernel that has all features.
 const KERNEL_MIN: (u32, u32) = (6, 1);
@@ -24,21 +24,43 @@ pub struct Finding {
     pub remedy: Option<String>,
 }
 
-/// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
-/// is good.
-pub fn examine(shards: Option<u8>, pin: Pin) -> Vec<Finding> {
-    let shards = cores::shard_count(shards);
-    locked_memory::prepare(shards);
-    let mut findings = look();
-    findings.push(placement(shards, pin));
-    if findings.iter().all(|finding| finding.remedy.is_none()) {
-        findings.push(rehearsal(shards));
-    }
-    findings
+/// What the checks say of a start.
+#[derive(Debug)]
+pub struct Examination {
+    pub findings: Vec<Finding>,
+    /// The findings that keep io_uring from the broker, if it can do without.
+    pub warnings: Vec<Finding>,
 }
 
-/// The first finding that keeps the broker from running, without starting shards.
-pub fn obstacle() -> Option<Finding> {
+/// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
+/// is good.
+pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Examination {
+    let shards = cores::shard_count(shards);
+    let mut findings = Vec::new();
+    if wanted != Io::Epoll {
+        locked_memory::prepare(shards);
+        findings = look();
+        if findings.iter().all(|finding| finding.remedy.is_none()) {
+            findings.push(rehearsal(shards, wanted));
+        }
+    }
+    let is_warning = |finding: &mut Finding| wanted == Io::Auto && finding.remedy.is_some();
+    let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
+    findings.push(placement(shards, pin));
+    if wanted == Io::Epoll || !warnings.is_empty() {
+        findings.push(epoll());
+    } else if findings.iter().all(|finding| finding.remedy.is_none()) {
+        findings.push(Finding {
+            what: "io",
+            found: Io::IoUring.to_string(),
+            remedy: None,
+        });
+    }
+    Examination { findings, warnings }
+}
+
+/// The first finding that keeps io_uring from the broker, without starting shards.
+pub(super) fn obstacle() -> Option<Finding> {
     look().into_iter().find(|finding| finding.remedy.is_some())
 }
 
@@ -46,18 +68,34 @@ fn look() -> Vec<Finding> {
     vec![kernel(), memlock(), io_uring()]
 }
 
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = if self.remedy.is_some() {
-            "FAIL"
-        } else {
-            "ok  "
-        };
-        write!(f, "{mark}  {:<12} {}", self.what, self.found)?;
+impl Finding {
+    fn write(&self, mark: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{mark:<4}  {:<12} {}", self.what, self.found)?;
         match &self.remedy {
-            Some(remedy) => write!(f, "\n      {:<12} {remedy}", "->"),
+            Some(remedy) => writeln!(f, "      {:<12} {remedy}", "->"),
             None => Ok(()),
         }
+    }
+}
+
+impl fmt::Display for Examination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for warning in &self.warnings {
+            warning.write("warn", f)?;
+        }
+        for finding in &self.findings {
+            finding.write(finding.remedy.as_ref().map_or("ok", |_| "FAIL"), f)?;
+        }
+        Ok(())
+    }
+}
+
+fn epoll() -> Finding {
+    let error = Driver::on_epoll().err();
+    Finding {
+        what: "io",
+        found: Io::Epoll.to_string(),
+        remedy: error.map(|error| format!("epoll cannot be used: {error}")),
     }
 }
 
@@ -132,8 +170,8 @@ fn try_ring() -> Result<(), (&'static str, io::Error)> {
     Ok(())
 }
 
-fn rehearsal(shards: u8) -> Finding {
-    let (got, error) = engine::rehearse(shards);
+fn rehearsal(shards: u8, wanted: Io) -> Finding {
+    let (got, error) = engine::rehearse(shards, wanted);
     let found = match &error {
         None => format!("{shards} can start"),
         Some(error) => format!("{got} of {shards} can start: {error}"),
@@ -177,13 +215,11 @@ mod tests {
 
     #[test]
     fn this_machine_can_run_it() {
-        let obstacle = examine(Some(1), Pin::default())
-            .into_iter()
-            .find(|finding| finding.remedy.is_some());
+        let examination = examine(Some(1), Pin::default(), Io::IoUring);
+        let mut findings = examination.findings.iter();
         assert!(
-            obstacle.is_none(),
-            "{}",
-            obstacle.map_or(String::new(), |o| o.to_string())
+            findings.all(|finding| finding.remedy.is_none()),
+            "{examination}"
         );
     }
 }

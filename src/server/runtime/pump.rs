@@ -1,12 +1,12 @@
 //! The turn of a shard, from top to bottom: [`Pump::turn`]. *Hot path.*
 //!
-//! Each shard's thread runs one pump as a glommio task. A turn moves bytes between the kernel and
+//! Each shard's thread runs one pump, on either driver. A turn moves bytes between the kernel and
 //! the shard, in the order that `trunkline_shards::shard` asks for. A turn without work is followed
 //! by an idle period: the pump spins, lingers or sleeps.
 //!
 //! | file | what |
 //! |---|---|
-//! | `shard_io` | the shard, its ring and its sockets: what the steps of a turn work on |
+//! | `shard_io` | the shard, its driver and its sockets: what the steps of a turn work on |
 //! | `handshakes` | connections whose sessions have not begun |
 //! | `uncounted` | the server's own connection, and links to other servers |
 //! | `receiving`, `unarmed` | from the kernel's receive buffers to the sessions |
@@ -30,11 +30,11 @@ mod uncounted;
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;
 use super::directive::{Arrival, CalloutJob, Directive, Report, Reports, WaitingLogin};
+use super::driver::{Driver, Event};
 use super::environment::Environment;
 use super::idle::Idle;
 use super::machine::cores::ThreadId;
 use super::password_worker::PasswordWorkers;
-use super::ring::{Event, Ring};
 use super::store::workers::StoreWorkers;
 use crate::logger::Logger;
 use directives::Mailbox;
@@ -65,7 +65,7 @@ const REFUSAL_TOLD_EVERY: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Pump {
     io: ShardIo,
-    /// What the ring has completed; empty between turns.
+    /// What the driver has reported; empty between turns.
     events: Vec<Event>,
     /// What the shard wants done; empty between turns.
     effects: Vec<Effect>,
@@ -92,13 +92,14 @@ pub(super) struct Pump {
 impl Pump {
     pub(super) fn new(
         shard: Shard,
-        ring: Ring,
+        driver: Driver,
         directives: Receiver<Directive>,
         acceptor: Option<Acceptor>,
         environment: Environment,
     ) -> Pump {
         let Environment {
             bells,
+            driver_choice: _,
             reports,
             logger,
             passwords,
@@ -113,7 +114,7 @@ impl Pump {
         } = environment;
         Pump {
             logger: logger.of_shard(shard.id()),
-            io: ShardIo::new(shard, ring, bells, clock, listener_policies, loads),
+            io: ShardIo::new(shard, driver, bells, clock, listener_policies, loads),
             events: Vec::new(),
             effects: Vec::new(),
             acceptor,
@@ -135,7 +136,7 @@ impl Pump {
     /// Runs turns until the shard has shut down.
     ///
     /// # Errors
-    /// When the ring fails.
+    /// When the driver fails.
     pub(super) async fn run(mut self) -> io::Result<()> {
         self.io.listen_to_bell();
         // Streams announce their subjects before any shard has a client.
@@ -225,8 +226,8 @@ impl Pump {
     /// Submits what is queued and notes what the kernel has done. Gives whether anything has come.
     fn reap(&mut self) -> io::Result<bool> {
         let mut events = std::mem::take(&mut self.events);
-        self.io.ring.submit_and_reap(&mut events)?;
-        if self.io.ring.refusal().is_some() {
+        self.io.driver.reap(&mut events)?;
+        if self.io.driver.refusal().is_some() {
             self.tell_refusal();
         }
         let busy = !events.is_empty() || self.io.shard.has_arrivals();
@@ -256,7 +257,7 @@ impl Pump {
         };
         let arrival = acceptor.accepted(listener, result, self.io.now, &mut self.io.log);
         if is_last {
-            acceptor.ended(listener, &mut self.io.ring);
+            acceptor.ended(listener, &mut self.io.driver);
         }
         self.newcomers.extend(arrival);
     }
@@ -284,7 +285,7 @@ impl Pump {
         if let Some(acceptor) = &mut self.acceptor
             && acceptor.retry_at().is_some_and(|at| at <= self.io.now)
         {
-            acceptor.arm(&mut self.io.ring);
+            acceptor.arm(&mut self.io.driver);
         }
     }
 
@@ -350,9 +351,7 @@ impl Pump {
 
     /// Whether there is work that the next turn can go on with at once.
     fn has_more_work(&mut self) -> bool {
-        // Queued submissions reach the kernel with the next turn; after a refusal, a little later.
-        let has_queued = self.io.ring.has_queued() && self.io.ring.refusal().is_none();
-        has_queued
+        self.io.driver.has_queued()
             || self.mailbox.has_more()
             || !self.newcomers.is_empty()
             || self.moving.has_more()
@@ -375,7 +374,7 @@ impl Pump {
     fn tell_refusal(&mut self) {
         let now = self.io.now;
         let is_news = |at: Now| now.since(at) >= REFUSAL_TOLD_EVERY;
-        if let Some(why) = self.io.ring.refusal()
+        if let Some(why) = self.io.driver.refusal()
             && self.refusal_told_at.is_none_or(is_news)
         {
             self.refusal_told_at = Some(now);

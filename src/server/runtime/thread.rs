@@ -1,12 +1,8 @@
 //! The thread of a shard, pinned to a core. *Start-up.*
-#![allow(
-    clippy::disallowed_methods,
-    reason = "a shard that has not begun may wait, and looks at the clock for that"
-)]
 
 use super::acceptor::{Acceptor, ListeningSockets};
 use super::directive::{Directive, Report};
-use super::engine::{self, Engine, remedy};
+use super::engine::Engine;
 use super::environment::Environment;
 use super::machine::cores::{Core, ThreadId};
 use super::machine::scheduler;
@@ -14,7 +10,6 @@ use super::pump::Pump;
 use std::io;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
-use std::time::Instant;
 use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_shards::shard::Shard;
@@ -58,15 +53,17 @@ fn run(
         environment.logger.log(Record::new(Level::Warn, text));
     }
     scheduler::ask_for_short_slices();
-    let deadline = Instant::now() + engine::LOCKED_MEMORY_WAIT_MAX;
-    let Engine { executor, ring } = Engine::build_by(deadline, id)
-        .map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))?;
-    executor.run(async move {
+    let Engine { executor, driver } = environment.driver_choice.build(id)?;
+    let pumping = async move {
         let acceptor = listening_sockets.map(|listening_sockets| {
             let Environment { bells, loads, .. } = &environment;
             Acceptor::new(listening_sockets, bells.clone(), loads.clone())
         });
-        let pump = Pump::new(begin(), ring, directives, acceptor, environment);
+        let pump = Pump::new(begin(), driver, directives, acceptor, environment);
         pump.run().await.map_err(|error| error.to_string())
-    })
+    };
+    match executor {
+        Some(executor) => executor.run(pumping),
+        None => futures_lite::future::block_on(pumping),
+    }
 }

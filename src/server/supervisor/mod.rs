@@ -29,9 +29,9 @@ use crate::runtime::account_changes::AccountChanges;
 use crate::runtime::clock::Clock;
 use crate::runtime::directive::{CalloutJob, Directive, Report};
 use crate::runtime::doorbell::Doorbells;
+use crate::runtime::driver_choice::DriverChoice;
 use crate::runtime::machine::cores::{self, ThreadId};
 use crate::runtime::machine::locked_memory;
-use crate::runtime::probe;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use accounts::{OperatorMode, Waiter};
 use cluster::{InCluster, RoutePort};
@@ -196,13 +196,8 @@ impl<'a> Broker<'a> {
         for warning in options.warnings() {
             logger.log(Record::new(Level::Warn, warning));
         }
-        if let Some(obstacle) = probe::obstacle() {
-            let remedy = obstacle.remedy.unwrap_or_default();
-            return Err(format!(
-                "{} cannot be used: {}; {remedy}",
-                obstacle.what, obstacle.found
-            ));
-        }
+        let shard_count = cores::shard_count(options.shards);
+        let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
         process::raise_descriptor_limit(logger);
@@ -256,6 +251,7 @@ impl<'a> Broker<'a> {
             store,
             listener_policies.clone(),
             listening_sockets,
+            driver_choice.clone(),
             logger,
             clock,
             &sender,
@@ -310,6 +306,7 @@ impl<'a> Broker<'a> {
             info: broker.running.settings.info.clone(),
             accounts: Arc::clone(&broker.running.settings.accounts),
             threads,
+            io: driver_choice.chosen(),
             unpinned,
             configured_at: clock.now(),
             accounts_at: clock.now(),

@@ -12,6 +12,7 @@ use crate::runtime::balance::Loads;
 use crate::runtime::clock::Clock;
 use crate::runtime::directive::{CalloutJob, Directive, Reports};
 use crate::runtime::doorbell::Doorbells;
+use crate::runtime::driver_choice::DriverChoice;
 use crate::runtime::environment::Environment;
 use crate::runtime::idle::IdlePolicy;
 use crate::runtime::machine::cores::{self, Unpinned};
@@ -57,11 +58,13 @@ pub(super) struct Spawned {
 ///
 /// # Errors
 /// When a part could not be started.
+#[expect(clippy::too_many_arguments, reason = "a start calls it once")]
 pub(super) fn spawn(
     settings: &Arc<Settings>,
     store: Option<OpenStore>,
     listener_policies: ListenerPolicies,
     listening_sockets: ListeningSockets,
+    driver_choice: DriverChoice,
     logger: &Logger,
     clock: Clock,
     sender: &Sender<Message>,
@@ -94,6 +97,7 @@ pub(super) fn spawn(
     let account_changes = AccountChanges::default();
     let environment = Environment {
         bells: bells.clone(),
+        driver_choice,
         passwords,
         callouts: to_call_out,
         link_news: to_membership,

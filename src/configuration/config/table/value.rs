@@ -5,6 +5,7 @@
 use super::row::Stored;
 use crate::config::duration::GoDuration;
 use crate::config::host_port::HostPort;
+use crate::config::io::Io;
 use crate::config::log::{LogFormat, RemoteSyslog};
 use crate::config::pin::Pin;
 use crate::config::placement::Placement;
@@ -125,6 +126,13 @@ impl Store<&str> for LogFormat {
     }
 }
 
+impl Store<&str> for Io {
+    fn store(&mut self, text: &str) -> Stored {
+        *self = Io::parse(text).ok_or("expected auto, io_uring or epoll")?;
+        Ok(())
+    }
+}
+
 impl Store<&str> for Pin {
     fn store(&mut self, text: &str) -> Stored {
         *self = Pin::parse(text).ok_or("expected auto, always or never")?;
@@ -150,7 +158,7 @@ macro_rules! as_displayed {
     )*};
 }
 
-as_displayed!(bool u8 u16 u32 u64 usize i64 String HostPort RemoteSyslog LogFormat Pin Placement);
+as_displayed!(bool u8 u16 u32 u64 usize i64 String HostPort RemoteSyslog LogFormat Io Pin Placement);
 
 impl Shown for Duration {
     fn shown(&self) -> String {

@@ -171,6 +171,8 @@ pub(super) struct Varz<'a> {
     version: &'a str,
     /// Not in nats-server; the same as in `INFO`.
     trunkline: &'a str,
+    /// Not in nats-server: `io_uring` or `epoll`.
+    io: &'a str,
     /// Not in nats-server: why the shards are not pinned to cores, if so.
     #[serde(skip_serializing_if = "Option::is_none")]
     unpinned: Option<&'a str>,
@@ -268,6 +270,7 @@ impl<'a> Varz<'a> {
             server_name: &info.server_name,
             version: &info.version,
             trunkline: &info.trunkline,
+            io: server_state.io.name(),
             unpinned: server_state.unpinned.as_deref(),
             proto: info.proto,
             go: &info.go,

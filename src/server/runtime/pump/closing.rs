@@ -119,7 +119,7 @@ impl ShardIo {
             if transport.is_counted {
                 self.bells.count_departure(self.id());
             }
-            self.ring.close(transport.into_descriptor());
+            self.driver.close(transport.into_descriptor(), id);
         }
         self.shard.release(id);
         self.closing.has_closed_some = true;

@@ -86,12 +86,12 @@ impl Pump {
             Directive::KeepAtMost(most) => shard.keep_at_most(most),
             Directive::Accept => {
                 if let Some(acceptor) = &mut self.acceptor {
-                    acceptor.arm(&mut self.io.ring);
+                    acceptor.arm(&mut self.io.driver);
                 }
             }
             Directive::StopAccepting => {
                 if let Some(acceptor) = &mut self.acceptor {
-                    acceptor.stop(&mut self.io.ring);
+                    acceptor.stop(&mut self.io.driver);
                     self.mailbox.owes_closed_doors = true;
                 }
             }

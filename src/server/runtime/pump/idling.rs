@@ -29,7 +29,9 @@ impl Pump {
     pub(super) async fn make_way(&mut self) {
         if self.io.now.since(self.made_way_at) >= MAKE_WAY_EVERY {
             self.made_way_at = self.io.now;
-            Timer::new(Duration::ZERO).await;
+            if self.io.driver.ring().is_some() {
+                Timer::new(Duration::ZERO).await;
+            }
         }
     }
 
@@ -47,7 +49,7 @@ impl Pump {
         if let Some(at_most) = self.linger_time() {
             self.io.pulse.rests(now);
             self.io.pulse.lingers += 1;
-            return self.io.ring.linger(LINGER_ARRIVALS, at_most);
+            return self.io.driver.linger(LINGER_ARRIVALS, at_most);
         }
         if has_more {
             return Ok(());
@@ -72,10 +74,13 @@ impl Pump {
     /// answer a client waits for.
     fn spin(&mut self) -> bool {
         let is_stream = std::mem::take(&mut self.io.moved) > STREAM_BYTES;
-        if is_stream || self.io.ring.is_blind() {
+        if is_stream || !self.io.driver.can_look() {
             return false;
         }
-        let spun = self.idle.spin(self.io.clock, || self.io.has_arrivals());
+        let spun = self.idle.spin(self.io.clock, || {
+            self.io.driver.look();
+            self.io.has_arrivals()
+        });
         self.io.pulse.spins += u64::from(spun.is_some());
         self.io.pulse.spins_paid += u64::from(spun == Some(true));
         spun == Some(true)
@@ -89,7 +94,7 @@ impl Pump {
         self.io.bells.fall_asleep(id);
         if !self.io.has_arrivals() {
             let at_most = self.wake_at().map(|at| at.since(slept_at));
-            self.io.ring.sleep(1, at_most)?;
+            self.io.driver.sleep(at_most)?;
         }
         self.io.bells.wake_up(id);
         let asleep = self.io.clock.now().since(slept_at);
@@ -128,6 +133,6 @@ impl ShardIo {
     /// Whether something has come for the next turn.
     #[inline]
     fn has_arrivals(&mut self) -> bool {
-        self.ring.has_work() || self.shard.has_arrivals() || self.bells.has_mail(self.id())
+        self.driver.has_work() || self.shard.has_arrivals() || self.bells.has_mail(self.id())
     }
 }

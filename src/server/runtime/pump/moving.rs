@@ -210,11 +210,12 @@ fn depart(io: &mut ShardIo, id: ConnectionId, to: ShardId) -> Result<MovedConnec
     let mut unread = std::mem::take(&mut socket.waiting);
     // Receive buffers stay on this shard.
     while let Some((index, lent)) = unread.take_last_lent(&mut io.inbox) {
-        let bytes = io.ring.bytes(&lent).to_vec();
+        let bytes = io.driver.bytes(&lent).to_vec();
         unread.put_copied(index, bytes, &mut io.inbox);
-        io.ring.give_back(lent);
+        io.driver.give_back(lent);
     }
     unread.leave(&mut io.inbox);
+    io.driver.release(socket.descriptor(), id);
     let transport = io.sockets.remove(id).ok_or(Immovable::NoSuchClient)?;
     if transport.is_counted {
         io.bells.count_move(io.shard.id(), to);

@@ -11,9 +11,9 @@
 //!   even during a flood.
 
 use super::shard_io::{ShardIo, socket_of};
+use crate::runtime::driver::Driver;
+use crate::runtime::driver::buffers::{BUFFERS, Lent};
 use crate::runtime::inbox::{Kept, Part, Received, SocketEnd};
-use crate::runtime::ring::Ring;
-use crate::runtime::ring::buffers::{BUFFERS, Lent};
 use crate::runtime::socket::Socket;
 use rustix::io::Errno;
 use trunkline_configuration::base::ids::ConnectionId;
@@ -35,13 +35,13 @@ impl ShardIo {
     /// Notes bytes that the kernel has received. They wait until the lanes are drained.
     #[inline]
     pub(super) fn received(&mut self, id: ConnectionId, bytes: Lent, is_last: bool) {
-        let len = self.ring.bytes(&bytes).len();
+        let len = self.driver.bytes(&bytes).len();
         self.activity.heard(id, len);
         if let Some(balance) = &mut self.balance {
             balance.heard(id);
         }
         let Some(socket) = self.sockets.get(id) else {
-            return self.ring.give_back(bytes);
+            return self.driver.give_back(bytes);
         };
         socket.received_in_turn = self.pulse.turns;
         self.activity.talks += u64::from(std::mem::take(&mut socket.was_sent_to));
@@ -51,7 +51,7 @@ impl ShardIo {
             let part = Part::Received(Received::Lent(bytes));
             self.inbox.add(id, &mut socket.waiting, part);
         } else {
-            self.ring.give_back(bytes);
+            self.driver.give_back(bytes);
         }
         if is_last {
             self.receive_ended(id, false);
@@ -106,19 +106,19 @@ impl ShardIo {
             match part {
                 Part::Received(received) if has_stages => self.read_staged(id, received),
                 Part::Received(Received::Lent(mut lent)) => {
-                    let may_be_large = self.ring.bytes(&lent).len() >= SHARED_TAIL_BYTES;
+                    let may_be_large = self.driver.bytes(&lent).len() >= SHARED_TAIL_BYTES;
                     if may_be_large {
-                        let buffer = self.ring.share(&lent);
+                        let buffer = self.driver.share(&lent);
                         self.shard.set_receive_buffer(Some(buffer));
                     }
-                    let taken = self.shard.receive(id, self.ring.bytes(&lent));
+                    let taken = self.shard.receive(id, self.driver.bytes(&lent));
                     if may_be_large {
                         self.shard.set_receive_buffer(None);
                     }
                     if lent.skip(taken) {
                         self.put_back(id, Part::Received(Received::Lent(lent)));
                     } else {
-                        self.ring.give_back(lent);
+                        self.driver.give_back(lent);
                     }
                 }
                 Part::Received(Received::Copied(mut kept)) | Part::Opened(mut kept) => {
@@ -142,14 +142,14 @@ impl ShardIo {
                 self.receive_again(id);
             }
         } else if socket.is_receiving && !std::mem::replace(&mut socket.is_cancelled, true) {
-            self.ring.cancel_receive(id);
+            self.driver.cancel_receive(id);
         }
     }
 
     /// Passes received bytes through the stages of their connection.
     fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
         let bytes = match &mut received {
-            Received::Lent(lent) => self.ring.bytes_mut(lent),
+            Received::Lent(lent) => self.driver.bytes_mut(lent),
             Received::Copied(kept) => kept.rest_mut(),
         };
         let socket = socket_of(&mut self.sockets, id);
@@ -157,10 +157,10 @@ impl ShardIo {
             if self.handshakes.receive(socket, bytes) {
                 self.advance(id);
             }
-            return give_back(received, &mut self.ring);
+            return give_back(received, &mut self.driver);
         }
         let Some(stages) = socket.stages() else {
-            return give_back(received, &mut self.ring);
+            return give_back(received, &mut self.driver);
         };
         let mut session = Session {
             shard: &mut self.shard,
@@ -173,7 +173,7 @@ impl ShardIo {
         if received.skip(intake.taken) {
             self.put_back(id, Part::Received(received));
         } else {
-            give_back(received, &mut self.ring);
+            give_back(received, &mut self.driver);
         }
         self.keep_order(id, intake);
     }
@@ -263,9 +263,9 @@ impl ShardIo {
                 let Some((index, lent)) = waiting.take_last_lent(&mut self.inbox) else {
                     break;
                 };
-                let bytes = self.ring.bytes(&lent).to_vec();
+                let bytes = self.driver.bytes(&lent).to_vec();
                 waiting.put_copied(index, bytes, &mut self.inbox);
-                self.ring.give_back(lent);
+                self.driver.give_back(lent);
             }
         }
     }
@@ -276,7 +276,7 @@ impl ShardIo {
             && let Some(part) = socket.waiting.next(&mut self.inbox)
         {
             match part {
-                Part::Received(Received::Lent(lent)) => self.ring.give_back(lent),
+                Part::Received(Received::Lent(lent)) => self.driver.give_back(lent),
                 Part::SocketEnded(end) => socket.end(end),
                 Part::Received(Received::Copied(_))
                 | Part::Opened(_)
@@ -299,7 +299,7 @@ impl ShardIo {
             && socket.is_receiving
             && !std::mem::replace(&mut socket.is_cancelled, true)
         {
-            self.ring.cancel_receive(id);
+            self.driver.cancel_receive(id);
         }
     }
 
@@ -312,13 +312,13 @@ impl ShardIo {
 
     /// Arms as many receives as there are free buffers. More would fail.
     pub(super) fn rearm_receives(&mut self) {
-        self.ring.take_back_shared();
+        self.driver.take_back_shared();
         if !self.late.is_empty() {
             // These events hold buffers, too.
             return;
         }
         let free = usize::from(BUFFERS) - self.inbox.lent();
-        let (sockets, ring, now) = (&mut self.sockets, &mut self.ring, self.now);
+        let (sockets, driver, now) = (&mut self.sockets, &mut self.driver, self.now);
         self.unarmed.arm(free, |id| {
             let needs_it = |socket: &&mut Socket| {
                 let has_been_read = socket.waiting.is_empty();
@@ -332,7 +332,7 @@ impl ShardIo {
             };
             socket.is_receiving = true;
             socket.is_cancelled = false;
-            ring.receive(socket.descriptor(), id);
+            driver.receive(socket.descriptor(), id);
             true
         });
     }
@@ -377,9 +377,9 @@ impl ShardIo {
 }
 
 /// Gives the kernel the buffer of received bytes back, if they are still in it.
-fn give_back(received: Received, ring: &mut Ring) {
+fn give_back(received: Received, driver: &mut Driver) {
     if let Received::Lent(lent) = received {
-        ring.give_back(lent);
+        driver.give_back(lent);
     }
 }
 

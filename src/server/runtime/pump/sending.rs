@@ -149,7 +149,7 @@ impl ShardIo {
         self.send_load(id, load, may_defer);
     }
 
-    /// Sends a load: through the ring if it is small and `may_defer` allows it, otherwise at once.
+    /// Sends a load: through a ring if it is small and `may_defer` allows it, otherwise at once.
     #[inline]
     fn send_load(&mut self, id: ConnectionId, load: Load, may_defer: bool) {
         self.pulse.sends += 1;
@@ -162,11 +162,11 @@ impl ShardIo {
         let deferred = load
             .as_one_slice()
             .filter(|bytes| may_defer && bytes.len() <= RING_SEND_MAX);
-        match deferred {
-            Some(bytes) => {
+        match deferred.zip(self.driver.ring()) {
+            Some((bytes, ring)) => {
                 // SAFETY: `in_flight` owns the load until the send has completed, and the load's
                 // heap memory stays where it is when the load moves.
-                unsafe { self.ring.send(socket.descriptor(), id, bytes) };
+                unsafe { ring.send(socket.descriptor(), id, bytes) };
                 socket.in_flight = Some(InFlight {
                     load,
                     sent: 0,
@@ -199,7 +199,7 @@ impl ShardIo {
             sent,
             in_kernel: false,
         });
-        self.ring.watch_writable(socket.descriptor(), id);
+        self.driver.watch_writable(socket.descriptor(), id);
         self.shard.batch_delayed();
     }
 
@@ -214,9 +214,9 @@ impl ShardIo {
         if self.shard.charge_rest(id) {
             self.send_now(id, in_flight.load, in_flight.sent);
         } else {
-            // The ring reports it again in the next turn.
+            // The driver reports it again in the next turn.
             socket.in_flight = Some(in_flight);
-            self.ring.watch_writable(socket.descriptor(), id);
+            self.driver.watch_writable(socket.descriptor(), id);
         }
     }
 

@@ -1,4 +1,4 @@
-//! A shard with its ring and its sockets: what every step of a turn works on. *Hot path.*
+//! A shard with its driver and its sockets: what every step of a turn works on. *Hot path.*
 //!
 //! Connections begin here. The files `handshakes`, `receiving`, `sending` and `closing` go on with
 //! them.
@@ -11,11 +11,11 @@ use crate::runtime::balance::{Balance, Loads};
 use crate::runtime::clock::Clock;
 use crate::runtime::directive::{Accepted, Arrival};
 use crate::runtime::doorbell::Doorbells;
+use crate::runtime::driver::buffers::BUFFERS;
+use crate::runtime::driver::{Driver, Event};
 use crate::runtime::idle::Activity;
 use crate::runtime::inbox::Inbox;
 use crate::runtime::pulse::Pulse;
-use crate::runtime::ring::buffers::BUFFERS;
-use crate::runtime::ring::{Event, Ring};
 use crate::runtime::socket::{Socket, Sockets, Transport};
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
@@ -32,7 +32,7 @@ use trunkline_shards::shard::Shard;
 #[derive(Debug)]
 pub(super) struct ShardIo {
     pub(super) shard: Shard,
-    pub(super) ring: Ring,
+    pub(super) driver: Driver,
     pub(super) bells: Doorbells,
     pub(super) clock: Clock,
     /// The time of this turn.
@@ -63,7 +63,7 @@ pub(super) struct ShardIo {
 impl ShardIo {
     pub(super) fn new(
         shard: Shard,
-        ring: Ring,
+        driver: Driver,
         bells: Doorbells,
         clock: Clock,
         listener_policies: ListenerPolicies,
@@ -72,7 +72,7 @@ impl ShardIo {
         let id = shard.id();
         ShardIo {
             shard,
-            ring,
+            driver,
             bells,
             clock,
             now: Now::ZERO,
@@ -109,9 +109,9 @@ impl ShardIo {
         self.stages_to_send.append(&mut self.staging.next_turn);
     }
 
-    /// Has the shard's doorbell wake the ring.
+    /// Has the shard's doorbell wake the driver.
     pub(super) fn listen_to_bell(&mut self) {
-        self.ring.listen(self.bells.eventfd(self.id()));
+        self.driver.listen(self.bells.eventfd(self.id()));
     }
 
     /// Takes in what the other shards have pushed by now. The budget may end it; then the next turn
@@ -212,7 +212,7 @@ impl ShardIo {
         let socket = self.sockets.insert(id, transport);
         if is_welcome {
             socket.is_receiving = true;
-            self.ring.receive(socket.descriptor(), id);
+            self.driver.receive(socket.descriptor(), id);
             if has_stages {
                 self.handshakes.queue(socket);
             }

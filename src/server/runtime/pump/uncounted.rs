@@ -34,5 +34,5 @@ fn begin(io: &mut ShardIo, id: ConnectionId, mut transport: Transport) {
     transport.is_counted = false;
     let socket = io.sockets.insert(id, transport);
     socket.is_receiving = true;
-    io.ring.receive(socket.descriptor(), id);
+    io.driver.receive(socket.descriptor(), id);
 }

@@ -62,6 +62,7 @@ struct Event<'a> {
     /// The page's heading. Another server at the same address may have another name.
     heading: String,
     version: &'a str,
+    io: &'a str,
     uptime: String,
     lame_duck: bool,
     cpu: f64,
@@ -108,6 +109,7 @@ impl<'a> Event<'a> {
             server_id: &context.server_state.info.server_id,
             heading: heading(&context.server_state.info),
             version: &context.server_state.info.trunkline,
+            io: context.server_state.io.name(),
             uptime: uptime(context.server_state.clock.now().since(Now::ZERO)),
             lame_duck: totals.in_lame_duck,
             cpu: context.load_percent(),

@@ -115,7 +115,7 @@ function tell(event) {
   write(at("heading"), event.heading);
   at("heading").title = event.server_id;
   title = `${event.heading} – dashboard`;
-  write(at("about"), `up ${shorter(event.uptime)} · trunkline ${event.version}`);
+  write(at("about"), `up ${shorter(event.uptime)} · trunkline ${event.version} on ${event.io}`);
   write(at("heard"), clock(new Date()));
   if (!event.lame_duck) put("live", "live", "");
   // Without the number of clients: a screen reader would read every change aloud.

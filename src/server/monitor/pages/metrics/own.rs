@@ -5,7 +5,7 @@ use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::{Figures, WAVE_STEPS};
 use trunkline_configuration::base::histogram::Histogram;
-use trunkline_configuration::config::Jetstream;
+use trunkline_configuration::config::{Io, Jetstream};
 use trunkline_jetstream::home::{Limit, StreamTotals};
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
@@ -28,6 +28,18 @@ pub(super) fn add(families: &mut Families, server_id: &str, shards: &[ShardCount
             classes: classes(steps, &sums.pending),
         },
     );
+}
+
+/// Adds which driver the shards run on.
+pub(super) fn add_driver(families: &mut Families, running: Io) {
+    for io in [Io::IoUring, Io::Epoll] {
+        families.add(
+            "trunkline_io",
+            "Whether the shards run on this driver",
+            vec![("driver", io.to_string())],
+            Value::Gauge(f64::from(io == running)),
+        );
+    }
 }
 
 /// Adds how the scheduler treats the shards' threads.

@@ -1,51 +1,13 @@
 //! What a submission is for, and what its completion means. *Hot path.*
 #![allow(unsafe_code)]
 
-use crate::runtime::ring::buffers::{Buffers, Lent};
+use crate::runtime::driver::Event;
+use crate::runtime::driver::buffers::Buffers;
 use io_uring::cqueue;
 use rustix::io::Errno;
 use std::os::fd::{FromRawFd, OwnedFd};
 use trunkline_configuration::base::ids::{ConnectionId, Slot};
 use trunkline_protocols::wire::listener::ListenerId;
-
-/// What the kernel has done.
-#[derive(Debug)]
-pub(in crate::runtime) enum Event {
-    Accepted {
-        listener: ListenerId,
-        result: Result<OwnedFd, Errno>,
-        is_last: bool,
-    },
-    /// Bytes have come. With `is_last`, the receive has ended and has to be armed again.
-    Received {
-        id: ConnectionId,
-        bytes: Lent,
-        is_last: bool,
-    },
-    /// A receive has ended without bytes: at the end of the stream, or with an error.
-    ReceiveEnded {
-        id: ConnectionId,
-        error: Option<Errno>,
-    },
-    Sent {
-        id: ConnectionId,
-        result: Result<usize, Errno>,
-    },
-    Writable {
-        id: ConnectionId,
-    },
-    /// The doorbell has rung. With `is_last`, it has to be watched again.
-    Rung {
-        is_last: bool,
-    },
-}
-
-impl Event {
-    /// Whether it brings what a peer has sent.
-    pub(in crate::runtime) fn is_of_peer(&mut self) -> bool {
-        matches!(self, Event::Received { .. } | Event::ReceiveEnded { .. })
-    }
-}
 
 #[derive(Clone, Copy)]
 pub(super) enum RingOperation {

@@ -1,9 +1,9 @@
-//! The pool of receive buffers (a provided-buffer ring). The kernel takes one when bytes come, so
-//! an idle connection has none.
+//! The pool of receive buffers. One is taken when bytes come, so an idle connection has none. With
+//! io_uring the kernel takes it (a provided-buffer ring), and with epoll the driver does.
 //!
 //! Invariants
-//! - A buffer belongs to the kernel, or to exactly one [`Lent`] and what has been made of it with
-//!   [`Buffers::share`]. The kernel gets it back when all of them are gone.
+//! - A buffer is free, or belongs to exactly one [`Lent`] and what has been made of it with
+//!   [`Buffers::share`]. It is free again when all of them are gone.
 //! - The memory lives as long as the kernel may write to it. Once a receive has named it, this
 //!   means until the process ends: the kernel ends a ring on a thread of its own, some time after
 //!   the descriptor is closed. A shard keeps its ring until then anyway.
@@ -17,6 +17,7 @@
 use bytes::Bytes;
 use io_uring::IoUring;
 use io_uring::types::BufRingEntry;
+use rustix::io::Errno;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::io;
 use std::ptr::NonNull;
@@ -32,13 +33,15 @@ pub(in crate::runtime) const BUFFER_BYTES: u32 = 64 * 1024;
 const PAGE: usize = 4096;
 const GROUP: u16 = 0;
 
-/// The buffers of one ring.
+/// The buffers of one shard.
 #[derive(Debug)]
 pub(in crate::runtime) struct Buffers {
     descriptors: NonNull<BufRingEntry>,
     memory: NonNull<u8>,
     tail: u16,
-    /// A receive has named them.
+    /// Without a ring: the free buffers. The last one is the likeliest to be in the cache.
+    unregistered: Option<Vec<u16>>,
+    /// A receive has named them. Its bytes may be shared, and outlive this value.
     is_named: bool,
     /// The shared bytes of each buffer whose [`Lent`] is still there.
     shared: [Option<Bytes>; BUFFERS as usize],
@@ -108,14 +111,7 @@ impl Buffers {
     /// # Errors
     /// When the kernel refuses: it is older than 5.19, or the process may not lock memory.
     pub(in crate::runtime) fn register(uring: &IoUring) -> io::Result<Buffers> {
-        let mut buffers = Buffers {
-            descriptors: allocate(descriptors_layout()).cast(),
-            memory: allocate(memory_layout()),
-            tail: 0,
-            is_named: false,
-            shared: [const { None }; BUFFERS as usize],
-            free: FreedBuffers::default(),
-        };
+        let mut buffers = Buffers::new(None);
         let address = buffers.descriptors.as_ptr() as u64;
         // SAFETY: the descriptor ring is page-aligned, zeroed, has BUFFERS entries, and outlives
         // the registration (see the invariants).
@@ -128,6 +124,44 @@ impl Buffers {
             buffers.offer(id);
         }
         Ok(buffers)
+    }
+
+    /// Makes buffers for [`Buffers::fill`].
+    pub(super) fn unregistered() -> Buffers {
+        Buffers::new(Some((0..BUFFERS).collect()))
+    }
+
+    fn new(unregistered: Option<Vec<u16>>) -> Buffers {
+        Buffers {
+            descriptors: allocate(descriptors_layout()).cast(),
+            memory: allocate(memory_layout()),
+            tail: 0,
+            unregistered,
+            is_named: false,
+            shared: [const { None }; BUFFERS as usize],
+            free: FreedBuffers::default(),
+        }
+    }
+
+    /// Lets `receive` write to a free buffer. `None` if it has written nothing.
+    ///
+    /// # Errors
+    /// Those of `receive`, and `ENOBUFS` if no buffer is free.
+    pub(super) fn fill(
+        &mut self,
+        receive: impl FnOnce(&mut [u8]) -> Result<usize, Errno>,
+    ) -> Result<Option<Lent>, Errno> {
+        let free = self.unregistered.as_mut().and_then(Vec::pop);
+        let id = free.ok_or(Errno::NOBUFS)?;
+        self.is_named = true;
+        let mut whole = self.lend(id, BUFFER_BYTES as usize);
+        match receive(self.bytes_mut(&mut whole)) {
+            Ok(len @ 1..) => Ok(Some(self.lend(id, len))),
+            nothing => {
+                self.offer(id);
+                nothing.map(|_| None)
+            }
+        }
     }
 
     /// The buffer that a completion names.
@@ -195,7 +229,7 @@ impl Buffers {
         }
     }
 
-    /// Gives shared buffers to the kernel that have no owner any more.
+    /// Frees shared buffers that have no owner any more.
     #[inline]
     pub(in crate::runtime) fn take_back_shared(&mut self) {
         if self.free.load(Ordering::Relaxed) == 0 {
@@ -208,6 +242,9 @@ impl Buffers {
     }
 
     fn offer(&mut self, id: u16) {
+        if let Some(free) = &mut self.unregistered {
+            return free.push(id);
+        }
         let index = usize::from(self.tail & (BUFFERS - 1));
         // SAFETY: `index` is within the descriptor ring. The kernel reads an entry only once the
         // tail has passed it, which happens with the release store below. The tail is the `resv`

@@ -15,13 +15,11 @@
 //! an unbatched round trip costs 2 system calls; through glommio's sockets it costs 10.
 #![allow(unsafe_code)]
 
-pub(super) mod buffers;
-mod events;
+mod completions;
 
-use buffers::{Buffers, Lent};
-use bytes::Bytes;
-pub(super) use events::Event;
-use events::{RingOperation, event, user_data};
+use super::Event;
+use super::buffers::Buffers;
+use completions::{RingOperation, event, user_data};
 use io_uring::squeue::Entry;
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode};
@@ -43,11 +41,9 @@ const REFUSED_REST: Duration = Duration::from_millis(1);
 /// `IORING_ENTER_GETEVENTS`: run deferred work.
 const GET_EVENTS: u32 = 1;
 
-/// The io_uring and its receive buffers. The order of the fields matters: the io_uring must be
-/// dropped before the memory that it writes to.
-pub(super) struct Ring {
+/// The io_uring.
+pub(in crate::runtime) struct Ring {
     uring: IoUring,
-    buffers: Buffers,
     /// Flags for entering the kernel to sleep.
     sleep_flags: EnterFlags,
     /// The kernel's flag for deferred work is up, but there was no work. The kernel queues work
@@ -67,9 +63,11 @@ pub(super) struct Ring {
 }
 
 impl Ring {
+    /// A ring, and the buffers that it receives into. The ring must be dropped first.
+    ///
     /// # Errors
-    /// When the kernel refuses. [`super::engine::remedy`] explains such an error.
-    pub(super) fn new() -> io::Result<Ring> {
+    /// When the kernel refuses.
+    pub(super) fn new() -> io::Result<(Ring, Buffers)> {
         let uring = builder().build(SUBMISSIONS)?;
         let buffers = Buffers::register(&uring)?;
         let mut sleep_flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
@@ -78,9 +76,8 @@ impl Ring {
         if uring.params().is_feature_no_iowait() {
             sleep_flags |= EnterFlags::NO_IOWAIT;
         }
-        Ok(Ring {
+        let mut ring = Ring {
             uring,
-            buffers,
             sleep_flags,
             is_flag_stale: false,
             overflow: VecDeque::new(),
@@ -88,7 +85,10 @@ impl Ring {
             failure: None,
             parting: Vec::new(),
             sending: 0,
-        })
+        };
+        // A filter may refuse this call alone.
+        ring.enter(0)?;
+        Ok((ring, buffers))
     }
 
     /// Whether there is something to reap, without a system call. While [`Ring::is_blind`], this
@@ -181,7 +181,11 @@ impl Ring {
     ///
     /// # Errors
     /// When the ring itself fails. The shard cannot go on then.
-    pub(super) fn submit_and_reap(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
+    pub(super) fn submit_and_reap(
+        &mut self,
+        buffers: &Buffers,
+        events: &mut Vec<Event>,
+    ) -> io::Result<()> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
@@ -198,7 +202,7 @@ impl Ring {
         let completions = self.uring.completion();
         let is_empty = completions.is_empty();
         for entry in completions.take(REAPED_MAX) {
-            let event = event(&self.buffers, &entry);
+            let event = event(buffers, &entry);
             self.sending -= usize::from(matches!(event, Some(Event::Sent { .. })));
             events.extend(event);
         }
@@ -250,8 +254,13 @@ impl Ring {
     }
 
     /// Arms a multishot receive.
-    pub(super) fn receive(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
-        let entry = opcode::RecvMulti::new(Fd(socket.as_raw_fd()), self.buffers.group()).build();
+    pub(super) fn receive(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        id: ConnectionId,
+        buffers: &mut Buffers,
+    ) {
+        let entry = opcode::RecvMulti::new(Fd(socket.as_raw_fd()), buffers.group()).build();
         self.queue(entry.user_data(user_data(RingOperation::Receive, id)));
     }
 
@@ -271,38 +280,18 @@ impl Ring {
     ///
     /// # Safety
     /// `bytes` must stay where it is, unchanged, until the [`Event::Sent`] of `id` has come.
-    pub(super) unsafe fn send(&mut self, socket: BorrowedFd<'_>, id: ConnectionId, bytes: &[u8]) {
+    pub(in crate::runtime) unsafe fn send(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        id: ConnectionId,
+        bytes: &[u8],
+    ) {
         let len = u32::try_from(bytes.len()).expect("a batch is far smaller than 4 GiB");
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), bytes.as_ptr(), len)
             .flags(libc::MSG_NOSIGNAL | libc::MSG_WAITALL)
             .build();
         self.sending += 1;
         self.queue(entry.user_data(user_data(RingOperation::Send, id)));
-    }
-
-    #[inline]
-    pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
-        self.buffers.bytes(lent)
-    }
-
-    #[inline]
-    pub(super) fn bytes_mut(&mut self, lent: &mut Lent) -> &mut [u8] {
-        self.buffers.bytes_mut(lent)
-    }
-
-    /// The received bytes in shared ownership.
-    pub(super) fn share(&mut self, lent: &Lent) -> Bytes {
-        self.buffers.share(lent)
-    }
-
-    /// Gives shared buffers to the kernel that have no owner any more.
-    #[inline]
-    pub(super) fn take_back_shared(&mut self) {
-        self.buffers.take_back_shared();
-    }
-
-    pub(super) fn give_back(&mut self, lent: Lent) {
-        self.buffers.give_back(lent);
     }
 
     fn cancel(&mut self, what: u64) {
@@ -358,7 +347,7 @@ fn tolerate(entered: io::Result<usize>) -> io::Result<Option<Errno>> {
 }
 
 /// The flags of the ring. The probe asks the kernel for the same ones.
-pub(super) fn builder() -> io_uring::Builder {
+pub(in crate::runtime) fn builder() -> io_uring::Builder {
     let mut builder = IoUring::builder();
     builder
         .setup_single_issuer()
@@ -380,7 +369,7 @@ fn slot_of(listener: ListenerId) -> ConnectionId {
 impl std::fmt::Debug for Ring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Ring")
-            .field("buffers", &self.buffers)
+            .field("sending", &self.sending)
             .finish_non_exhaustive()
     }
 }
@@ -413,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_descriptor_stays_open_while_a_submission_names_it() {
-        let mut ring = Ring::new().expect("a ring");
+        let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, far) = pair();
         let number = near.as_raw_fd();
         let file = file_of(number);
@@ -422,7 +411,8 @@ mod tests {
         ring.close(near);
         assert_eq!(file_of(number), file, "the kernel has not heard of it yet");
         let mut events = Vec::new();
-        ring.submit_and_reap(&mut events).expect("the ring works");
+        ring.submit_and_reap(&buffers, &mut events)
+            .expect("the ring works");
         assert_ne!(file_of(number), file);
         let number = far.as_raw_fd();
         let file = file_of(number);
@@ -433,7 +423,7 @@ mod tests {
     #[test]
     fn submissions_beyond_the_queue_keep_their_order() {
         const COUNT: u32 = 3 * SUBMISSIONS + 7;
-        let mut ring = Ring::new().expect("a ring");
+        let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, _far) = pair();
         // As after a refusal, when submissions wait for the next turn.
         for slot in 0..COUNT {
@@ -448,7 +438,8 @@ mod tests {
         }
         let mut events = Vec::new();
         while ring.has_queued() || ring.has_work() {
-            ring.submit_and_reap(&mut events).expect("the ring works");
+            ring.submit_and_reap(&buffers, &mut events)
+                .expect("the ring works");
         }
         let slots = events.iter().map(|event| match event {
             Event::Writable { id } => id.slot.0,
@@ -466,7 +457,7 @@ mod tests {
     fn lingering_lasts_although_sends_complete() {
         let at_most = Duration::from_millis(20);
         let clock = Clock::start();
-        let mut ring = Ring::new().expect("a ring");
+        let (mut ring, buffers) = Ring::new().expect("a ring");
         let (near, _far) = pair();
         // SAFETY: the bytes are static.
         unsafe { ring.send(near.as_fd(), id(0), b"+OK\r\n") };
@@ -474,7 +465,8 @@ mod tests {
         assert!(clock.now().since(Now::ZERO) >= at_most);
 
         let mut events = Vec::new();
-        ring.submit_and_reap(&mut events).expect("the ring works");
+        ring.submit_and_reap(&buffers, &mut events)
+            .expect("the ring works");
         assert!(matches!(events[..], [Event::Sent { .. }]), "{events:?}");
         assert_eq!(ring.sending, 0);
     }

@@ -1,0 +1,391 @@
+//! The driver on epoll, for where io_uring cannot be used. *Hot path.*
+//!
+//! epoll says which sockets are ready. This driver then accepts and receives, and reports the
+//! results as the ring does. Connections are watched for edges, so arming and cancelling a receive
+//! needs no system call. A request costs three: the wait, the receive and the send.
+//!
+//! Invariants
+//! - A socket that may have bytes is marked readable until a receive has shown that it has none.
+//! - A descriptor is known here only while it is open and on this shard ([`Epoll::release`],
+//!   [`Epoll::end_accept`]).
+//!
+//! Why `unsafe`: the sockets belong to the pump and the acceptor, and this driver uses their
+//! numbers later, as the kernel does for a ring.
+#![allow(unsafe_code)]
+
+use super::Event;
+use super::buffers::{BUFFER_BYTES, Buffers};
+use rustix::buffer::spare_capacity;
+use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SocketFlags, accept_with, recv};
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_protocols::wire::listener::ListenerId;
+
+/// Ready descriptors that one look finds.
+const FOUND_MAX: usize = 1024;
+/// Connections of one listener that one turn accepts.
+const ACCEPTED_MAX: usize = 128;
+/// Buffers that one connection fills in a turn. More would leave the processor's cache unread.
+const BUFFERS_A_TURN: usize = 4;
+/// `epoll_wait` counts in milliseconds. Shorter waits go through `ppoll`.
+const WAIT_MIN: Duration = Duration::from_millis(1);
+/// Any kernel can wait so long.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+/// The data of an event is the slot of a connection, or has one of these bits.
+const BELL: u64 = 1 << 63;
+const LISTENER: u64 = 1 << 62;
+
+const RECEIVING: EventFlags = EventFlags::IN
+    .union(EventFlags::PRI)
+    .union(EventFlags::RDHUP)
+    .union(EventFlags::ET);
+const FAILED: EventFlags = EventFlags::HUP.union(EventFlags::ERR);
+/// After these, a receive that does not fill its buffer may have left something: the end of the
+/// stream, an error, or the bytes behind an urgent one.
+const UNUSUAL: EventFlags = FAILED.union(EventFlags::RDHUP).union(EventFlags::PRI);
+
+/// The epoll instance of a shard, and what it has said.
+pub(super) struct Epoll {
+    epoll: OwnedFd,
+    found: Vec<epoll::Event>,
+    /// The kernel has been asked since the last turn.
+    has_looked: bool,
+    /// By slot.
+    connections: Vec<Option<Watched>>,
+    /// The connections that are readable and have a receive armed, in the order of their turns.
+    ready: VecDeque<ConnectionId>,
+    /// Those with an accept armed.
+    listeners: Vec<Listening>,
+    /// Events for the next turn.
+    done: Vec<Event>,
+    /// An error from a place that cannot return it. The next turn does.
+    failure: Option<Errno>,
+}
+
+/// A connection that epoll watches.
+#[derive(Debug)]
+struct Watched {
+    id: ConnectionId,
+    socket: RawFd,
+    is_receiving: bool,
+    is_readable: bool,
+    is_unusual: bool,
+    /// It is in [`Epoll::ready`].
+    is_queued: bool,
+    wants_room: bool,
+}
+
+#[derive(Debug)]
+struct Listening {
+    id: ListenerId,
+    socket: RawFd,
+    is_ready: bool,
+}
+
+impl Epoll {
+    pub(super) fn new() -> io::Result<Epoll> {
+        Ok(Epoll {
+            epoll: epoll::create(CreateFlags::CLOEXEC)?,
+            found: Vec::with_capacity(FOUND_MAX),
+            has_looked: false,
+            connections: Vec::new(),
+            ready: VecDeque::new(),
+            listeners: Vec::new(),
+            done: Vec::new(),
+            failure: None,
+        })
+    }
+
+    /// Whether there is something to reap, as far as the last look has shown.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+            || !self.done.is_empty()
+            || self.failure.is_some()
+            || self.listeners.iter().any(|listener| listener.is_ready)
+    }
+
+    /// Asks the kernel what is ready, and does not wait.
+    pub(super) fn look(&mut self) {
+        self.wait(Some(&Timespec::default()));
+    }
+
+    pub(super) fn sleep(&mut self, at_most: Option<Duration>) -> io::Result<()> {
+        let timeout = at_most.map(timespec);
+        if at_most.is_none_or(|time| time >= WAIT_MIN) {
+            self.wait(timeout.as_ref());
+            return Ok(());
+        }
+        let mut epoll = [PollFd::new(&self.epoll, PollFlags::IN)];
+        match poll(&mut epoll, timeout.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sleeps, whatever comes. epoll cannot wait for a number of events.
+    pub(super) fn linger(&mut self, time: Duration) {
+        if !self.has_work() {
+            // A signal only makes it shorter.
+            let _ = rustix::thread::nanosleep(&timespec(time));
+        }
+    }
+
+    pub(super) fn reap(
+        &mut self,
+        buffers: &mut Buffers,
+        events: &mut Vec<Event>,
+    ) -> io::Result<()> {
+        if !self.has_looked {
+            self.look();
+        }
+        self.has_looked = false;
+        if let Some(failure) = self.failure.take() {
+            return Err(failure.into());
+        }
+        for index in (0..self.listeners.len()).rev() {
+            if self.listeners[index].is_ready {
+                self.accept_some(index);
+            }
+        }
+        events.append(&mut self.done);
+        for _ in 0..self.ready.len().min(FOUND_MAX) {
+            let id = self.ready.pop_front();
+            let Some(watched) = id.and_then(|id| watched(&mut self.connections, id)) else {
+                continue;
+            };
+            watched.is_queued = false;
+            watched.receive_some(buffers, events);
+            watched.queue_if_ready(&mut self.ready);
+        }
+        Ok(())
+    }
+
+    pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
+        let flags = EventFlags::IN | EventFlags::ET;
+        let added = epoll::add(&self.epoll, bell, EventData::new_u64(BELL), flags);
+        self.failure = self.failure.or(added.err());
+    }
+
+    pub(super) fn accept(&mut self, socket: BorrowedFd<'_>, id: ListenerId) {
+        self.listeners.push(Listening {
+            id,
+            socket: socket.as_raw_fd(),
+            is_ready: false,
+        });
+        let data = EventData::new_u64(LISTENER | u64::from(id.0));
+        if let Err(error) = epoll::add(&self.epoll, socket, data, EventFlags::IN) {
+            self.end_accept(id, error);
+        }
+    }
+
+    /// Ends the accept of a listener, if it has one, and reports why.
+    pub(super) fn end_accept(&mut self, id: ListenerId, why: Errno) {
+        let Some(index) = self.listeners.iter().position(|one| one.id == id) else {
+            return;
+        };
+        let socket = self.listeners.swap_remove(index).socket;
+        // It fails only for a listener that could not be added.
+        let _ = epoll::delete(&self.epoll, borrowed(&socket));
+        self.done.push(Event::Accepted {
+            listener: id,
+            result: Err(why),
+            is_last: true,
+        });
+    }
+
+    pub(super) fn receive(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+        self.watch(socket, id);
+        if let Some(watched) = watched(&mut self.connections, id) {
+            watched.is_receiving = true;
+            watched.queue_if_ready(&mut self.ready);
+        }
+    }
+
+    pub(super) fn cancel_receive(&mut self, id: ConnectionId) {
+        if let Some(watched) = watched(&mut self.connections, id).filter(|one| one.is_receiving) {
+            self.done.push(watched.end_receive(Some(Errno::CANCELED)));
+        }
+    }
+
+    pub(super) fn watch_writable(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+        self.watch(socket, id);
+        if let Some(watched) = watched(&mut self.connections, id) {
+            watched.want_room(true, &self.epoll, &mut self.done);
+        }
+    }
+
+    /// Forgets a socket that is about to be closed, or to leave the shard.
+    pub(super) fn release(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+        let place = self.connections.get_mut(id.slot.index());
+        if let Some(watched) = place.and_then(Option::take) {
+            assert_eq!(watched.id, id, "a slot has one socket at a time");
+            // It fails only for a socket that epoll does not watch.
+            let _ = epoll::delete(&self.epoll, socket);
+        }
+    }
+
+    /// Has epoll watch a socket, unless it does. If the kernel refuses, the connection is broken.
+    fn watch(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+        let slot = id.slot.index();
+        if self.connections.len() <= slot {
+            self.connections.resize_with(slot + 1, || None);
+        }
+        if let Some(watched) = &self.connections[slot] {
+            return assert_eq!(watched.id, id, "a slot has one socket at a time");
+        }
+        if let Err(error) = epoll::add(&self.epoll, socket, data_of(id), RECEIVING) {
+            let error = Some(error);
+            return self.done.push(Event::ReceiveEnded { id, error });
+        }
+        self.connections[slot] = Some(Watched {
+            id,
+            socket: socket.as_raw_fd(),
+            is_receiving: false,
+            is_readable: false,
+            is_unusual: false,
+            is_queued: false,
+            wants_room: false,
+        });
+    }
+
+    /// Waits for ready descriptors, and notes them.
+    fn wait(&mut self, timeout: Option<&Timespec>) {
+        let mut found = std::mem::take(&mut self.found);
+        match epoll::wait(&self.epoll, spare_capacity(&mut found), timeout) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => self.failure = Some(error),
+        }
+        for epoll::Event { flags, data } in found.drain(..) {
+            self.note(data.u64(), flags);
+        }
+        self.found = found;
+        self.has_looked = true;
+    }
+
+    fn note(&mut self, data: u64, flags: EventFlags) {
+        if data == BELL {
+            return self.done.push(Event::Rung { is_last: false });
+        }
+        if data & LISTENER != 0 {
+            for listener in &mut self.listeners {
+                listener.is_ready |= LISTENER | u64::from(listener.id.0) == data;
+            }
+            return;
+        }
+        let place = usize::try_from(data).ok();
+        let Some(watched) = place.and_then(|slot| self.connections.get_mut(slot)?.as_mut()) else {
+            unreachable!("epoll reports the sockets that it watches");
+        };
+        watched.is_unusual |= flags.intersects(UNUSUAL);
+        watched.is_readable |= flags.intersects(UNUSUAL | EventFlags::IN);
+        watched.queue_if_ready(&mut self.ready);
+        if watched.wants_room && flags.intersects(FAILED | EventFlags::OUT) {
+            self.done.push(Event::Writable { id: watched.id });
+            watched.want_room(false, &self.epoll, &mut self.done);
+        }
+    }
+
+    /// Accepts connections of a listener. If more wait, epoll reports it again.
+    fn accept_some(&mut self, index: usize) {
+        self.listeners[index].is_ready = false;
+        let Listening { id, socket, .. } = self.listeners[index];
+        for _ in 0..ACCEPTED_MAX {
+            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+            match accept_with(borrowed(&socket), flags) {
+                Ok(accepted) => self.done.push(Event::Accepted {
+                    listener: id,
+                    result: Ok(accepted),
+                    is_last: false,
+                }),
+                Err(Errno::AGAIN | Errno::INTR) => return,
+                Err(error) => return self.end_accept(id, error),
+            }
+        }
+    }
+}
+
+impl Watched {
+    fn is_ready(&self) -> bool {
+        self.is_receiving && self.is_readable
+    }
+
+    fn queue_if_ready(&mut self, ready: &mut VecDeque<ConnectionId>) {
+        if self.is_ready() && !std::mem::replace(&mut self.is_queued, true) {
+            ready.push_back(self.id);
+        }
+    }
+
+    fn receive_some(&mut self, buffers: &mut Buffers, events: &mut Vec<Event>) {
+        for _ in 0..BUFFERS_A_TURN {
+            if !self.is_ready() {
+                return;
+            }
+            let socket = borrowed(&self.socket);
+            let into = |buffer: &mut [u8]| Ok(recv(socket, buffer, RecvFlags::DONTWAIT)?.0);
+            match buffers.fill(into) {
+                Ok(Some(bytes)) => {
+                    let is_full = buffers.bytes(&bytes).len() == BUFFER_BYTES as usize;
+                    self.is_readable = is_full || self.is_unusual;
+                    let (id, is_last) = (self.id, false);
+                    events.push(Event::Received { id, bytes, is_last });
+                }
+                Ok(None) => events.push(self.end_receive(None)),
+                Err(Errno::AGAIN) => self.is_readable = false,
+                Err(Errno::INTR) => {}
+                Err(error) => events.push(self.end_receive(Some(error))),
+            }
+        }
+    }
+
+    fn end_receive(&mut self, error: Option<Errno>) -> Event {
+        self.is_receiving = false;
+        Event::ReceiveEnded { id: self.id, error }
+    }
+
+    /// epoll watches for room only while it is wanted: a Unix socket would report each read of its
+    /// peer. The change makes epoll look at the socket, so room that is there already is reported.
+    fn want_room(&mut self, is_wanted: bool, epoll: &OwnedFd, done: &mut Vec<Event>) {
+        self.wants_room = is_wanted;
+        let mut flags = RECEIVING;
+        flags.set(EventFlags::OUT, is_wanted);
+        if let Err(error) = epoll::modify(epoll, borrowed(&self.socket), data_of(self.id), flags) {
+            done.push(self.end_receive(Some(error)));
+        }
+    }
+}
+
+/// The connection, unless it is gone.
+fn watched(connections: &mut [Option<Watched>], id: ConnectionId) -> Option<&mut Watched> {
+    let watched = connections.get_mut(id.slot.index())?.as_mut()?;
+    (watched.id == id).then_some(watched)
+}
+
+fn data_of(id: ConnectionId) -> EventData {
+    EventData::new_u64(u64::from(id.slot.0))
+}
+
+fn borrowed(socket: &RawFd) -> BorrowedFd<'_> {
+    // SAFETY: a descriptor is known here only while it is open (see the invariants).
+    unsafe { BorrowedFd::borrow_raw(*socket) }
+}
+
+fn timespec(time: Duration) -> Timespec {
+    Timespec::try_from(time.min(WAIT_MAX)).expect("an hour fits")
+}
+
+impl std::fmt::Debug for Epoll {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Epoll")
+            .field("ready", &self.ready)
+            .field("listeners", &self.listeners)
+            .finish_non_exhaustive()
+    }
+}

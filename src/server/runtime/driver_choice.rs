@@ -1,0 +1,94 @@
+//! Which driver the shards use: all the same one. *Start-up.*
+//!
+//! Only a shard that builds its ring learns whether the locked memory suffices. So with `io: auto`
+//! all try, wait for each other, and go on with epoll if one has failed.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a shard that has not begun may wait, and looks at the clock for that"
+)]
+
+use super::engine::{Engine, locked_memory_wait, remedy};
+use super::probe;
+use crate::logger::Logger;
+use std::sync::{Arc, Barrier, OnceLock};
+use std::time::Instant;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::config::Io;
+
+/// What the shards agree on.
+#[derive(Clone, Debug)]
+pub struct DriverChoice(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    wanted: Io,
+    /// Set when `auto` has given io_uring up.
+    fallen_back: OnceLock<()>,
+    all_have_tried: Barrier,
+    logger: Logger,
+}
+
+impl DriverChoice {
+    /// Looks at the machine, for so many shards.
+    ///
+    /// # Errors
+    /// When io_uring is demanded and cannot be used.
+    pub fn new(wanted: Io, shards: u8, logger: &Logger) -> Result<DriverChoice, String> {
+        let choice = DriverChoice(Arc::new(Shared {
+            wanted,
+            fallen_back: OnceLock::new(),
+            all_have_tried: Barrier::new(usize::from(shards)),
+            logger: logger.clone(),
+        }));
+        // A filter may kill the process for the question alone.
+        let obstacle = (wanted != Io::Epoll).then(probe::obstacle).flatten();
+        if let Some(obstacle) = obstacle {
+            let (what, found) = (obstacle.what, obstacle.found);
+            let remedy = obstacle.remedy.unwrap_or_default();
+            match wanted {
+                Io::Auto => choice.fall_back(&format!("{what}: {found}"), &remedy),
+                _ => return Err(format!("{what} cannot be used: {found}; {remedy}")),
+            }
+        }
+        Ok(choice)
+    }
+
+    /// The driver that runs, once all shards are ready: never [`Io::Auto`].
+    pub fn chosen(&self) -> Io {
+        match self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
+            true => Io::Epoll,
+            false => Io::IoUring,
+        }
+    }
+
+    /// Builds the engine of a shard. Each shard calls this once.
+    pub(super) fn build(&self, shard: ShardId) -> Result<Engine, String> {
+        let wanted = self.0.wanted;
+        let deadline = Instant::now() + locked_memory_wait(wanted);
+        let tried = (self.chosen() == Io::IoUring).then(|| Engine::on_io_uring(deadline, shard));
+        if wanted == Io::Auto {
+            if let Some(Err(error)) = &tried {
+                self.fall_back(&format!("shard {shard}: {error}"), &remedy(error));
+            }
+            self.0.all_have_tried.wait();
+        }
+        match tried.filter(|_| self.chosen() == Io::IoUring) {
+            Some(built) => {
+                built.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))
+            }
+            None => Engine::on_epoll().map_err(|error| format!("has no epoll: {error}")),
+        }
+    }
+
+    /// Chooses epoll. The first cause is logged.
+    fn fall_back(&self, cause: &str, remedy: &str) {
+        if self.0.fallen_back.set(()).is_ok() {
+            let text = format!(
+                "Using epoll, which takes more processor time, because io_uring cannot be used \
+                 ({cause}): {remedy}. `io: epoll` ends this warning"
+            );
+            self.0.logger.log(Record::new(Level::Warn, text));
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! The configurations, probes and hooks of the official Helm chart.

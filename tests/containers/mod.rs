@@ -1,0 +1,7 @@
+//! The broker where nats-server's users run it: in containers, in Kubernetes, under systemd.
+
+mod drivers;
+mod helm;
+mod image;
+mod memory;
+mod startup;

@@ -1,0 +1,1 @@
+//! What service managers and probes hear during a start.
