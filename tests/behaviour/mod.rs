@@ -33,7 +33,7 @@ mod many_subscriptions_come_and_go;
 mod max_connections_is_global;
 mod nkey_logins;
 mod order;
-mod ordinary_user;
+pub(crate) mod ordinary_user;
 mod out_of_file_descriptors;
 mod password_checks_do_not_block;
 mod permissions_are_explained;

@@ -1,13 +1,15 @@
 //! The broker needs no privileges: it runs as an ordinary user who may lock 8 MiB of memory. With
-//! too little, it reports that. `trunkline doctor` reports the same in advance.
+//! too little for `io: io_uring`, it reports that. `trunkline doctor` reports the same in advance.
 
+use crate::support::Launch;
 use crate::support::actors::join;
 use std::fs;
 use std::io::{BufRead, BufReader, Lines};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::{env, process};
 
 #[test]
@@ -57,11 +59,7 @@ fn the_doctor_is_right_near_the_limit() {
     let Some(program) = Program::for_ordinary_user() else {
         return;
     };
-    // The kernel counts locked memory by user, and no other process runs as this one.
-    let program = Program {
-        user: 60_000 + process::id() % 5_000,
-        ..program
-    };
+    let program = program.alone();
     for shards in ["1", "2"] {
         let mut limits = (600..6000).step_by(400);
         let enough = limits.find(|limit| {
@@ -102,6 +100,7 @@ fn root_with_little_locked_memory() {
         command
             .args(["-c", "ulimit -l 64 && exec \"$0\" \"$@\""])
             .arg(env!("CARGO_BIN_EXE_trunkline"))
+            .args(["--io", "io_uring"])
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
@@ -157,22 +156,11 @@ fn refusal(command: &mut Command) -> Option<String> {
 }
 
 /// A broker and its address, or what it said before it ended.
-///
-/// While the kernel still counts the locked memory of the last process, the rest may be too little
-/// for the first, tiny ring of glommio. It panics then, and a service manager would start the
-/// broker again.
 fn started(command: &mut Command) -> Result<(Starting, SocketAddr), (String, ExitStatus)> {
-    let mut attempts = 0..20;
-    loop {
-        let mut broker = Starting::spawn(command);
-        let log = match broker.address() {
-            Ok(address) => return Ok((broker, address)),
-            Err(log) => log,
-        };
-        let status = broker.end("KILL");
-        if !log.contains("Failed to register a probe") || attempts.next().is_none() {
-            return Err((log, status));
-        }
+    let mut broker = Starting::spawn(command);
+    match broker.address() {
+        Ok(address) => Ok((broker, address)),
+        Err(log) => Err((log, broker.end("KILL"))),
     }
 }
 
@@ -226,14 +214,14 @@ fn output(command: &mut Command) -> Output {
 }
 
 /// A copy of the broker that every user can execute.
-struct Program {
+pub(crate) struct Program {
     folder: Folder,
     user: u32,
 }
 
 impl Program {
     /// `None`, with an explanation, if this process cannot switch to another user.
-    fn for_ordinary_user() -> Option<Self> {
+    pub(crate) fn for_ordinary_user() -> Option<Self> {
         let may = Command::new("setpriv")
             .args(become_user(NOBODY))
             .arg("true")
@@ -261,11 +249,31 @@ impl Program {
         Some(program)
     }
 
+    /// As a user that no other process has: the kernel counts locked memory by user.
+    pub(crate) fn alone(self) -> Self {
+        static TAKEN: AtomicU32 = AtomicU32::new(0);
+        let user = 50_000 + (process::id() * 8 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 15_000;
+        Self { user, ..self }
+    }
+
+    /// A server of this user, who may lock that much memory, and gets these folders.
+    pub(crate) fn launch(&self, shards: u32, locked_kib: u32, folders: &[&Path]) -> Launch {
+        let (user, switch) = (self.user, become_user(self.user).join(" "));
+        let folders: String = folders.iter().map(|one| format!(" {one:?}")).collect();
+        // The second argument is the server's own folder.
+        Launch::trunkline(shards)
+            .program(self.file())
+            .prelude(&format!(
+                "ulimit -l {locked_kib} && chown -R {user} \"$2\"{folders} && \
+             exec setpriv {switch} \"$0\" \"$@\""
+            ))
+    }
+
     fn file(&self) -> PathBuf {
         self.folder.0.join("trunkline")
     }
 
-    /// The broker as an ordinary user who may lock that much memory.
+    /// The broker on io_uring, as an ordinary user who may lock that much memory.
     fn command(&self, locked_kib: u32) -> Command {
         let mut command = Command::new("setpriv");
         command
@@ -276,6 +284,7 @@ impl Program {
                 &format!("ulimit -l {locked_kib} && exec \"$0\" \"$@\""),
             ])
             .arg(self.file())
+            .args(["--io", "io_uring"])
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
         command

@@ -21,6 +21,9 @@ use trunkline_configuration::config::Io;
 const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
 /// Memory that glommio registers for file I/O of its own; the broker has none yet.
 const FILE_MEMORY: usize = 64 * 1024;
+/// glommio asks the kernel for its features with a tiny ring, and panics if there is no memory to
+/// lock for that. This much is enough.
+const PROBE_MEMORY: usize = 32 * 1024;
 /// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
 /// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
 /// restart comes sooner.
@@ -52,7 +55,10 @@ impl Engine {
 
     fn build(shard: ShardId) -> io::Result<Engine> {
         // The ring comes first, because its errors say more than those of glommio.
-        let driver = Driver::on_io_uring()?;
+        let mut driver = Driver::on_io_uring()?;
+        if let Some(ring) = driver.ring() {
+            ring.try_locking(PROBE_MEMORY)?;
+        }
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))
             .io_memory(FILE_MEMORY)

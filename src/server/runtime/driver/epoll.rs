@@ -170,8 +170,9 @@ impl Epoll {
 
     pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
         let flags = EventFlags::IN | EventFlags::ET;
-        let added = epoll::add(&self.epoll, bell, EventData::new_u64(BELL), flags);
-        self.failure = self.failure.or(added.err());
+        if let Err(error) = epoll::add(&self.epoll, bell, EventData::new_u64(BELL), flags) {
+            self.failure = Some(error);
+        }
     }
 
     pub(super) fn accept(&mut self, socket: BorrowedFd<'_>, id: ListenerId) {

@@ -91,6 +91,20 @@ impl Ring {
         Ok((ring, buffers))
     }
 
+    /// Fails unless so many more bytes may be locked. They are free again at once, unlike those of
+    /// a ring that is closed.
+    pub(in crate::runtime) fn try_locking(&self, bytes: usize) -> io::Result<()> {
+        let mut memory = vec![1u8; bytes];
+        let buffer = libc::iovec {
+            iov_base: memory.as_mut_ptr().cast(),
+            iov_len: bytes,
+        };
+        let submitter = self.uring.submitter();
+        // SAFETY: no submission names a registered buffer, so the kernel never uses the memory.
+        unsafe { submitter.register_buffers(&[buffer]) }?;
+        submitter.unregister_buffers()
+    }
+
     /// Whether there is something to reap, without a system call. While [`Ring::is_blind`], this
     /// misses new work.
     #[inline]
