@@ -13,13 +13,13 @@ use std::time::Duration;
 pub struct Jetstream {
     /// `None` is a directory for temporary files.
     pub store_dir: Option<PathBuf>,
-    /// Bytes for the memory streams of all accounts. `None` is a share of the machine's memory.
+    /// Bytes for the memory streams of all accounts. `None` is a part of `memory_limit`.
     pub max_memory_store: Option<u64>,
     /// Bytes for the file streams of all accounts. `None` is a share of the free space.
     pub max_file_store: Option<u64>,
-    /// Bytes for messages of file streams in memory. `None` is a share of the machine's memory.
+    /// Bytes for messages of file streams in memory. `None` is a part of `memory_limit`.
     pub max_cache: Option<u64>,
-    /// Bytes for the indexes of all streams. `None` is a share of the machine's memory.
+    /// Bytes for the indexes of all streams. `None` is a part of `memory_limit`.
     pub max_index: Option<u64>,
     /// The same for streams and consumers themselves.
     pub max_asset_memory: Option<u64>,
@@ -55,6 +55,8 @@ pub struct BatchLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundStores {
     pub memory: u64,
+    /// What the limits of accounts may promise for memory streams.
+    pub promisable_memory: u64,
     pub files: u64,
     pub cache: u64,
     pub index: u64,
@@ -65,6 +67,7 @@ impl Default for FoundStores {
     fn default() -> FoundStores {
         FoundStores {
             memory: u64::MAX,
+            promisable_memory: u64::MAX,
             files: u64::MAX,
             cache: u64::MAX,
             index: u64::MAX,
@@ -99,6 +102,12 @@ impl Jetstream {
     /// Bytes for the memory streams of all accounts.
     pub fn memory_store(&self) -> u64 {
         self.max_memory_store.unwrap_or(self.found.memory)
+    }
+
+    /// What the `max_memory` of all accounts may add up to.
+    pub fn promisable_memory(&self) -> u64 {
+        self.max_memory_store
+            .unwrap_or(self.found.promisable_memory)
     }
 
     /// Bytes for the file streams of all accounts.
@@ -238,6 +247,7 @@ mod tests {
             max_file_store: Some(1024),
             found: FoundStores {
                 memory: 2048,
+                promisable_memory: 8192,
                 files: 4096,
                 cache: 512,
                 index: 256,

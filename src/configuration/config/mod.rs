@@ -21,6 +21,7 @@ pub mod jetstream;
 pub mod labels;
 pub mod language;
 pub mod log;
+pub mod memory;
 mod options;
 pub mod pin;
 pub mod placement;

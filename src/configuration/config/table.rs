@@ -27,6 +27,7 @@ use super::io::Io;
 use super::jetstream::Jetstream;
 use super::labels::Labels;
 use super::log::{LogFormat, RemoteSyslog};
+use super::memory::MemoryBudget;
 use super::pin::Pin;
 use super::placement::Placement;
 use super::source::ConfigFile;
@@ -64,6 +65,8 @@ options! {
         pub monitor_host: String,
         /// The name of a cluster that has no port for routes. Clients see it, and mappings use it.
         pub cluster_name_without_port: Option<String>,
+        /// `memory_limit`, or what the server has found at its start.
+        pub memory: MemoryBudget,
     }
 
     Server {
@@ -485,6 +488,11 @@ options! {
             flags: &["max_pending"], operand: "<size>", keys: &["max_pending"], default: "64MB",
             reload: Refused("MaxPending"),
         }
+        memory_limit: Option<u64> = size(MEMORY_LIMIT_MIN..=i64::MAX, Zero::Itself) {
+            help: "Memory whose parts are other limits (default: what the process may have)",
+            flags: &["memory_limit"], operand: "<size>", keys: &["memory_limit"],
+            reload: Refused("MemoryLimit"),
+        }
         max_connections: u32 = integer(-1..=COUNT_MAX, Zero::Itself) {
             help: "Clients at one time; 0 and -1 let no client in",
             flags: &["max_connections"], operand: "<number>", keys: &["max_connections", "max_conn"], default: "65536",
@@ -680,3 +688,6 @@ fn shown_port(port: Option<u16>) -> String {
         Some(port) => port.to_string(),
     }
 }
+
+/// An idle server takes nearly this much. A lower number has probably lost its unit.
+const MEMORY_LIMIT_MIN: i64 = 16 << 20;

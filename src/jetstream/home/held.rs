@@ -294,11 +294,14 @@ impl Usage {
             false => 0,
         };
         let leased = used.taken.saturating_sub(used.bytes);
+        // Open batches wait in memory, as unwritten messages do.
+        let batches_max = usize::try_from(self.capacity.disk.waiting_max());
+        let batches_max = batches_max.map_or(BATCHES_BYTES_MAX, |max| max.min(BATCHES_BYTES_MAX));
         Room {
             account: used.max.saturating_sub(used.bytes),
             server: leased.saturating_add(beyond_lease),
             has_index: self.index.allowance() > 0,
-            batches: BATCHES_BYTES_MAX.saturating_sub(self.in_batches - held.in_batches),
+            batches: batches_max.saturating_sub(self.in_batches - held.in_batches),
         }
     }
 

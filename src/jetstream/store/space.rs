@@ -12,6 +12,8 @@ pub struct DiskSpace {
     free: AtomicU64,
     /// Bytes of all logs that wait to be written.
     waiting: AtomicU64,
+    /// The memory that they may take.
+    waiting_max: AtomicU64,
 }
 
 impl Default for DiskSpace {
@@ -19,6 +21,7 @@ impl Default for DiskSpace {
         DiskSpace {
             free: AtomicU64::new(u64::MAX),
             waiting: AtomicU64::new(0),
+            waiting_max: AtomicU64::new(u64::MAX),
         }
     }
 }
@@ -42,6 +45,19 @@ impl DiskSpace {
     pub fn room(&self) -> u64 {
         let waiting = self.waiting.load(Relaxed);
         self.free.load(Relaxed).saturating_sub(waiting)
+    }
+
+    pub fn set_waiting_max(&self, bytes: u64) {
+        self.waiting_max.store(bytes, Relaxed);
+    }
+
+    pub fn waiting_max(&self) -> u64 {
+        self.waiting_max.load(Relaxed)
+    }
+
+    /// Whether what waits in all logs takes more memory than it may.
+    pub fn is_behind(&self) -> bool {
+        self.waiting.load(Relaxed) > self.waiting_max()
     }
 
     /// A log in which `before` bytes waited has `now` bytes waiting.

@@ -104,6 +104,9 @@ const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
 /// Bytes of messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 
+/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
+const WAITING_BYTES_MIN: u64 = 64 << 10;
+
 /// nats-server's limit of headers.
 pub(super) const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 
@@ -122,7 +125,9 @@ impl Stream {
 
     /// Whether so much waits to be written that no message is taken.
     pub(super) fn is_disk_behind(&self) -> bool {
-        self.log.waiting_bytes() > WAITING_BYTES_MAX
+        let waiting = self.log.waiting_bytes();
+        waiting > WAITING_BYTES_MIN
+            && (waiting > WAITING_BYTES_MAX || self.server.capacity.disk.is_behind())
     }
 
     /// Returns `false` if the message must wait for the value of a counter.

@@ -46,6 +46,7 @@ pub(super) struct Cache {
     due: usize,
     /// The memory of all entries with what belongs to them.
     bytes: usize,
+    pub(super) bytes_max: usize,
     sketch: Sketch,
     /// How many subscriptions and groups the answers name, and the most that one ever named.
     named: usize,
@@ -103,6 +104,7 @@ impl Cache {
             hand: 0,
             due: 0,
             bytes: 0,
+            bytes_max: CACHED_BYTES_MAX,
             sketch: Sketch::default(),
             named: 0,
             widest: 0,
@@ -202,7 +204,7 @@ impl Cache {
         debug_assert_eq!(entry.answer.subject(), answer.subject());
         let bytes = self.bytes - entry.bytes() + ENTRY_BYTES + answer.heap_bytes();
         let scope = entry.stamp.scope();
-        if bytes > CACHED_BYTES_MAX {
+        if bytes > self.bytes_max {
             self.drop_entry(memo.0 as usize);
             return self.remember(scope, answer, hash, epochs);
         }
@@ -319,11 +321,11 @@ impl Cache {
     /// Drops answers until one of `bytes` fits. `false` when that would take long, or is
     /// impossible.
     fn make_room(&mut self, bytes: usize) -> bool {
-        if bytes > CACHED_BYTES_MAX {
+        if bytes > self.bytes_max {
             return false;
         }
         for _ in 0..DROPPED_AT_ONCE {
-            let has_room = self.bytes + bytes <= CACHED_BYTES_MAX;
+            let has_room = self.bytes + bytes <= self.bytes_max;
             if has_room && self.entries.len() < CACHED_SUBJECTS_MAX {
                 return true;
             }

@@ -130,6 +130,11 @@ impl Interest {
         }
     }
 
+    /// Sets the memory for cached answers.
+    pub fn limit_cache(&mut self, bytes: usize) {
+        self.cache.bytes_max = bytes;
+    }
+
     /// Gives back some memory that is not needed any more. The shard calls it every
     /// [`GIVE_BACK_EVERY`] while [`Interest::has_to_give_back`].
     ///

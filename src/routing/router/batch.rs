@@ -43,6 +43,11 @@ impl Batch {
         self.spliced_bytes
     }
 
+    /// Equal for batches that share their last tail.
+    pub(super) fn last_tail_address(&self) -> Option<usize> {
+        Some(self.splices.last()?.tail.as_ptr().addr())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

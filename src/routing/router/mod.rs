@@ -68,7 +68,7 @@ pub use batch::Batch;
 pub use delivering::Copy;
 pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
-pub use outbox::{Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
+pub use outbox::{BacklogLimits, Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
@@ -209,6 +209,11 @@ impl Router {
     /// A random number below `below`.
     pub fn draw(&mut self, below: u32) -> u32 {
         self.rng.below(below)
+    }
+
+    /// Sets the memory for cached look-ups.
+    pub fn limit_look_ups(&mut self, bytes: usize) {
+        self.interest.limit_cache(bytes);
     }
 
     pub fn interest(&self) -> &Interest {

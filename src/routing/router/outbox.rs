@@ -13,12 +13,14 @@
 mod backlog;
 mod borrowing;
 mod moving;
+mod pressure;
 mod queue;
 
 use super::batch::Batch;
 use crate::lanes::{Pause, Sender};
 use borrowing::Borrowing;
 use bytes::Bytes;
+use pressure::Pressure;
 use queue::SendQueue;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,6 +37,7 @@ pub use backlog::Filler;
 use moving::Gate;
 pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
+pub use pressure::BacklogLimits;
 
 /// A connection that has taken no bytes for this long may not pause publishers.
 const STUCK_AFTER: Duration = Duration::from_millis(250);
@@ -60,6 +63,7 @@ pub struct Outboxes {
     /// Where the messages were published that are being delivered.
     source: ShardId,
     borrowing: Borrowing,
+    pressure: Pressure,
 }
 
 /// Slots whose outboxes wait for something.
@@ -174,6 +178,7 @@ impl Outboxes {
             gates: Vec::new(),
             source: ShardId(0),
             borrowing: Borrowing::default(),
+            pressure: Pressure::default(),
         }
     }
 
@@ -323,7 +328,7 @@ impl Outboxes {
             }
             return;
         }
-        let copied = outbox.room(&mut self.spare);
+        let copied = outbox.room(&mut self.spare, &mut self.pressure);
         let before = copied.len();
         say(copied);
         let added = copied.len() - before;
@@ -352,7 +357,7 @@ impl Outboxes {
             return Delivered::No;
         };
         outbox.traffic.count(size);
-        let copied = outbox.room(&mut self.spare);
+        let copied = outbox.room(&mut self.spare, &mut self.pressure);
         match shared {
             None if tail.len() < SHARED_TAIL_BYTES => {
                 copied.extend_from_slice(head);
@@ -385,7 +390,7 @@ impl Outboxes {
             return Delivered::No;
         }
         let dialect = outbox.dialect;
-        let copied = outbox.room(&mut self.spare);
+        let copied = outbox.room(&mut self.spare, &mut self.pressure);
         let before = copied.len();
         let size = dialect.write(head, message, copied);
         let added = copied.len() - before;
@@ -425,7 +430,7 @@ impl Outboxes {
         outbox.traffic.count_run(run.count, run.first.size());
         let mut left = run;
         loop {
-            outbox.room(&mut self.spare);
+            outbox.room(&mut self.spare, &mut self.pressure);
             let count = outbox.open.room_for(each).min(left.count);
             outbox.open.reserve(each * count + COPIED_BEYOND_MAX);
             let copied = outbox.open.copied();
@@ -620,16 +625,17 @@ impl Outbox {
 
     /// The buffer of the open batch, with room for more.
     #[inline(always)]
-    fn room(&mut self, spare: &mut Vec<Vec<u8>>) -> &mut Vec<u8> {
+    fn room(&mut self, spare: &mut Vec<Vec<u8>>, pressure: &mut Pressure) -> &mut Vec<u8> {
         if self.open.is_full() || self.open.has_no_buffer() {
-            self.begin_batch(spare);
+            self.begin_batch(spare, pressure);
         }
         self.open.copied()
     }
 
     #[inline(never)]
-    fn begin_batch(&mut self, spare: &mut Vec<Vec<u8>>) {
+    fn begin_batch(&mut self, spare: &mut Vec<Vec<u8>>, pressure: &mut Pressure) {
         if self.open.is_full() {
+            pressure.queued += self.open.len() as u64;
             self.full.push_back(std::mem::take(&mut self.open));
         }
         let buffer = spare.pop();

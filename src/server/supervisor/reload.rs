@@ -194,7 +194,7 @@ impl Broker<'_> {
         if options.port == 0 {
             options.port = old.port;
         }
-        store_limits::keep(&mut options, store.as_ref())?;
+        store_limits::keep(&mut options, old, store.as_ref())?;
         let lines = changes(old, &options)?;
         let mut info = server_info(&options, &settings.info.server_id, *address);
         info.websocket.clone_from(&settings.info.websocket);
@@ -213,6 +213,8 @@ impl Broker<'_> {
             connections_max: options.max_connections,
         };
         let warnings = configured.warnings.iter().map(Fault::headline);
+        let of_memory = options.memory_warning();
+        let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
         let notes = options
             .config_file
             .iter()
@@ -223,7 +225,7 @@ impl Broker<'_> {
             tls,
             log,
             lines,
-            warnings: warnings.chain(notes).collect(),
+            warnings: warnings.chain(notes).chain(of_memory).collect(),
         })
     }
 

@@ -1,55 +1,65 @@
-//! What the machine has for streams, and what a reload may change about their store. *Control
-//! path.*
+//! What the machine has for the server and its streams, and what a reload may change about their
+//! store. *Control path.*
 
-use crate::runtime::machine::capacity;
+use crate::runtime::machine::{capacity, memory};
 use crate::runtime::store::directory::is_store;
 use std::path::{Path, PathBuf};
+use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::FoundStores;
+use trunkline_configuration::config::memory::{MemoryBudget, MemorySource, Part};
 use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::{Account, JetstreamLimits};
 
-/// If the machine does not tell its size. These are nats-server's.
-const MEMORY_DEFAULT: u64 = 256 << 20;
+/// If the disk does not tell its size. This is nats-server's.
 const DISK_DEFAULT: u64 = 1 << 40;
-const CACHE_DEFAULT: u64 = 64 << 20;
-
-/// The cache of files gets this part of the machine's memory.
-const CACHE_PART: u64 = 32;
-/// The indexes may take this part. At their limit messages are refused, so it is large.
-const INDEX_PART: u64 = 2;
-/// Streams and consumers themselves may take this part.
-const ASSETS_PART: u64 = 4;
 
 /// The directory in `store_dir` that has the store.
 const STORE: &str = "jetstream";
 
-/// Finds the store, and what the machine has for JetStream: three quarters of what is free. What
-/// its files take already is added, so that a restart does not lower the limit.
+/// Finds the limit of memory, the store, and what the disk has for it: three quarters of what is
+/// free. What its files take already is added, so that a restart does not lower the limit.
 ///
 /// # Errors
 /// nats-server's text, if the limits of the accounts promise more than there is.
 pub(super) fn find(options: &mut Options) -> Result<(), String> {
+    let configured = |bytes| MemoryBudget::new(bytes, MemorySource::Configuration);
+    let budget = options
+        .memory_limit
+        .map_or_else(memory::available, configured);
+    options.memory = budget;
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());
     };
     let share = |bytes: Option<u64>| bytes.map(|bytes| bytes / 4 * 3);
-    let memory = share(capacity::memory_bytes()).unwrap_or(MEMORY_DEFAULT);
     if let Some(parent) = parent_of_store(jetstream.directory()) {
         jetstream.store_dir = Some(parent);
     }
     let directory = &jetstream.directory().join(STORE);
     let free = share(capacity::free_disk_bytes(directory)).unwrap_or(DISK_DEFAULT);
     let disk = free.saturating_add(capacity::used_disk_bytes(directory));
-    let part = |part, default| capacity::memory_bytes().map_or(default, |bytes| bytes / part);
     jetstream.found = FoundStores {
-        memory,
+        memory: budget.part(Part::MemoryStreams),
+        promisable_memory: budget.promisable(),
         files: disk,
-        cache: part(CACHE_PART, CACHE_DEFAULT),
-        index: part(INDEX_PART, MEMORY_DEFAULT),
-        assets: part(ASSETS_PART, MEMORY_DEFAULT),
+        cache: budget.part(Part::Cache),
+        index: budget.part(Part::Index),
+        assets: budget.part(Part::Assets),
     };
-    check_accounts(jetstream, &options.accounts)
+    fit_accounts(jetstream, &options.accounts)
         .map_err(|why| format!("Can't start JetStream: {why}"))
+}
+
+/// What the log says about the limit of memory that [`find`] has found.
+pub(super) fn memory_records(options: &Options) -> Vec<Record> {
+    let (budget, available) = (options.memory, memory::available());
+    let too_high = (options.memory_limit.is_some() && budget.bytes > available.bytes).then(|| {
+        let available = available.described();
+        format!("memory_limit is more than the process may have: {available}")
+    });
+    let limit = Record::new(Level::Info, format!("Memory limit: {}", budget.described()));
+    let warnings = too_high.into_iter().chain(options.memory_warning());
+    let warnings = warnings.map(|text| Record::new(Level::Warn, text));
+    std::iter::once(limit).chain(warnings).collect()
 }
 
 /// The `store_dir` that is meant, if `directory` is a store itself and has none in it. The log and
@@ -78,11 +88,12 @@ pub(super) fn warning(options: &Options) -> Option<String> {
     }
 }
 
-/// Checks that the server has what the limits of the accounts promise.
+/// Checks that the server has what the limits of the accounts promise. The default of
+/// `max_memory_store` grows to what they promise.
 ///
 /// # Errors
 /// nats-server's text, with the first account that does not fit, and the numbers.
-fn check_accounts(jetstream: &Jetstream, accounts: &[Account]) -> Result<(), String> {
+fn fit_accounts(jetstream: &mut Jetstream, accounts: &[Account]) -> Result<(), String> {
     let check = |limit: fn(&JetstreamLimits) -> i64,
                  max: u64,
                  [error, key, server_key]: [&str; 3]| {
@@ -99,33 +110,46 @@ fn check_accounts(jetstream: &Jetstream, accounts: &[Account]) -> Result<(), Str
                 ));
             }
         }
-        Ok(())
+        Ok(sum)
     };
     let error = "insufficient memory resources available (10028)";
     let texts = [error, "max_memory", "max_memory_store"];
-    check(|limits| limits.max_memory, jetstream.memory_store(), texts)?;
+    let promised = check(
+        |limits| limits.max_memory,
+        jetstream.promisable_memory(),
+        texts,
+    )?;
+    jetstream.found.memory = jetstream.found.memory.max(promised);
     let error = "insufficient storage resources available (10047)";
     let texts = [error, "max_file", "max_file_store"];
-    check(|limits| limits.max_storage, jetstream.file_store(), texts)
+    check(|limits| limits.max_storage, jetstream.file_store(), texts).map(|_| ())
 }
 
-/// Gives new options the store that the server has opened at its start. `None`: it has none.
+/// Gives new options the limit of memory of the `old` ones, and the store that the server has
+/// opened at its start. `None`: it has none.
 ///
 /// # Errors
 /// nats-server's text, if they need another store, or if a start with their limits would fail.
-pub(super) fn keep(options: &mut Options, opened: Option<&Jetstream>) -> Result<(), String> {
+pub(super) fn keep(
+    options: &mut Options,
+    old: &Options,
+    opened: Option<&Jetstream>,
+) -> Result<(), String> {
+    options.memory = old.memory;
     match (&mut options.jetstream, opened) {
         (None, _) => Ok(()),
         (Some(_), None) => {
             Err("config reload not supported for JetStream: old=false, new=true".to_owned())
         }
         (Some(jetstream), Some(opened)) => {
-            jetstream.found = opened.found;
+            // A reload lowers no default.
+            let running = old.jetstream.as_ref().unwrap_or(opened);
+            jetstream.found = running.found;
             if let Some(parent) = parent_of_store(jetstream.directory()) {
                 jetstream.store_dir = Some(parent);
             }
             match (&jetstream.store_dir, &opened.store_dir) {
-                (new, old) if new == old => check_accounts(jetstream, &options.accounts),
+                (new, old) if new == old => fit_accounts(jetstream, &options.accounts),
                 (None, _) => {
                     Err("config reload not supported for jetstream storage dir".to_owned())
                 }

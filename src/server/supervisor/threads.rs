@@ -70,6 +70,9 @@ pub(super) fn spawn(
     sender: &Sender<Message>,
 ) -> Result<Spawned, String> {
     let options = &settings.options;
+    for record in super::store_limits::memory_records(options) {
+        logger.log(record);
+    }
     let count = cores::shard_count(options.shards);
     let failed = |what: &str| {
         let what = what.to_owned();
@@ -83,7 +86,7 @@ pub(super) fn spawn(
         let _ = reporting.send(Message::Report(report));
     });
     // Before shards are pinned: a new thread inherits the cores of the thread that starts it.
-    let workers = cores::allowed().len() / 2;
+    let workers = cores::usable_at_once() / 2;
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
     let (store, streams) = store

@@ -28,7 +28,9 @@ impl Promised {
     ) -> Result<(), String> {
         let (before, now) = (bytes(before), bytes(now));
         let sums = [0, 1].map(|kind| self.0[kind].saturating_sub(before[kind]) + now[kind]);
-        let has = server.map_or([u64::MAX; 2], |has| [has.memory_store(), has.file_store()]);
+        let has = server.map_or([u64::MAX; 2], |has| {
+            [has.promisable_memory(), has.file_store()]
+        });
         for (kind, (what, code)) in [("memory", 10028), ("storage", 10047)].iter().enumerate() {
             if server.is_some() && now[kind] > before[kind] && sums[kind] > u128::from(has[kind]) {
                 return Err(format!(

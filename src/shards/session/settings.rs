@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::config::memory::Part;
 use trunkline_configuration::config::reload::changes_accounts_only;
 use trunkline_configuration::config::{Options, Websocket};
 use trunkline_configuration::model::{self, Access, ConnectionType};
@@ -43,6 +45,8 @@ pub struct Settings {
     pub routes: RouteSettings,
     /// What the streams of all accounts may store. It stays the same over reloads.
     pub capacity: Arc<Capacity>,
+    /// The bytes that wait in the outboxes of all shards. It stays the same over reloads.
+    pub backlogs: Arc<AtomicU64>,
     /// Closed connections that a shard remembers for the monitor.
     pub closed_connections_max: usize,
 }
@@ -131,7 +135,7 @@ impl Settings {
             directories,
             accounts,
             concerned,
-            Arc::default(),
+            (Arc::default(), Arc::default()),
         ))
     }
 
@@ -171,7 +175,7 @@ impl Settings {
             (directory, others),
             accounts,
             concerned,
-            Arc::clone(&self.capacity),
+            (Arc::clone(&self.capacity), Arc::clone(&self.backlogs)),
         ))
     }
 
@@ -257,7 +261,7 @@ impl Settings {
         (directory, other_directories): (Directory, Vec<(ConnectionType, Arc<Directory>)>),
         accounts: Accounts,
         concerned: Concerned,
-        capacity: Arc<Capacity>,
+        (capacity, backlogs): (Arc<Capacity>, Arc<AtomicU64>),
     ) -> Settings {
         if let Some(jetstream) = &options.jetstream {
             capacity.memory.set_max(jetstream.memory_store());
@@ -265,6 +269,9 @@ impl Settings {
             capacity.cache.set_max(jetstream.cache());
             capacity.index.set_max(jetstream.index());
             capacity.assets.set_max(jetstream.asset_memory());
+            capacity
+                .disk
+                .set_waiting_max(options.memory.part(Part::Unwritten));
         }
         let limited = |value: usize| (value > 0).then_some(value);
         let accounts = match options.no_system_account {
@@ -291,6 +298,7 @@ impl Settings {
             },
             routes: RouteSettings::new(options),
             capacity,
+            backlogs,
             closed_connections_max: match options.is_monitored() {
                 true => options.max_closed_clients,
                 false => 0,

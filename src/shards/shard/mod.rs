@@ -170,13 +170,14 @@ impl Shard {
     pub fn new(settings: impl Into<Arc<Settings>>, lanes: Lanes, mut secrets: Secrets) -> Shard {
         let settings = settings.into();
         let shards = lanes.peers().count() + 1;
-        let router = Router::new(
+        let mut router = Router::new(
             lanes,
             Arc::clone(&settings.accounts),
             settings.outbox,
             settings.options.trace,
             secrets.child(),
         );
+        router.limit_look_ups(settings.options.look_ups_max(shards));
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
         let homes = Homes::new(secrets);
@@ -381,6 +382,9 @@ impl Shard {
                 sessions.resume(id);
             }
         }
+        if sessions.router.outboxes.have_grown() {
+            sessions.count_backlogs();
+        }
         if self.stuck_check_at.is_some_and(|at| at <= now) {
             self.stuck_check_at = sessions.close_stuck();
         }
@@ -421,7 +425,8 @@ impl Shard {
             now,
             ..
         } = &self.sessions;
-        let has_work = self.has_chores() || router.outboxes.has_resumes();
+        let outboxes = &router.outboxes;
+        let has_work = self.has_chores() || outboxes.has_resumes() || outboxes.have_grown();
         [
             timers.deadline(),
             waiting.pause_ends_at(),

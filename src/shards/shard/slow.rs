@@ -13,9 +13,13 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::Slot;
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
+use trunkline_routing::router::BacklogLimits;
 
 /// Slow consumers that a shard remembers.
 const REMEMBERED_MAX: usize = 64;
+
+/// However short memory is, an outbox may hold this much beside a message of the largest size.
+const PENDING_BYTES_MIN: usize = 1 << 20;
 
 /// The slow consumers that were closed last, oldest first.
 pub(super) type SlowConsumers = VecDeque<SlowConsumer>;
@@ -24,6 +28,8 @@ impl Sessions {
     /// Closes connections whose batch in flight has not moved for the write deadline. Says when to
     /// look again; never, if nothing is in flight.
     pub(super) fn close_stuck(&mut self) -> Option<Now> {
+        // Backlogs that have drained make room for those of other shards.
+        self.count_backlogs();
         let mut any_in_flight = false;
         let mut stuck = Vec::new();
         for slot in (0..self.slots.bound()).map(Slot) {
@@ -53,6 +59,21 @@ impl Sessions {
         any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
     }
 
+    /// Fits the outboxes into their part of `memory_limit`.
+    #[cold]
+    pub(super) fn count_backlogs(&mut self) {
+        let (settings, slots) = (&self.settings, &self.slots);
+        let limits = BacklogLimits {
+            total: settings.options.backlogs_max(),
+            shards: self.router.lanes.peers().count() as u64 + 1,
+            pending_min: settings.payload_max + PENDING_BYTES_MIN,
+            pending_max: settings.outbox.pending,
+        };
+        let is_client = |slot| slots.client_in(slot).is_some();
+        let outboxes = &mut self.router.outboxes;
+        outboxes.count_backlogs(limits, &settings.backlogs, is_client);
+    }
+
     /// Closes connections for which more bytes wait than the limit allows, at least one. One
     /// message can be too much for thousands, so those beyond the budget are a chore.
     pub(super) fn close_overflowed(&mut self) {
@@ -64,8 +85,13 @@ impl Sessions {
                 continue;
             }
             let max = self.settings.outbox.pending;
-            let text = format!("Slow Consumer Detected: MaxPending of {max} Exceeded");
             let is_client = self.slots.client_in(slot).is_some();
+            let text = match self.router.outboxes.pending(slot) {
+                pending if is_client && pending <= max => format!(
+                    "Slow Consumer Detected: memory_limit has no room for {pending} pending bytes"
+                ),
+                _ => format!("Slow Consumer Detected: MaxPending of {max} Exceeded"),
+            };
             self.history.tally.slow_consumers_pending += u64::from(is_client);
             self.close_slow(slot, &text, CloseReason::SlowConsumerPendingBytes);
             if self.router.is_spent() {

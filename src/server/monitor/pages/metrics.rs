@@ -66,6 +66,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         &sums,
     );
     own::add_driver(&mut families, context.server_state.io);
+    own::add_memory_limit(&mut families, context.server_state.options.memory);
     own::add_threads(&mut families, &context.server_state.threads);
     if context.server_state.route_address.is_some() {
         cluster::add(&mut families, &context.server_state, &links);

@@ -176,6 +176,9 @@ pub(super) struct Varz<'a> {
     /// Not in nats-server: why the shards are not pinned to cores, if so.
     #[serde(skip_serializing_if = "Option::is_none")]
     unpinned: Option<&'a str>,
+    /// Not in nats-server: the memory that the server plans with, and what has set it.
+    memory_limit: u64,
+    memory_limit_source: &'a str,
     proto: u8,
     go: &'a str,
     host: &'a str,
@@ -272,6 +275,8 @@ impl<'a> Varz<'a> {
             trunkline: &info.trunkline,
             io: server_state.io.name(),
             unpinned: server_state.unpinned.as_deref(),
+            memory_limit: options.memory.bytes,
+            memory_limit_source: options.memory.source.name(),
             proto: info.proto,
             go: &info.go,
             host: &info.host,

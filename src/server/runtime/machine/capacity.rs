@@ -1,26 +1,14 @@
-//! How much memory and disk there is for the streams of the broker. *Start-up.*
+//! How much disk there is for the streams of the broker. *Start-up.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
     reason = "called before the shards start"
 )]
 
-use super::cores::cgroup_setting;
 use rustix::fs::statvfs;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-
-/// The memory of the machine, or that of the process's cgroup if it is less.
-pub fn memory_bytes() -> Option<u64> {
-    let machine = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = machine
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = total.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    let of_group = cgroup_setting("memory.max").and_then(|limit| limit.trim().parse().ok());
-    kib.map(|kib| kib * 1024).into_iter().chain(of_group).min()
-}
 
 /// The free space of the file system that has `directory`, which need not exist yet.
 pub fn free_disk_bytes(directory: &Path) -> Option<u64> {

@@ -4,6 +4,7 @@
 //! A core here is what the kernel calls a CPU. With SMT, two of them are one physical core. Only
 //! the main thread and the thread of the monitor read the small files of `/proc` and `/sys`.
 
+use super::cgroup::Cgroups;
 use super::scheduler;
 use rustix::process::{Pid, getppid};
 use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
@@ -45,9 +46,11 @@ pub fn allowed() -> Vec<Core> {
     allowed_to(None)
 }
 
-/// How many cores the process may use at a time, within the quota of its cgroup. At least one.
+/// How many cores the process may use at a time, within the quota of its cgroups. At least one.
 pub fn usable_at_once() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let quota = Cgroups::of_process().cores();
+    quota.map_or(cores, |quota| quota.min(cores))
 }
 
 /// A core for each of so many shards that are about to start.
@@ -237,16 +240,9 @@ fn place_on(
 
 /// Whether no other cgroup has the cores of this process (cgroup v2, `cpuset.cpus.partition`).
 fn is_partition() -> bool {
-    let kind = cgroup_setting("cpuset.cpus.partition");
+    let kind = Cgroups::of_process().setting("cpuset.cpus.partition");
     // A partition that is not in force is `root invalid`, with a reason.
-    matches!(kind.as_deref().map(str::trim), Some("root" | "isolated"))
-}
-
-/// A file of the process's cgroup (v2).
-pub(super) fn cgroup_setting(name: &str) -> Option<String> {
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
-    fs::read_to_string(format!("/sys/fs/cgroup{path}/{name}")).ok()
+    matches!(kind.trim(), "root" | "isolated")
 }
 
 /// Reads a list of cores as the kernel writes it. Empty where there is no such file.

@@ -2,7 +2,9 @@
 //! them. *Start-up, and for the monitor.*
 
 pub mod capacity;
+pub mod cgroup;
 pub mod cores;
 pub mod locked_memory;
+pub mod memory;
 pub mod scheduler;
 pub mod usage;

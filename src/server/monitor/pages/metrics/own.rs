@@ -5,6 +5,7 @@ use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::{Figures, WAVE_STEPS};
 use trunkline_configuration::base::histogram::Histogram;
+use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
 use trunkline_jetstream::home::{Limit, StreamTotals};
 use trunkline_shards::session::close::CloseReason;
@@ -40,6 +41,16 @@ pub(super) fn add_driver(families: &mut Families, running: Io) {
             Value::Gauge(f64::from(io == running)),
         );
     }
+}
+
+/// Adds `memory_limit`.
+pub(super) fn add_memory_limit(families: &mut Families, budget: MemoryBudget) {
+    families.add(
+        "trunkline_memory_limit_bytes",
+        "The memory that the server plans with",
+        vec![("source", budget.source.name().to_owned())],
+        Value::Gauge(figure(budget.bytes)),
+    );
 }
 
 /// Adds how the scheduler treats the shards' threads.

@@ -1,0 +1,177 @@
+//! The memory that the server may take (`memory_limit`), and its parts.
+//!
+//! *Control path.* Pure. `docs/limits.md` has the table.
+//!
+//! Invariant: the parts and the reserve add up to no more than the limit.
+
+use super::jetstream::friendly_bytes;
+use super::table::Options;
+use crate::base::limits::CACHED_BYTES_MAX;
+
+/// The limit that holds. Before the server has looked, there is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryBudget {
+    pub bytes: u64,
+    pub source: MemorySource,
+}
+
+/// Where a limit of memory comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemorySource {
+    Configuration,
+    Machine,
+    Cgroup,
+    AddressSpace,
+}
+
+/// A use of memory that has a part of the budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    MemoryStreams,
+    Index,
+    Assets,
+    Cache,
+    /// Messages of file streams that wait for the disk.
+    Unwritten,
+    /// Bytes that wait for connections.
+    Backlogs,
+    /// The cached look-ups of all shards.
+    LookUps,
+}
+
+/// For the program, its threads, its buffers and its connections. At most half of the limit.
+const RESERVE_BYTES: u64 = 64 << 20;
+
+/// The default of `max_pending`.
+const USUAL_PENDING_BYTES: u64 = 64 << 20;
+
+impl MemorySource {
+    /// Its name on `/varz` and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            MemorySource::Configuration => "configuration",
+            MemorySource::Machine => "machine",
+            MemorySource::Cgroup => "cgroup",
+            MemorySource::AddressSpace => "address_space",
+        }
+    }
+}
+
+impl Default for MemoryBudget {
+    fn default() -> MemoryBudget {
+        MemoryBudget::new(u64::MAX, MemorySource::Machine)
+    }
+}
+
+impl MemoryBudget {
+    pub fn new(bytes: u64, source: MemorySource) -> MemoryBudget {
+        MemoryBudget { bytes, source }
+    }
+
+    /// The bytes of a part, in a server with JetStream.
+    pub fn part(&self, part: Part) -> u64 {
+        let divisor = match part {
+            Part::MemoryStreams | Part::Index => 4,
+            Part::Assets | Part::Unwritten | Part::Backlogs => 8,
+            Part::Cache | Part::LookUps => 32,
+        };
+        self.without_reserve() / divisor
+    }
+
+    /// What the limits of accounts may promise for memory streams together: as in nats-server.
+    pub fn promisable(&self) -> u64 {
+        self.bytes / 4 * 3
+    }
+
+    /// The limit and its source, for the log.
+    pub fn described(&self) -> String {
+        let source = match self.source {
+            MemorySource::Configuration => "memory_limit",
+            MemorySource::Machine => "the machine's memory",
+            MemorySource::Cgroup => "the limit of the cgroup",
+            MemorySource::AddressSpace => "half of the limit of the address space",
+        };
+        format!("{} ({source})", friendly_bytes(self.bytes))
+    }
+
+    fn without_reserve(&self) -> u64 {
+        self.bytes - RESERVE_BYTES.min(self.bytes / 2)
+    }
+}
+
+impl Options {
+    /// The bytes that may wait for all connections together. A `max_pending` that was raised holds
+    /// for one connection at least.
+    pub fn backlogs_max(&self) -> u64 {
+        let part = match self.jetstream {
+            Some(_) => self.memory.part(Part::Backlogs),
+            None => self.memory.without_reserve() / 2,
+        };
+        match self.max_pending as u64 {
+            raised if raised > USUAL_PENDING_BYTES => part.max(raised),
+            _ => part,
+        }
+    }
+
+    /// The bytes for the cached look-ups of one of `shards`.
+    pub fn look_ups_max(&self, shards: usize) -> usize {
+        let part = self.memory.part(Part::LookUps) / shards as u64;
+        usize::try_from(part).map_or(CACHED_BYTES_MAX, |part| part.min(CACHED_BYTES_MAX))
+    }
+
+    /// A warning if the limits of JetStream allow more than the server may have.
+    pub fn memory_warning(&self) -> Option<String> {
+        let jetstream = self.jetstream.as_ref()?;
+        let limits = [
+            jetstream.memory_store(),
+            jetstream.index(),
+            jetstream.asset_memory(),
+            jetstream.cache(),
+        ];
+        let sum = limits.into_iter().fold(0, u64::saturating_add);
+        (sum > self.memory.without_reserve()).then(|| {
+            format!(
+                "Memory streams, indexes, assets and the cache may take {} together, which is too \
+                 much for the memory limit of {}: the server may run out of memory",
+                friendly_bytes(sum),
+                friendly_bytes(self.memory.bytes)
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_fit_into_any_limit() {
+        use Part::{Assets, Backlogs, Cache, Index, LookUps, MemoryStreams, Unwritten};
+        for bytes in [0, 1, 32 << 20, 256 << 20, 1 << 40, u64::MAX] {
+            let budget = MemoryBudget::new(bytes, MemorySource::Cgroup);
+            let parts = [
+                MemoryStreams,
+                Index,
+                Assets,
+                Cache,
+                Unwritten,
+                Backlogs,
+                LookUps,
+            ];
+            let sum: u64 = parts.into_iter().map(|part| budget.part(part)).sum();
+            assert!(sum <= bytes - RESERVE_BYTES.min(bytes / 2), "{bytes}");
+        }
+    }
+
+    #[test]
+    fn a_raised_max_pending_holds_for_one_connection() {
+        let mut options = Options {
+            memory: MemoryBudget::new(128 << 20, MemorySource::Cgroup),
+            ..Options::default()
+        };
+        assert_eq!(options.max_pending as u64, USUAL_PENDING_BYTES);
+        assert_eq!(options.backlogs_max(), 32 << 20);
+        options.max_pending = 100 << 20;
+        assert_eq!(options.backlogs_max(), 100 << 20);
+    }
+}

@@ -1,0 +1,236 @@
+//! The limits that control groups put on the process, in both versions of cgroups. *Start-up.*
+//!
+//! A limit holds for a cgroup and all below it, so the lowest one among the process's cgroup and
+//! its ancestors counts. A machine may have both versions at once, with each controller in one.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "called before the shards start"
+)]
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+/// The cgroups of this process.
+#[derive(Debug)]
+pub struct Cgroups {
+    /// The directory that has `proc` and `sys`.
+    root: PathBuf,
+    /// The texts of `/proc/self/cgroup` and `/proc/self/mountinfo`.
+    memberships: String,
+    mounts: String,
+}
+
+/// A tree of cgroups.
+#[derive(Clone, Copy)]
+enum Hierarchy {
+    /// The tree of the controller with this name.
+    V1(&'static str),
+    V2,
+}
+
+impl Cgroups {
+    pub fn of_process() -> Cgroups {
+        Cgroups::below(Path::new("/"))
+    }
+
+    fn below(root: &Path) -> Cgroups {
+        Cgroups {
+            root: root.to_owned(),
+            memberships: read(root, "proc/self/cgroup"),
+            mounts: read(root, "proc/self/mountinfo"),
+        }
+    }
+
+    /// The lowest limit of memory. Version 1 writes "none" as a number near 2⁶³.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        let mut limits = Vec::new();
+        for group in self.lineage(Hierarchy::V2) {
+            limits.extend(number(&read(&group, "memory.max")));
+        }
+        for group in self.lineage(Hierarchy::V1("memory")) {
+            limits.extend(number(&read(&group, "memory.limit_in_bytes")));
+            // This covers the ancestors that a container cannot see.
+            let figures = read(&group, "memory.stat");
+            let mut lines = figures.lines();
+            let inherited = lines.find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+            limits.extend(inherited.and_then(number));
+        }
+        limits.into_iter().min()
+    }
+
+    /// The lowest quota of processor time, in whole cores. At least one.
+    pub fn cores(&self) -> Option<usize> {
+        let of_v2 = self.lineage(Hierarchy::V2).into_iter().filter_map(|group| {
+            let both = read(&group, "cpu.max");
+            let (quota, period) = both.split_once(' ')?;
+            number(quota)?.checked_div(number(period)?)
+        });
+        let groups = self.lineage(Hierarchy::V1("cpu"));
+        let of_v1 = groups.iter().filter_map(|group| {
+            let quota = number(&read(group, "cpu.cfs_quota_us"))?;
+            quota.checked_div(number(&read(group, "cpu.cfs_period_us"))?)
+        });
+        usize::try_from(of_v2.chain(of_v1).min()?.max(1)).ok()
+    }
+
+    /// A file of the process's own cgroup in version 2. Empty if there is none.
+    pub(super) fn setting(&self, name: &str) -> String {
+        let groups = self.lineage(Hierarchy::V2);
+        let own = groups.first();
+        own.map(|group| read(group, name)).unwrap_or_default()
+    }
+
+    /// The directories of the process's cgroup, and then of its ancestors as far as they are
+    /// mounted.
+    fn lineage(&self, hierarchy: Hierarchy) -> Vec<PathBuf> {
+        let mut memberships = self.memberships.lines();
+        let Some(own) = memberships.find_map(|line| hierarchy.path_in(line)) else {
+            return Vec::new();
+        };
+        let mut directories = Vec::new();
+        for (top, mount_point) in self.mounts.lines().filter_map(|line| hierarchy.mount(line)) {
+            // A mount may show a part of the tree that the process is not in.
+            let is_inside = |path: &&Path| !path.components().any(|c| c == Component::ParentDir);
+            if let Some(path) = own.strip_prefix(top).ok().filter(is_inside) {
+                let mount_point = self.root.join(mount_point.trim_start_matches('/'));
+                directories.extend(path.ancestors().map(|group| mount_point.join(group)));
+            }
+        }
+        directories
+    }
+}
+
+impl Hierarchy {
+    /// The cgroup in a line of `/proc/self/cgroup`, if the line is about this tree.
+    fn path_in(self, line: &str) -> Option<&Path> {
+        let (_, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(':')?;
+        let is_meant = match self {
+            Hierarchy::V1(name) => controllers.split(',').any(|one| one == name),
+            Hierarchy::V2 => controllers.is_empty(),
+        };
+        is_meant.then(|| Path::new(path))
+    }
+
+    /// The topmost cgroup that a line of `mountinfo` shows of this tree, and its directory.
+    fn mount(self, line: &str) -> Option<(String, String)> {
+        let (places, file_system) = line.split_once(" - ")?;
+        let mut file_system = file_system.split(' ');
+        let (kind, options) = (file_system.next()?, file_system.nth(1)?);
+        let is_meant = match self {
+            Hierarchy::V1(name) => kind == "cgroup" && options.split(',').any(|one| one == name),
+            Hierarchy::V2 => kind == "cgroup2",
+        };
+        let mut places = places.split(' ').skip(3).map(unescape);
+        places.next().zip(places.next()).filter(|_| is_meant)
+    }
+}
+
+/// A path of `mountinfo`, which writes four characters in octal.
+fn unescape(path: &str) -> String {
+    let escapes = [
+        ("\\040", " "),
+        ("\\011", "\t"),
+        ("\\012", "\n"),
+        ("\\134", "\\"),
+    ];
+    let replace = |path: String, (escape, plain): &(&str, &str)| path.replace(escape, plain);
+    escapes.iter().fold(path.to_owned(), replace)
+}
+
+/// Empty if the file cannot be read.
+fn read(directory: &Path, name: &str) -> String {
+    let bytes = fs::read(directory.join(name)).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// `None` for `max` and -1, which mean no limit.
+fn number(text: &str) -> Option<u64> {
+    text.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V2: &str = "30 24 0:26 / /cg rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
+    const V1: &str = "31 24 0:27 / /v1/cpuset rw - cgroup cgroup rw,cpuset\n\
+                      32 24 0:28 / /v1/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
+                      33 24 0:29 / /v1/memory rw - cgroup cgroup rw,memory\n";
+
+    /// The limits of memory and cores that these files give, in a scratch directory.
+    fn limits(own: &str, mounts: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<usize>) {
+        let (process, thread) = (std::process::id(), std::thread::current().id());
+        let root = std::env::temp_dir().join(format!("trunkline-cgroups-{process}-{thread:?}"));
+        let of_process = [("proc/self/cgroup", own), ("proc/self/mountinfo", mounts)];
+        for (path, text) in files.iter().chain(&of_process) {
+            let path = root.join(path);
+            fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
+            fs::write(path, format!("{text}\n")).expect("a file");
+        }
+        let cgroups = Cgroups::below(&root);
+        let limits = (cgroups.memory_bytes(), cgroups.cores());
+        fs::remove_dir_all(root).expect("the scratch directory is removed");
+        limits
+    }
+
+    #[test]
+    fn the_lowest_ancestor_counts_in_version_2() {
+        let files = [
+            ("cg/a/memory.max", "900"),
+            ("cg/a/b/memory.max", "200"),
+            ("cg/a/b/c/memory.max", "max"),
+            ("cg/a/other/memory.max", "1"),
+            ("cg/a/cpu.max", "250000 100000"),
+            ("cg/a/b/cpu.max", "max 100000"),
+            ("cg/a/b/c/cpu.max", "400000 50000"),
+        ];
+        assert_eq!(limits("0::/a/b/c", V2, &files), (Some(200), Some(2)));
+    }
+
+    #[test]
+    fn the_lowest_ancestor_counts_in_version_1_beside_version_2() {
+        let own = "5:cpuset:/x\n4:memory:/a/b\n3:cpu,cpuacct:/c/d\n0::/a/b";
+        let files = [
+            ("v1/memory/a/memory.limit_in_bytes", "200"),
+            ("v1/memory/a/b/memory.limit_in_bytes", "9223372036854771712"),
+            ("v1/cpu,cpuacct/c/cpu.cfs_quota_us", "300000"),
+            ("v1/cpu,cpuacct/c/cpu.cfs_period_us", "100000"),
+            ("v1/cpu,cpuacct/c/d/cpu.cfs_quota_us", "-1"),
+            ("v1/cpu,cpuacct/c/d/cpu.cfs_period_us", "100000"),
+        ];
+        assert_eq!(
+            limits(own, &[V1, V2].concat(), &files),
+            (Some(200), Some(3))
+        );
+    }
+
+    #[test]
+    fn a_container_has_its_own_cgroup_at_the_mount_point() {
+        let files = [("cg/memory.max", "200"), ("cg/cpu.max", "50000 100000")];
+        assert_eq!(limits("0::/", V2, &files), (Some(200), Some(1)));
+
+        let mount = r"33 24 0:29 /pods/a\134x2db /v1/my\040memory ro - cgroup cgroup rw,memory";
+        let files = [
+            ("v1/my memory/memory.limit_in_bytes", "900"),
+            (
+                "v1/my memory/memory.stat",
+                "rss 1\nhierarchical_memory_limit 200",
+            ),
+        ];
+        assert_eq!(
+            limits(r"4:memory:/pods/a\x2db", mount, &files),
+            (Some(200), None)
+        );
+    }
+
+    #[test]
+    fn other_cgroups_and_unreadable_files_are_no_limit() {
+        let files = [("cg/memory.max", "200"), ("a/memory.max", "200")];
+        assert_eq!(limits("0::/../a", V2, &files), (None, None));
+        assert_eq!(limits("", "", &files), (None, None));
+        let files = [("cg/memory.max", "much"), ("cg/cpu.max", "100000 0")];
+        assert_eq!(limits("0::/gone", V2, &files), (None, None));
+    }
+}
