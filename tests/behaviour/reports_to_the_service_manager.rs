@@ -46,8 +46,17 @@ impl ServiceManager {
         ))
     }
 
-    /// The next message.
+    /// The next message. On a busy machine, a start asks for more time first.
     fn hear(&self) -> String {
+        loop {
+            let told = self.receive();
+            if !told.starts_with("EXTEND_TIMEOUT_USEC=") {
+                return told;
+            }
+        }
+    }
+
+    fn receive(&self) -> String {
         let mut bytes = [0; 4096];
         let length = loop {
             match self.socket.recv(&mut bytes) {

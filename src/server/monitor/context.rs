@@ -1,12 +1,11 @@
 //! What the pages may ask. *Control path.*
 
-use super::path::base_path;
-use super::reply::Outgoing;
 use super::reply::Refusal;
 use super::server_state::ServerState;
+use super::site::{RequestCounts, Site};
 use super::surveyor::Surveyor;
 use crate::runtime::machine::usage;
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,11 +23,10 @@ pub struct MonitorContext {
     pub(super) server_state: Arc<ServerState>,
     newest: watch::Receiver<Arc<ServerState>>,
     pub(super) surveyor: Rc<Surveyor>,
-    requests: Rc<RefCell<BTreeMap<&'static str, u64>>>,
+    requests: RequestCounts,
     pub(super) base_path: String,
     /// The wall clock at the start. A change of the system time does not affect it.
     wall: WallClock,
-    pub(super) outgoing: Outgoing,
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
 }
@@ -58,14 +56,13 @@ impl Drop for Watcher {
 const LOAD_OVER: Duration = Duration::from_secs(1);
 
 impl MonitorContext {
-    pub(super) fn new(newest: watch::Receiver<Arc<ServerState>>) -> MonitorContext {
+    pub(super) fn new(newest: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
         let server_state = Arc::clone(&newest.borrow());
         MonitorContext {
             surveyor: Rc::new(Surveyor::new(server_state.bells.clone())),
-            requests: Rc::default(),
-            base_path: base_path(&server_state.options.monitor_base_path),
+            requests: Rc::clone(&site.requests),
+            base_path: site.base_path.clone(),
             wall: server_state.clock.wall(),
-            outgoing: Outgoing::default(),
             load: Rc::default(),
             watchers: Rc::default(),
             server_state,
@@ -195,19 +192,6 @@ impl MonitorContext {
             "/" => path.to_owned(),
             base => format!("{base}{path}"),
         }
-    }
-
-    /// Counts a request for a page, as `/varz` shows it.
-    pub(super) fn count_request(&self, path: &'static str) {
-        // The requests of the dashboard itself would hide those of other clients.
-        if path.starts_with("/dashboard/") {
-            return;
-        }
-        let path = match path {
-            "/subscriptionsz" => "/subsz",
-            path => path,
-        };
-        *self.requests.borrow_mut().entry(path).or_default() += 1;
     }
 
     /// How many requests there were for each page.

@@ -4,8 +4,8 @@
 //! without progress. A connection is closed when it is idle for too long, or when the client stops
 //! reading.
 
-use super::context::MonitorContext;
 use super::reply::Sending;
+use super::site::Site;
 use crate::runtime::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use crate::runtime::tasks::OnThisThread;
 use bytes::Bytes;
@@ -28,17 +28,17 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Answers requests until the client or a limit ends the connection.
 pub(super) async fn talk(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    context: Rc<MonitorContext>,
+    site: Rc<Site>,
     permit: &Rc<ConnectionPermit>,
 ) {
     let activity = Activity::default();
     let asked = activity.clone();
     let permit = Rc::clone(permit);
     let answer = service_fn(move |request| {
-        let (context, activity, asking) = (Rc::clone(&context), asked.clone(), permit.asks());
+        let (site, activity, asking) = (Rc::clone(&site), asked.clone(), permit.asks());
         async move {
             let making = activity.making();
-            let mut response = context.current().answer(&request).await;
+            let mut response = site.answer(&request).await;
             response.body_mut().asked_by(asking);
             drop(making);
             Ok::<_, Infallible>(response.map(|body| Watched { body, activity }))

@@ -22,6 +22,7 @@
 //! | `targets` | accepts request targets that hyper refuses |
 //! | `path` | which path is which page |
 //! | `requests` | from a request to its answer |
+//! | `site` | which pages there are during the start |
 //! | `context`, `server_state` | what a page may ask |
 //! | `query` | arguments, and nats-server's texts for wrong ones |
 //! | `reply` | sends pages |
@@ -43,9 +44,11 @@ mod reply;
 mod requests;
 mod server;
 mod server_state;
+mod site;
 mod surveyor;
 pub mod targets;
 
+use crate::logger::Logger;
 use crate::runtime::listener;
 use rustls::ServerConfig;
 use std::net::SocketAddr;
@@ -77,6 +80,19 @@ pub struct Port {
 /// Another task on the monitor's thread. It uses the same data as the pages.
 pub type CompanionTask =
     Box<dyn FnOnce(Rc<MonitorContext>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
+
+/// The monitor while the server starts. It stops when this is dropped.
+pub struct Starting {
+    until: oneshot::Sender<()>,
+    started: oneshot::Sender<server::Started>,
+    https: Option<watch::Sender<Arc<ServerConfig>>>,
+}
+
+impl std::fmt::Debug for Starting {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Starting").finish_non_exhaustive()
+    }
+}
 
 /// The running monitor. It stops when this is dropped.
 #[derive(Debug)]
@@ -141,30 +157,44 @@ impl Port {
     }
 }
 
-/// Starts the thread: it serves the pages on the port, if there is one, and does something else
-/// beside that, if there is something.
+/// Starts the thread. It answers on the port at once, if there is one.
 ///
 /// # Errors
 /// When the thread cannot be made.
-pub fn start(
-    port: Option<Port>,
-    server_state: ServerState,
-    companion: Option<CompanionTask>,
-) -> Result<Running, String> {
+pub fn start(port: Option<Port>, options: &Options, logger: &Logger) -> Result<Starting, String> {
     let (until, stop) = oneshot::channel();
-    let (server_state, current) = watch::channel(Arc::new(server_state));
+    let (started, has_started) = oneshot::channel();
     let (socket, tls) = match port {
         Some(port) => (Some(port.socket), port.tls),
         None => (None, None),
     };
     let (https, tls) = tls.map(watch::channel).unzip();
-    server::spawn(socket.map(|socket| (socket, tls)), current, companion, stop)
+    let port = socket.map(|socket| (socket, tls));
+    let base_path = options.monitor_base_path.clone();
+    server::spawn(port, base_path, logger.clone(), has_started, stop)
         .map_err(|error| format!("Can't start monitoring: {error}"))?;
-    Ok(Running {
-        _until: until,
-        server_state,
+    Ok(Starting {
+        until,
+        started,
         https,
     })
+}
+
+impl Starting {
+    /// The shards run: the thread serves all pages, and runs the companion beside them.
+    pub fn run(self, server_state: ServerState, companion: Option<CompanionTask>) -> Running {
+        let (server_state, current) = watch::channel(Arc::new(server_state));
+        // A thread that has ended has logged why.
+        let _ = self.started.send(server::Started {
+            server_state: current,
+            companion,
+        });
+        Running {
+            _until: self.until,
+            server_state,
+            https: self.https,
+        }
+    }
 }
 
 impl Running {

@@ -1,22 +1,18 @@
 //! From an HTTP request to its answer. *Control path.*
 
-use super::context::MonitorContext;
 use super::exposition::negotiate;
 use super::pages;
 use super::path::{PathMatch, resolve};
 use super::query::Query;
 use super::reply::{Refusal, Reply, Sending, TEXT};
+use super::site::Site;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
-use std::rc::Rc;
 
-impl MonitorContext {
+impl Site {
     /// Answers a request. As in nats-server, the method does not matter.
-    pub(super) async fn answer(
-        self: &Rc<MonitorContext>,
-        request: &Request<Incoming>,
-    ) -> Response<Sending> {
+    pub(super) async fn answer(&self, request: &Request<Incoming>) -> Response<Sending> {
         let uri = request.uri();
         if request.method() == Method::OPTIONS && uri.path() == "*" {
             // This asks whether the server is there. Go's server answers it in the same way.
@@ -28,9 +24,8 @@ impl MonitorContext {
         };
         let reply = match path_match {
             PathMatch::Page(path) => {
-                self.count_request(path);
                 let query = Query::parse(uri.query().unwrap_or_default());
-                let page = pages::page(path, self, &query).await;
+                let page = self.page(path, &query).await;
                 negotiate(page.unwrap_or_else(Reply::from), request.headers())
             }
             PathMatch::Redirect(path) => match uri.query() {

@@ -8,8 +8,10 @@
 use super::context::MonitorContext;
 use super::http2;
 use super::server_state::ServerState;
+use super::site::Site;
 use super::targets::Escaped;
 use super::{CompanionTask, HTTP2};
+use crate::logger::Logger;
 use crate::runtime::connection_permits::{
     ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
 };
@@ -50,38 +52,54 @@ const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b
 const PLAIN_REFUSAL: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
+/// What the thread gets when the shards run.
+pub(super) struct Started {
+    pub(super) server_state: watch::Receiver<Arc<ServerState>>,
+    pub(super) companion: Option<CompanionTask>,
+}
+
 /// Starts the thread.
 ///
 /// # Errors
 /// When the thread cannot be started.
 pub(super) fn spawn(
     port: Option<(OwnedFd, Option<watch::Receiver<Arc<ServerConfig>>>)>,
-    server_state: watch::Receiver<Arc<ServerState>>,
-    companion: Option<CompanionTask>,
+    base_path: String,
+    logger: Logger,
+    started: oneshot::Receiver<Started>,
     stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     tasks::spawn_thread("monitor", async move || {
-        let logger = server_state.borrow().logger.clone();
-        let context = Rc::new(MonitorContext::new(server_state));
-        if let Some(companion) = companion {
-            tokio::task::spawn_local(companion(Rc::clone(&context)));
-        }
+        let site = Rc::new(Site::new(&base_path, logger.clone()));
+        tokio::task::spawn_local(open_when_started(Rc::clone(&site), started));
         let Some((socket, tls)) = port else {
             // Returns when the monitor stops.
             let _ = stop.await;
             return;
         };
-        if let Err(error) = serve(socket, tls, context, stop).await {
+        if let Err(error) = serve(socket, tls, site, stop).await {
             let text = format!("Error starting monitor: {error}");
             logger.log(Record::new(Level::Error, text));
         }
     })
 }
 
+async fn open_when_started(site: Rc<Site>, started: oneshot::Receiver<Started>) {
+    // A start that fails sends nothing.
+    let Ok(started) = started.await else {
+        return;
+    };
+    let context = Rc::new(MonitorContext::new(started.server_state, &site));
+    site.open(Rc::clone(&context));
+    if let Some(companion) = started.companion {
+        companion(context).await;
+    }
+}
+
 async fn serve(
     socket: OwnedFd,
     tls: Option<watch::Receiver<Arc<ServerConfig>>>,
-    context: Rc<MonitorContext>,
+    site: Rc<Site>,
     mut stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.into())?;
@@ -104,10 +122,10 @@ async fn serve(
         match accepted {
             Ok((stream, _)) => {
                 let tls = tls.as_ref().map(|tls| Arc::clone(&tls.borrow()));
-                let (context, tls) = (Rc::clone(&context), tls.map(TlsAcceptor::from));
+                let (site, tls) = (Rc::clone(&site), tls.map(TlsAcceptor::from));
                 tokio::task::spawn_local(async move {
                     let dismissed = permit.dismissed();
-                    or(welcome(stream, tls, context, &permit), dismissed).await;
+                    or(welcome(stream, tls, site, &permit), dismissed).await;
                 });
             }
             Err(_) => {
@@ -123,7 +141,7 @@ async fn serve(
 async fn welcome(
     stream: TcpStream,
     tls: Option<TlsAcceptor>,
-    context: Rc<MonitorContext>,
+    site: Rc<Site>,
     permit: &Rc<ConnectionPermit>,
 ) {
     let _ = stream.set_nodelay(true);
@@ -140,13 +158,13 @@ async fn welcome(
     stream.set_write_timeout(Some(STUCK_MAX));
     let stream = Box::pin(stream);
     match tls {
-        None => talk(stream, context, permit).await,
+        None => talk(stream, site, permit).await,
         Some(tls) => {
             if let Ok(Ok(stream)) = timeout(HEAD_WITHIN, tls.accept(stream)).await {
                 if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
-                    http2::talk(stream, context, permit).await;
+                    http2::talk(stream, site, permit).await;
                 } else {
-                    talk(stream, context, permit).await;
+                    talk(stream, site, permit).await;
                 }
             }
         }
@@ -176,15 +194,15 @@ async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
 /// Answers requests until the client or a limit ends the connection.
 async fn talk(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    context: Rc<MonitorContext>,
+    site: Rc<Site>,
     permit: &Rc<ConnectionPermit>,
 ) {
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(Escaped::new(reader), writer);
     let answer = service_fn(|request: Request<Incoming>| {
-        let (context, asking) = (Rc::clone(&context), permit.asks());
+        let (site, asking) = (Rc::clone(&site), permit.asks());
         async move {
-            let mut response = context.current().answer(&request).await;
+            let mut response = site.answer(&request).await;
             response.body_mut().asked_by(asking);
             if !request.body().is_end_stream() {
                 // What follows a body may have been changed by `Escaped`.

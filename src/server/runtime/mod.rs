@@ -24,6 +24,7 @@
 //! | [`doorbell`] | the mailbox of a shard, and how to wake it |
 //! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
+//! | [`progress`] | a sign that a long start or stop moves on |
 //! | [`tasks`] | threads beside the shards that run tokio |
 //! | `connection_permits` | which HTTP connections stay when there are too many |
 //! | `http_body` | the body of a response of the monitor or the HTTP gateway |
@@ -57,6 +58,7 @@ pub mod machine;
 pub mod password_worker;
 mod peer_credentials;
 pub mod probe;
+pub mod progress;
 pub mod pulse;
 mod pump;
 mod socket;

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with,
 };
+use rustix::process::{getegid, geteuid, getgroups};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -45,6 +46,13 @@ pub struct SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
+        self.remove();
+    }
+}
+
+impl SocketFile {
+    /// Removes the file, unless a successor has replaced it.
+    pub fn remove(&self) {
         if identity(&self.path).is_ok_and(|found| found == self.identity) {
             // At the end, there is nothing to do about an error.
             let _ = fs::remove_file(&self.path);
@@ -68,8 +76,8 @@ pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
         identity: identity(address.path)?,
     };
     fs::set_permissions(address.path, Permissions::from_mode(address.mode))?;
-    if group.is_some() {
-        lchown(address.path, None, group)?;
+    if let Some(group) = group {
+        set_group(address.path, group)?;
     }
     listen(&socket, BACKLOG)?;
     // Another server that starts at the same moment may have replaced the file before this one
@@ -78,6 +86,27 @@ pub fn open(address: UnixAddress<'_>) -> io::Result<(OwnedFd, SocketFile)> {
         return Err(Errno::ADDRINUSE.into());
     }
     Ok((socket, file))
+}
+
+/// Gives the file to a group.
+fn set_group(path: &Path, group: u32) -> io::Result<()> {
+    // A filter of system calls may end the process for a call that would change nothing.
+    if fs::symlink_metadata(path)?.gid() == group {
+        return Ok(());
+    }
+    lchown(path, None, Some(group)).map_err(|error| {
+        if Errno::from_io_error(&error) != Some(Errno::PERM) {
+            return error;
+        }
+        let groups = getgroups().unwrap_or_default();
+        let is_member = groups.iter().any(|own| own.as_raw() == group);
+        let remedy = match is_member || getegid().as_raw() == group || geteuid().is_root() {
+            true => "chown is not permitted; under systemd, add SystemCallFilter=@chown",
+            false => "the server's user must be in it; under systemd, add SupplementaryGroups=",
+        };
+        let text = format!("cannot give the file to unix_socket_group {group}: {remedy}");
+        io::Error::new(error.kind(), text)
+    })
 }
 
 /// Removes the file of a socket without a listener.

@@ -13,6 +13,7 @@ use crate::lookup::{Fetched, TokenSource};
 use crate::runtime::clock::unix_seconds;
 use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::runtime::files::token_files;
+use crate::runtime::progress;
 use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
 use nkeys::KeyPairType;
 use std::sync::Arc;
@@ -120,6 +121,7 @@ pub(super) fn load_now<W>(
     let mut fetches = loader.take_fetches();
     while let Some(fetch) = fetches.pop() {
         loader.fetched(&fetch, source.read(&fetch.key));
+        progress::advance();
         fetches.append(&mut loader.take_fetches());
     }
     loop {

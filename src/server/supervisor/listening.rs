@@ -4,6 +4,7 @@
 //! acceptor, reloads and lame duck mode all work over the list.
 
 use super::process_files::{PortsList, urls};
+use super::signals::Start;
 use crate::runtime::acceptor::{ListenerKind, ListeningSocket, ListeningSockets};
 use crate::runtime::files::tls_files;
 use crate::runtime::listener;
@@ -195,33 +196,28 @@ struct OpenListener {
     /// `None` for a Unix socket.
     address: Option<SocketAddr>,
     /// The file of a Unix socket, until it is removed.
-    file: Option<SocketFile>,
+    file: Option<Arc<SocketFile>>,
 }
 
 impl OpenListeners {
-    /// Opens all listeners. Calls `before_files` when all host names are resolved, and before there
-    /// is a file to remove.
+    /// Opens all listeners.
     ///
     /// # Errors
     /// nats-server's text for the log.
     pub(super) fn open(
         options: &Options,
-        before_files: impl Fn(),
+        start: &Start,
     ) -> Result<(ListeningSockets, OpenListeners), String> {
         let (mut sockets, mut opened) = (Vec::new(), Vec::new());
         for listener in listeners(options, &TlsBlocks::default()) {
             let name = listener.ports.0;
             let (socket, one) = match listener.address {
                 ListenerAddress::Port { host, port } => open_port(name, host, port)?,
-                ListenerAddress::UnixSocket(address) => {
-                    before_files();
-                    open_unix_socket(name, address)?
-                }
+                ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
             };
             sockets.push(socket);
             opened.push(one);
         }
-        before_files();
         let listening_sockets = ListeningSockets {
             sockets,
             connections_max: options.max_connections,
@@ -328,8 +324,10 @@ fn open_port(
 fn open_unix_socket(
     name: &'static str,
     address: UnixAddress<'_>,
+    start: &Start,
 ) -> Result<(ListeningSocket, OpenListener), String> {
-    let (socket, file) = unix_listener::open(address).map_err(|error| {
+    let opened = start.open_socket(|| unix_listener::open(address));
+    let (socket, file) = opened.map_err(|error| {
         let path = address.path.display();
         let why = format!("listen unix {path}: bind: {}", go_error(&error));
         format!("Error listening on Unix socket: {path}, {why:?}")

@@ -16,6 +16,7 @@ mod reload;
 mod service_manager;
 pub mod signal_command;
 pub mod signals;
+mod stop;
 mod store_limits;
 mod threads;
 mod watchdog;
@@ -49,7 +50,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
-use std::time::Duration;
 use threads::{OpenStore, Spawned};
 use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::log::{Level, Record};
@@ -69,11 +69,7 @@ use trunkline_routing::cluster::MeshStatus;
 use trunkline_shards::session::settings::Settings;
 use watchdog::Watchdog;
 
-/// How long the shards may take to close their connections at the end.
-const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// How long the streams may take before that.
-const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
+const ENTERING_LAME_DUCK: &str = "Entering lame duck mode, stop accepting new clients";
 
 /// Runs a broker until a signal ends it. Returns the exit code of the process. `request` says where
 /// the options came from if that was a file: a reload reads it again. `inbox` holds the signals
@@ -172,6 +168,8 @@ impl<'a> Broker<'a> {
         logger: &'a Logger,
         inbox: Inbox,
     ) -> Result<Self, String> {
+        let progress_reports = ServiceManager::report_progress()
+            .map_err(|error| format!("Could not start a thread: {error}"))?;
         let keys = ServerKeys {
             signing: nkeys::KeyPair::new_server(),
             encryption: nkeys::XKey::new(),
@@ -202,9 +200,14 @@ impl<'a> Broker<'a> {
         let tls = TlsBlocks::load(options, warn)?;
         process::raise_descriptor_limit(logger);
         process::enlarge_descriptor_table();
-        let monitor = open_monitor(options, tls.clients.as_deref(), logger)?;
+        let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
         let route_port = RoutePort::open(options)?;
-        let (mut listening_sockets, listeners) = OpenListeners::open(options, || inbox.keep_all())?;
+        let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
+        // After the ports, which a second server with this configuration does not get, and before
+        // the store: tools need the file to signal a server that starts.
+        if let Some(path) = &options.pid_file {
+            process_files::write_pid_file(path).map_err(|error| error.to_string())?;
+        }
         let address = listeners.client_address();
         let mut info = server_info(options, &server_id, address);
         info.websocket = options.websocket.as_ref().and_then(|websocket| {
@@ -232,7 +235,9 @@ impl<'a> Broker<'a> {
         let settings = Arc::new(settings);
         let clock = Clock::start();
         let Inbox {
-            messages, sender, ..
+            messages,
+            sender,
+            start,
         } = inbox;
         let listener_policies = listening::policies(options, &tls);
         let relayed = listening::take_relayed(&mut listening_sockets, &listener_policies);
@@ -266,7 +271,7 @@ impl<'a> Broker<'a> {
                 request: request.cloned(),
                 identity: identity.clone(),
                 address,
-                monitored: None,
+                monitored,
                 key,
                 store: resolved.jetstream,
                 settings,
@@ -290,6 +295,7 @@ impl<'a> Broker<'a> {
         };
         broker.start_lookups(keys, callouts, sender.clone())?;
         let threads = broker.wait_until_ready()?;
+        start.finish();
         if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
             broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
         }
@@ -300,7 +306,6 @@ impl<'a> Broker<'a> {
         if monitor.is_none() {
             broker.info("Monitoring is off: `-m 8222` opens a port for it and the dashboard");
         }
-        broker.running.monitored = monitor.as_ref().map(|port| (port.scheme(), port.address));
         let server_state = monitor::ServerState {
             options: Arc::clone(&broker.running.settings.options),
             info: broker.running.settings.info.clone(),
@@ -330,7 +335,8 @@ impl<'a> Broker<'a> {
         }
         broker.send_to_all(|| Directive::Accept);
         broker.start_http(relayed)?;
-        broker.write_files(options)?;
+        broker.write_ports_file();
+        drop(progress_reports);
         broker.info("Server is ready");
         broker.service_manager.ready();
         Ok(broker)
@@ -383,10 +389,10 @@ impl<'a> Broker<'a> {
         Ok(())
     }
 
-    /// Starts the monitor if it has a port, and the system services if there is a system account.
+    /// Opens all pages of the monitor, and starts the system services if there is a system account.
     fn start_services(
         &mut self,
-        port: Option<monitor::Port>,
+        monitor: Option<monitor::Starting>,
         server_state: monitor::ServerState,
         sender: Sender<Message>,
         account_changes: AccountChanges,
@@ -411,10 +417,12 @@ impl<'a> Broker<'a> {
             })
         });
         let (services, companion) = services.unzip();
-        if port.is_none() && companion.is_none() {
-            return Ok(());
-        }
-        self.monitor = Some(monitor::start(port, server_state, companion)?);
+        let monitor = match monitor {
+            Some(monitor) => monitor,
+            None if companion.is_some() => monitor::start(None, &settings.options, self.logger)?,
+            None => return Ok(()),
+        };
+        self.monitor = Some(monitor.run(server_state, companion));
         self.services = services;
         match &self.services {
             Some(services) if !services.wait_until_ready() => {
@@ -535,14 +543,6 @@ impl<'a> Broker<'a> {
         }
     }
 
-    fn write_files(&mut self, options: &Options) -> Result<(), String> {
-        if let Some(path) = &options.pid_file {
-            process_files::write_pid_file(path).map_err(|error| error.to_string())?;
-        }
-        self.write_ports_file();
-        Ok(())
-    }
-
     /// Handles messages until the broker has to end. Returns the exit code.
     fn watch(mut self) -> u8 {
         let code = loop {
@@ -613,7 +613,7 @@ impl<'a> Broker<'a> {
             return;
         }
         self.lame_duck.begin();
-        self.info("Entering lame duck mode, stop accepting new clients");
+        self.info(ENTERING_LAME_DUCK);
         self.announce_departure(Departure::LameDuck);
         if let Some(cluster) = &self.cluster {
             cluster.peering.enter_lame_duck();
@@ -630,72 +630,6 @@ impl<'a> Broker<'a> {
             self.shards().for_each(|shard| self.watchdog.asked(shard));
             self.send_to_all(|| Directive::SignOfLife);
         }
-    }
-
-    fn stop(mut self) {
-        self.info("Initiating Shutdown...");
-        self.stop_streams();
-        self.announce_departure(Departure::Shutdown);
-        self.services = None;
-        self.monitor = None;
-        self.cluster = None;
-        self.http = None;
-        self.listeners.remove_files();
-        self.service_manager.stopping();
-        // From here on only the wait below limits the time.
-        self.watchdog = Watchdog::default();
-        self.send_to_all(|| Directive::StopAccepting);
-        self.send_to_all(|| Directive::ShutDown);
-        let mut running = self.shards.len();
-        let clock = Clock::start();
-        let began = clock.now();
-        while running > 0 {
-            let left = STOP_WAIT_MAX.saturating_sub(clock.now().since(began));
-            match self.messages.recv_timeout(left) {
-                Ok(Message::Report(Report::Stopped(_) | Report::Failed(..))) => running -= 1,
-                // The broker is stopping already. A client that asks for a reload learns it when
-                // its request is dropped.
-                Ok(
-                    Message::Signal(_)
-                    | Message::ReloadAsked(_)
-                    | Message::ClaimsAsked(_)
-                    | Message::Fetched(_)
-                    | Message::Cluster(_)
-                    | Message::Tick,
-                ) => {}
-                Ok(Message::Report(
-                    Report::Ready(..)
-                    | Report::Alive(_)
-                    | Report::Reloaded(_)
-                    | Report::StoppedAccepting(_)
-                    | Report::Deserted(_)
-                    | Report::AccountWanted(..),
-                )) => {}
-                Err(_) => {
-                    self.log(Level::Warn, "Not all connections could be closed in time");
-                    break;
-                }
-            }
-        }
-        if let Some(file) = self.ports_file.take()
-            && let Err(error) = file.remove()
-        {
-            self.log(Level::Error, error.to_string());
-        }
-        self.info("Server Exiting..");
-    }
-
-    /// Lets the streams answer the pull requests that wait. Returns when the answers are on their
-    /// way to the shards of the clients, which are closed after this.
-    fn stop_streams(&self) {
-        if self.running.store.is_none() {
-            return;
-        }
-        let (sender, reports) = std::sync::mpsc::channel();
-        self.send_to_all(|| Directive::StopStreams(sender.clone()));
-        drop(sender);
-        // Each shard drops its sender. One that hangs must not keep the server from stopping.
-        let _ = reports.recv_timeout(STREAMS_WAIT_MAX);
     }
 
     fn send_to_all(&self, directive: impl Fn() -> Directive) {
@@ -751,18 +685,24 @@ fn announce(
     }
 }
 
+/// The scheme and the address of the monitoring port.
+type MonitorAddress = (&'static str, SocketAddr);
+
+/// Opens the monitoring port, if there is one. Health checks are answered from now on.
 fn open_monitor(
     options: &Options,
     tls: Option<&Acceptor>,
     logger: &Logger,
-) -> Result<Option<monitor::Port>, String> {
-    let port = monitor::Port::open(options, tls)?;
-    if let Some(port) = &port {
-        let shown = host_port(options.monitor_host(), port.address.port());
-        let text = format!("Starting {} monitor on {shown}", port.scheme());
-        logger.log(Record::new(Level::Info, text));
-    }
-    Ok(port)
+) -> Result<Option<(monitor::Starting, MonitorAddress)>, String> {
+    let Some(port) = monitor::Port::open(options, tls)? else {
+        return Ok(None);
+    };
+    let (scheme, address) = (port.scheme(), port.address);
+    let shown = host_port(options.monitor_host(), address.port());
+    let text = format!("Starting {scheme} monitor on {shown}");
+    logger.log(Record::new(Level::Info, text));
+    let monitor = monitor::start(Some(port), options, logger)?;
+    Ok(Some((monitor, (scheme, address))))
 }
 
 fn server_info(options: &Options, server_id: &str, address: Option<SocketAddr>) -> ServerInfo {

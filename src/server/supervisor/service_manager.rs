@@ -1,16 +1,32 @@
-//! Reports the broker's state to a service manager: ready, reloading, alive, stopping (systemd's
-//! protocol `sd_notify`).
+//! Reports the broker's state to a service manager: making progress, ready, reloading, alive,
+//! stopping (systemd's protocol `sd_notify`).
 //!
 //! *Control path.* Without a service manager (`NOTIFY_SOCKET` is empty or not set) it does nothing.
 //! A failed report is a line in the log.
 
+use super::watchdog::Ticker;
 use crate::logger::Logger;
+use crate::runtime::progress;
 use sd_notify::NotifyState;
+use std::ffi::OsString;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use trunkline_configuration::base::log::{Level, Record};
 
 /// Time that lame duck mode may take beyond its duration before the service manager gives up.
 const LAME_DUCK_GRACE: Duration = Duration::from_secs(30);
+
+/// Time that a start or a stop may go without progress: systemd's default for a whole start.
+const STALL_MAX: Duration = Duration::from_secs(90);
+
+/// How often progress is reported.
+const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+
+/// How long a report waits for a service manager that does not read.
+const SEND_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Sends reports to the service manager, if there is one.
 #[derive(Debug)]
@@ -25,12 +41,36 @@ impl<'a> ServiceManager<'a> {
 
     /// The interval at which it wants signs of life.
     pub(super) fn watchdog_interval() -> Option<Duration> {
-        if !is_there() {
-            return None;
-        }
+        socket_name()?;
         // Half the time limit, as its manual recommends.
         let half = sd_notify::watchdog_enabled()? / 2;
         (!half.is_zero()).then_some(half)
+    }
+
+    /// Asks for more time whenever there was [`progress`], until the result is dropped.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub(super) fn report_progress() -> io::Result<Option<Ticker>> {
+        if socket_name().is_none() {
+            return Ok(None);
+        }
+        let watchdog = Self::watchdog_interval();
+        let every = watchdog.map_or(PROGRESS_EVERY, |every| every.min(PROGRESS_EVERY));
+        let mut observer = progress::Observer::from_now();
+        let report = move || {
+            // A failure is logged once, by the report that ends the start or begins the stop.
+            if observer.take_progress() {
+                // Some managers run the watchdog from the start on. The sign of life goes first
+                // and alone: in systemd it takes back an extension of the watchdog's time.
+                if watchdog.is_some() {
+                    let _ = send(&[NotifyState::Watchdog]);
+                }
+                let _ = send(&[NotifyState::Custom(&extension(STALL_MAX))]);
+            }
+            true
+        };
+        Ticker::start(every, report).map(Some)
     }
 
     pub(super) fn ready(&self) {
@@ -57,31 +97,55 @@ impl<'a> ServiceManager<'a> {
 
     /// Clients are being closed, which takes `duration`.
     pub(super) fn lame_duck(&self, duration: Duration) {
-        let microseconds = duration.saturating_add(LAME_DUCK_GRACE).as_micros();
-        let microseconds = u64::try_from(microseconds).unwrap_or(u64::MAX);
         self.report(&[
             NotifyState::Stopping,
             NotifyState::Status("Lame duck mode: clients are sent away"),
-            // The crate's own state is limited to an hour.
-            NotifyState::Custom(&format!("EXTEND_TIMEOUT_USEC={microseconds}")),
+            NotifyState::Custom(&extension(duration.saturating_add(LAME_DUCK_GRACE))),
         ]);
     }
 
     pub(super) fn stopping(&self) {
-        self.report(&[NotifyState::Stopping, NotifyState::Status("Stopping")]);
+        self.report(&[
+            NotifyState::Stopping,
+            NotifyState::Status("Stopping"),
+            NotifyState::Custom(&extension(STALL_MAX)),
+        ]);
     }
 
     fn report(&self, states: &[NotifyState<'_>]) {
-        if !is_there() {
-            return;
-        }
-        if let Err(error) = sd_notify::notify(states) {
+        if let Err(error) = send(states) {
             let text = format!("Could not inform the service manager: {error}");
             self.logger.log(Record::new(Level::Warn, text));
         }
     }
 }
 
-fn is_there() -> bool {
-    std::env::var_os("NOTIFY_SOCKET").is_some_and(|name| !name.is_empty())
+/// Asks for this much time from now on. The crate's own state is limited to an hour.
+fn extension(time: Duration) -> String {
+    let microseconds = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    format!("EXTEND_TIMEOUT_USEC={microseconds}")
+}
+
+fn socket_name() -> Option<OsString> {
+    std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
+}
+
+/// Sends one datagram. The crate's own function takes an abstract name (`@name`) for a path.
+fn send(states: &[NotifyState<'_>]) -> io::Result<()> {
+    let Some(name) = socket_name() else {
+        return Ok(());
+    };
+    let address = match name.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(&name)?,
+    };
+    let text: String = states.iter().map(|state| format!("{state}\n")).collect();
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(SEND_WAIT_MAX))?;
+    loop {
+        match socket.send_to_addr(text.as_bytes(), &address) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            sent => return sent.map(drop),
+        }
+    }
 }

@@ -1,23 +1,24 @@
 //! Handles signals from the start of the process on. *Start-up; then a thread of its own.*
 //!
-//! - No signal is lost. One that arrives during the start waits in the inbox, and the main thread
-//!   handles it when the start is over.
-//! - Until there is something to clean up, TERM and INT end the process at once. The start may wait
-//!   long for a configuration file or a name server.
+//! - No signal is lost. HUP and USR1 during the start wait in the inbox, and the main thread
+//!   handles them when the start is over.
+//! - Until clients are let in, TERM, INT and USR2 end the process at once. The start may wait long
+//!   for a configuration file, a name server or the store, which survives an end at any time.
 //! - Signals that do not end a Go program do not end the broker: SIGIO and similar ones are
 //!   ignored.
+#![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
-use super::{Message, signal_text};
+use super::{ENTERING_LAME_DUCK, Message, signal_text};
 use crate::logger::Logger;
+use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{
     SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
 };
 use signal_hook::iterator::Signals;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use trunkline_configuration::base::log::{Level, Record};
 
 /// Signals that the main thread handles.
@@ -38,14 +39,21 @@ const HARMLESS: [i32; 7] = [
 pub struct Inbox {
     pub(super) messages: Receiver<Message>,
     pub(super) sender: Sender<Message>,
-    start: Arc<Start>,
+    pub(super) start: Arc<Start>,
 }
 
-/// The progress of the start, for the signals' thread.
+/// The state of the start, for the signals' thread.
 #[derive(Debug, Default)]
-struct Start {
-    logger: OnceLock<Logger>,
-    has_something_to_clean_up: AtomicBool,
+pub(super) struct Start(Mutex<StartState>);
+
+#[derive(Debug, Default)]
+struct StartState {
+    logger: Option<Logger>,
+    /// USR2 has come before there was a log.
+    wants_lame_duck: bool,
+    /// Files that an early end removes.
+    files: Vec<Weak<SocketFile>>,
+    is_over: bool,
 }
 
 impl Inbox {
@@ -67,7 +75,7 @@ impl Inbox {
                     if !HEEDED.contains(&signal) {
                         continue;
                     }
-                    at.end_early(signal);
+                    at.lock().end_early(signal);
                     if to.send(Message::Signal(signal)).is_err() {
                         break;
                     }
@@ -82,15 +90,11 @@ impl Inbox {
 
     /// Lets the signals' thread log.
     pub(super) fn log_to(&self, logger: &Logger) {
-        // This cannot fail: a process starts once.
-        let _ = self.start.logger.set(logger.clone());
-    }
-
-    /// From now on all signals go to the main thread, which can clean up.
-    pub(super) fn keep_all(&self) {
-        self.start
-            .has_something_to_clean_up
-            .store(true, Ordering::Release);
+        let mut start = self.start.lock();
+        start.logger = Some(logger.clone());
+        if start.wants_lame_duck {
+            start.end_early(SIGUSR2);
+        }
     }
 }
 
@@ -104,17 +108,50 @@ fn held_back(register: impl FnOnce() -> io::Result<Signals>) -> io::Result<Signa
 }
 
 impl Start {
-    /// Ends the process if the signal asks for it and nothing has to be cleaned up.
-    fn end_early(&self, signal: i32) {
-        let is_end = matches!(signal, SIGINT | SIGTERM);
-        if !is_end || self.has_something_to_clean_up.load(Ordering::Acquire) {
+    fn lock(&self) -> MutexGuard<'_, StartState> {
+        // A panic ends the process.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `open` while signals wait. An early end removes the file that it returns.
+    pub(super) fn open_socket<S>(
+        &self,
+        open: impl FnOnce() -> io::Result<(S, SocketFile)>,
+    ) -> io::Result<(S, Arc<SocketFile>)> {
+        let mut state = self.lock();
+        let (socket, file) = open()?;
+        let file = Arc::new(file);
+        state.files.push(Arc::downgrade(&file));
+        Ok((socket, file))
+    }
+
+    /// From now on all signals go to the main thread, which takes leave of clients and servers.
+    pub(super) fn finish(&self) {
+        self.lock().is_over = true;
+    }
+}
+
+impl StartState {
+    /// Ends the process if the signal asks for it and the start is not over. Lame duck mode has no
+    /// clients to wait for then.
+    fn end_early(&mut self, signal: i32) {
+        if self.is_over || !matches!(signal, SIGINT | SIGTERM | SIGUSR2) {
             return;
         }
-        if let Some(logger) = self.logger.get() {
-            let trapped = format!("Trapped {:?} signal", signal_text(signal));
-            for text in [trapped.as_str(), "Server Exiting.."] {
-                logger.log(Record::new(Level::Info, text.to_owned()));
+        if signal == SIGUSR2 && self.logger.is_none() {
+            self.wants_lame_duck = true;
+            return;
+        }
+        for file in self.files.iter().filter_map(Weak::upgrade) {
+            file.remove();
+        }
+        if let Some(logger) = &self.logger {
+            let info = |text: &str| logger.log(Record::new(Level::Info, text.to_owned()));
+            info(&format!("Trapped {:?} signal", signal_text(signal)));
+            if signal == SIGUSR2 {
+                info(ENTERING_LAME_DUCK);
             }
+            info("Server Exiting..");
             logger.flush_and_stop();
         }
         std::process::exit(0);

@@ -17,6 +17,7 @@ use crate::runtime::environment::Environment;
 use crate::runtime::idle::IdlePolicy;
 use crate::runtime::machine::cores::{self, Unpinned};
 use crate::runtime::password_worker::PasswordWorkers;
+use crate::runtime::progress;
 use crate::runtime::store::directory::StoreDirectory;
 use crate::runtime::store::figures::StoreFigures;
 use crate::runtime::store::recovery::{Recovered, recover};
@@ -148,6 +149,7 @@ pub(super) fn spawn(
             } in streams
             {
                 shard.restore_stream_or_warn(&directory, restored);
+                progress::advance();
             }
             shard
         };

@@ -10,6 +10,7 @@
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use trunkline_configuration::base::ids::{ShardId, ShardSet};
 
@@ -48,11 +49,20 @@ impl Watchdog {
     }
 }
 
-/// Calls a function at an interval, on a thread of its own, until it is dropped. The main thread
-/// itself only waits for messages.
+/// Calls a function at an interval, on a thread of its own, until it is dropped. No call follows
+/// the drop. The main thread itself only waits for messages.
 #[derive(Debug)]
 pub(super) struct Ticker {
-    _end: Sender<()>,
+    end: Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for Ticker {
+    fn drop(&mut self) {
+        // Both fail only if the thread has ended.
+        let _ = self.end.send(());
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
 }
 
 impl Ticker {
@@ -60,7 +70,7 @@ impl Ticker {
     /// When the thread cannot be started.
     pub(super) fn start(
         every: Duration,
-        ring: impl Fn() -> bool + Send + 'static,
+        mut ring: impl FnMut() -> bool + Send + 'static,
     ) -> io::Result<Ticker> {
         let (end, ended) = channel();
         let tick = move || {
@@ -70,10 +80,13 @@ impl Ticker {
                 }
             }
         };
-        std::thread::Builder::new()
+        let thread = std::thread::Builder::new()
             .name("watchdog".to_owned())
             .spawn(tick)?;
-        Ok(Ticker { _end: end })
+        Ok(Ticker {
+            end,
+            thread: Some(thread),
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
 //! are online and can write.
 
+use crate::logger::Logger;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
@@ -12,12 +13,23 @@ use trunkline_configuration::base::log::{Level, Record};
 use trunkline_jetstream::store::FileError;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let (status, health) = examine(context, query).await?;
-    Ok(Reply {
+    examine(context, query).await.map(reply)
+}
+
+/// The page before the shards run. As in nats-server, every valid check fails until clients can
+/// connect, also one that leaves the streams out.
+pub(in crate::monitor) fn at_start(logger: &Logger, query: &Query) -> Result<Reply, Refusal> {
+    let check = Check::read(query)?;
+    let failure = missing_name(query).unwrap_or_else(|| not_ready("server"));
+    Ok(reply(verdict(logger, Some(failure), check.with_details)))
+}
+
+fn reply((status, health): (StatusCode, Health)) -> Reply {
+    Reply {
         status,
         // Plain data can always be serialized.
         ..Reply::page(JSON, serde_json::to_vec(&health).unwrap_or_default())
-    })
+    }
 }
 
 /// The same with the HTTP status inside, for services, whose answers have none.
@@ -27,32 +39,51 @@ pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result
     Ok(serde_json::to_vec(&health).unwrap_or_default())
 }
 
-async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode, Health), Refusal> {
-    let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
-    let server_only = query.boolean("js-server-only")?;
-    query.boolean("js-meta-only")?;
-    let with_details = query.boolean("details")?;
-    let with_mesh = query.boolean("mesh")?;
-    let missing = |what: &str, of: &str| {
-        let text = format!("\"{what}\" must not be empty when checking {of} health");
-        Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
-    };
+/// What a request wants checked.
+struct Check {
+    with_streams: bool,
+    with_mesh: bool,
+    with_details: bool,
+}
+
+impl Check {
+    fn read(query: &Query) -> Result<Check, Refusal> {
+        let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
+        let server_only = query.boolean("js-server-only")?;
+        query.boolean("js-meta-only")?;
+        Ok(Check {
+            with_streams: !enabled_only && !server_only,
+            with_details: query.boolean("details")?,
+            with_mesh: query.boolean("mesh")?,
+        })
+    }
+}
+
+/// A request names a stream without its account, or a consumer without its stream.
+fn missing_name(query: &Query) -> Option<Failure> {
     let is_set = |name: &str| !query.text(name).is_empty();
-    let failure = if is_set("stream") && !is_set("account") {
-        missing("account", "stream")
-    } else if is_set("consumer") && !is_set("stream") {
-        missing("stream", "consumer")
-    } else {
-        let failure = readiness(context).await;
-        match failure.or_else(|| mesh(context).filter(|_| with_mesh)) {
-            None if !enabled_only && !server_only => {
-                let names = ["account", "stream", "consumer"].map(|name| query.text(name));
-                streams(context, names).await?
-            }
-            failure => failure,
-        }
-    };
-    Ok(verdict(context, failure, with_details))
+    let (what, of) = [("account", "stream"), ("stream", "consumer")]
+        .into_iter()
+        .find(|(what, of)| is_set(of) && !is_set(what))?;
+    let text = format!("\"{what}\" must not be empty when checking {of} health");
+    Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
+}
+
+async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode, Health), Refusal> {
+    let check = Check::read(query)?;
+    let mut failure = missing_name(query);
+    if failure.is_none() {
+        failure = readiness(context).await;
+    }
+    if failure.is_none() && check.with_mesh {
+        failure = mesh(context);
+    }
+    if failure.is_none() && check.with_streams {
+        let names = ["account", "stream", "consumer"].map(|name| query.text(name));
+        failure = streams(context, names).await?;
+    }
+    let logger = &context.server_state.logger;
+    Ok(verdict(logger, failure, check.with_details))
 }
 
 /// Whether the page finds no fault with the streams. This logs nothing.
@@ -107,17 +138,18 @@ impl Failure {
 
 /// Why clients cannot connect, if so: the server is about to stop, or a shard does not answer.
 async fn readiness(context: &MonitorContext) -> Option<Failure> {
-    let failed = |what: &str| {
-        let text = format!("failed to be ready for connections after 1ms: {what}");
-        let code = StatusCode::INTERNAL_SERVER_ERROR;
-        Some(Failure::new(code, "CONNECTION", text))
-    };
+    let failed = |what: &str| Some(not_ready(what));
     match context.surveyor.counts().await {
         Ok(shards) if shards.iter().any(|shard| shard.counts.in_lame_duck) => failed("server"),
         Ok(_) => None,
         Err(Refusal::Unavailable(text)) => failed(&text),
         Err(_) => failed("server"),
     }
+}
+
+fn not_ready(what: &str) -> Failure {
+    let text = format!("failed to be ready for connections after 1ms: {what}");
+    Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "CONNECTION", text)
 }
 
 /// What the mesh of the cluster lacks, if anything. It is checked only on request: a server that
@@ -230,11 +262,7 @@ async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Fa
     not_found("CONSUMER", text, &names)
 }
 
-fn verdict(
-    context: &MonitorContext,
-    failure: Option<Failure>,
-    with_details: bool,
-) -> (StatusCode, Health) {
+fn verdict(logger: &Logger, failure: Option<Failure>, with_details: bool) -> (StatusCode, Health) {
     let mut health = Health {
         status: "ok",
         status_code: None,
@@ -254,10 +282,7 @@ fn verdict(
     } else {
         format!("Healthcheck failed: {}", go_quote(&fault.error))
     };
-    context
-        .server_state
-        .logger
-        .log(Record::new(Level::Warn, text));
+    logger.log(Record::new(Level::Warn, text));
     if with_details {
         health.status = "error";
         health.errors.push(fault);

@@ -26,7 +26,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 pub(super) use connz::subject_filter;
+pub(super) use healthz::at_start as health_at_start;
 pub(super) use statistics::statistics;
+
+pub(super) const HEALTH: &str = "/healthz";
 
 type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
 
@@ -73,7 +76,7 @@ const PAGES: &[(&str, Page)] = &[
     ("/gatewayz", |context, query| {
         done(absent::gatewayz(context, query))
     }),
-    ("/healthz", |context, query| {
+    (HEALTH, |context, query| {
         Box::pin(healthz::page(context, query))
     }),
     ("/ipqueuesz", |context, query| {

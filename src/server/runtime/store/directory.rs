@@ -11,6 +11,7 @@
 use super::accounts::AccountDirectories;
 use super::names;
 use super::removal::{self, DELETED, DELETED_FILE};
+use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -266,6 +267,7 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
             None if name == CHECKPOINT => {}
             None => found.others.push(path),
         }
+        progress::advance();
     }
     found.files.sort_unstable();
     Ok(found)

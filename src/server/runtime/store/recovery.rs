@@ -24,6 +24,7 @@ use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
 use crate::logger::Logger;
+use crate::runtime::progress;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -74,6 +75,7 @@ pub fn recover(
     let listed = list(store).map_err(failed)?;
     for path in listed.deleted {
         let _ = remove_remains(&path);
+        progress::advance();
     }
     for path in listed.foreign {
         tell_foreign(&path, logger);
@@ -90,6 +92,7 @@ pub fn recover(
     let recovered = without_superseded(store, recovered, logger);
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
     synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
+    progress::advance();
     let (mut count, mut unread) = (0, 0);
     for one in &recovered {
         let is_unread = matches!(one.restored, Restored::Unread(..));
@@ -148,6 +151,7 @@ fn open_all(
         while let Some((found, seed)) = next() {
             let unread = unread(store, &found);
             recovered.extend(unread.or_else(|| open(store, found, seed, logger)));
+            progress::advance();
         }
         recovered
     };
@@ -336,6 +340,7 @@ fn read(
                 let report = |_: &Path, error: io::Error| log(Level::Error, &error.to_string());
                 for (ticket, result) in work::perform(store, Syncs::ByCaller, orders, report) {
                     opening.completed(ticket, result);
+                    progress::advance();
                 }
             }
         }

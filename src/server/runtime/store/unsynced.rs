@@ -13,6 +13,7 @@
 
 use super::work::read;
 use crate::logger::Logger;
+use crate::runtime::progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -182,6 +183,7 @@ impl Unsynced {
                 logger.log(Record::new(Level::Error, text));
                 is_synced = false;
             }
+            progress::advance();
         }
         is_synced
     }

@@ -1,0 +1,90 @@
+//! What the monitoring port serves: from the first moment of a start on, and later. *Control path.*
+//!
+//! Until the shards run, `/healthz` says at once that clients cannot connect. Other pages need the
+//! shards. They wait for a start that is quick, and are refused during a long one.
+
+use super::context::MonitorContext;
+use super::pages;
+use super::path::base_path;
+use super::query::Query;
+use super::reply::{Outgoing, Refusal, Reply};
+use crate::logger::Logger;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+/// How long a page waits for the end of the start. Prometheus gives up after 10 s.
+const START_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Requests that may wait so. The other connections stay free for health checks.
+const WAITING_MAX: usize = 64;
+
+/// How many requests there were for each page.
+pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
+
+/// The pages of the port.
+#[derive(Debug)]
+pub(super) struct Site {
+    pub(super) base_path: String,
+    pub(super) outgoing: Outgoing,
+    pub(super) requests: RequestCounts,
+    logger: Logger,
+    /// `None` until the shards run.
+    context: watch::Sender<Option<Rc<MonitorContext>>>,
+    waiting: Semaphore,
+}
+
+impl Site {
+    pub(super) fn new(configured_base_path: &str, logger: Logger) -> Site {
+        Site {
+            base_path: base_path(configured_base_path),
+            outgoing: Outgoing::default(),
+            requests: RequestCounts::default(),
+            logger,
+            context: watch::Sender::new(None),
+            waiting: Semaphore::new(WAITING_MAX),
+        }
+    }
+
+    /// The shards run, and the pages may ask them.
+    pub(super) fn open(&self, context: Rc<MonitorContext>) {
+        self.context.send_replace(Some(context));
+    }
+
+    /// Makes the page at a path that [`pages::find`] has found.
+    pub(super) async fn page(&self, path: &'static str, query: &Query) -> Result<Reply, Refusal> {
+        self.count_request(path);
+        let context = self.context.borrow().clone();
+        let context = match context {
+            Some(context) => context,
+            None if path == pages::HEALTH => return pages::health_at_start(&self.logger, query),
+            None => self.wait_for_start().await.ok_or_else(|| {
+                Refusal::Unavailable("the server is starting; try again".to_owned())
+            })?,
+        };
+        pages::page(path, &context.current(), query).await
+    }
+
+    async fn wait_for_start(&self) -> Option<Rc<MonitorContext>> {
+        let _place = self.waiting.try_acquire().ok()?;
+        let mut context = self.context.subscribe();
+        let started = timeout(START_WAIT_MAX, context.wait_for(Option::is_some)).await;
+        started.ok()?.ok()?.clone()
+    }
+
+    /// Counts a request for a page, as `/varz` shows it.
+    fn count_request(&self, path: &'static str) {
+        // The requests of the dashboard itself would hide those of other clients.
+        if path.starts_with("/dashboard/") {
+            return;
+        }
+        let path = match path {
+            "/subscriptionsz" => "/subsz",
+            path => path,
+        };
+        *self.requests.borrow_mut().entry(path).or_default() += 1;
+    }
+}
