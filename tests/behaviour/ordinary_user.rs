@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::{env, process};
 
 #[test]
@@ -59,7 +58,11 @@ fn the_doctor_is_right_near_the_limit() {
     let Some(program) = Program::for_ordinary_user() else {
         return;
     };
-    let program = program.alone();
+    // The kernel counts locked memory by user, and no other process runs as this one.
+    let program = Program {
+        user: 60_000 + process::id() % 5_000,
+        ..program
+    };
     for shards in ["1", "2"] {
         let mut limits = (600..6000).step_by(400);
         let enough = limits.find(|limit| {
@@ -247,13 +250,6 @@ impl Program {
             .status();
         assert!(copied.is_ok_and(|status| status.success()), "a copy");
         Some(program)
-    }
-
-    /// As a user that no other process has: the kernel counts locked memory by user.
-    pub(crate) fn alone(self) -> Self {
-        static TAKEN: AtomicU32 = AtomicU32::new(0);
-        let user = 50_000 + (process::id() * 8 + TAKEN.fetch_add(1, Ordering::Relaxed)) % 15_000;
-        Self { user, ..self }
     }
 
     /// A server of this user, who may lock that much memory, and gets these folders.

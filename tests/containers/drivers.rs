@@ -75,13 +75,14 @@ fn a_reload_cannot_change_the_driver() {
     assert_eq!(driver(&server), ("epoll".to_owned(), 0));
 }
 
-/// Enough for glommio to begin, and for the rings of some shards.
+/// Kernels differ in what they count as locked, so a filter gives their answer.
 #[test]
-fn all_shards_fall_back_if_locked_memory_suffices_for_some() {
-    let Some(program) = Program::for_ordinary_user() else {
-        return;
-    };
-    let server = start(program.alone().launch(8, 2048, &[]), "auto");
+fn the_shards_fall_back_if_no_memory_can_be_locked() {
+    let no_memory = Answer::Error(libc::ENOMEM);
+    let server = start(
+        Launch::trunkline(4).refuse(&[SYS_io_uring_setup], no_memory),
+        "auto",
+    );
     assert_eq!(driver(&server), ("epoll".to_owned(), 1));
     assert!(server.log().contains("ulimit -l"), "{}", server.log());
 }

@@ -21,8 +21,8 @@ use trunkline_configuration::config::Io;
 const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
 /// Memory that glommio registers for file I/O of its own; the broker has none yet.
 const FILE_MEMORY: usize = 64 * 1024;
-/// glommio asks the kernel for its features with a tiny ring, and panics if there is no memory to
-/// lock for that. This much is enough.
+/// glommio asks the kernel for its features once, with a tiny ring, and panics if there is no
+/// memory to lock for that. This much is enough.
 const PROBE_MEMORY: usize = 32 * 1024;
 /// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
 /// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
@@ -53,11 +53,11 @@ impl Engine {
         Ok(Engine { executor, driver })
     }
 
-    fn build(shard: ShardId) -> io::Result<Engine> {
+    fn build(shard: ShardId, is_first: bool) -> io::Result<Engine> {
         // The ring comes first, because its errors say more than those of glommio.
         let mut driver = Driver::on_io_uring()?;
-        if let Some(ring) = driver.ring() {
-            ring.try_locking(PROBE_MEMORY)?;
+        if let Some(ring) = driver.ring().filter(|_| is_first) {
+            ring.try_locking::<PROBE_MEMORY>()?;
         }
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{shard}"))
@@ -76,11 +76,11 @@ impl Engine {
     /// suffices.
     pub(super) fn on_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
         #[allow(clippy::disallowed_types)] // There are no messages yet.
-        static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        static IS_FIRST: std::sync::Mutex<bool> = std::sync::Mutex::new(true);
         loop {
             let built = {
-                let _one_at_a_time = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
-                Engine::build(shard)
+                let mut is_first = IS_FIRST.lock().unwrap_or_else(PoisonError::into_inner);
+                Engine::build(shard, *is_first).inspect(|_| *is_first = false)
             };
             match built {
                 Err(error)

@@ -93,11 +93,12 @@ impl Ring {
 
     /// Fails unless so many more bytes may be locked. They are free again at once, unlike those of
     /// a ring that is closed.
-    pub(in crate::runtime) fn try_locking(&self, bytes: usize) -> io::Result<()> {
-        let mut memory = vec![1u8; bytes];
+    pub(in crate::runtime) fn try_locking<const BYTES: usize>(&self) -> io::Result<()> {
+        // Not on the heap, where the kernel may count a whole huge page for it.
+        let mut memory = [1u8; BYTES];
         let buffer = libc::iovec {
             iov_base: memory.as_mut_ptr().cast(),
-            iov_len: bytes,
+            iov_len: BYTES,
         };
         let submitter = self.uring.submitter();
         // SAFETY: no submission names a registered buffer, so the kernel never uses the memory.
