@@ -9,6 +9,7 @@
     reason = "start, exit and --signal may wait for the file system: no shard runs here"
 )]
 
+use crate::runtime::files::ownership;
 use serde::{Serialize, Serializer};
 use std::ffi::OsString;
 use std::fmt;
@@ -93,7 +94,10 @@ pub struct ProcessFileError(String);
 
 impl ProcessFileError {
     fn new(what: &str, path: &Path, error: &io::Error) -> ProcessFileError {
-        ProcessFileError(format!("{what} {}: {}", path.display(), go_error(error)))
+        // Both files are written under another name, so their folder decides.
+        let advice = ownership::advice(path.parent().unwrap_or(path), error);
+        let (path, error) = (path.display(), go_error(error));
+        ProcessFileError(format!("{what} {path}: {error}{advice}"))
     }
 }
 

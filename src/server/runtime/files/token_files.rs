@@ -10,7 +10,7 @@
     reason = "no shard runs on this thread"
 )]
 
-use super::regular_file;
+use super::{ownership, regular_file};
 use nkeys::KeyPairType;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -122,7 +122,7 @@ pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), St
         }
         sync(directory)
     };
-    write().map_err(|error| go_error(&error))
+    write().map_err(|error| go_error(&error) + &ownership::advice(&directory.path, &error))
 }
 
 /// A new file that no other process writes. Servers in containers may have the same process id, so

@@ -11,6 +11,7 @@
 use super::accounts::AccountDirectories;
 use super::names;
 use super::removal::{self, DELETED, DELETED_FILE};
+use crate::runtime::files::ownership;
 use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind, Read};
@@ -65,9 +66,11 @@ impl StoreDirectory {
     pub fn open(parent: &Path) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
         let shown = path.display();
-        let failed =
-            |error: io::Error| format!("Could not use the store directory {shown}: {error}");
         let format_file = path.join(FORMAT_FILE);
+        let failed = |error: io::Error| {
+            let advice = ownership::advice(&format_file, &error);
+            format!("Could not use the store directory {shown}: {error}{advice}")
+        };
         let is_new = !format_file.try_exists().map_err(failed)?;
         if is_new && is_store(parent) {
             return Err(format!(
@@ -95,7 +98,7 @@ impl StoreDirectory {
             .create(true)
             .truncate(false)
             .mode(0o600)
-            .open(format_file)
+            .open(&format_file)
             .map_err(failed)?;
         match file.try_lock() {
             Ok(()) => {}

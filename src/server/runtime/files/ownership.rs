@@ -1,0 +1,45 @@
+//! What to tell an operator whose directory the server may not write to. *Control path.*
+//!
+//! In a container the owner is the usual cause: a new volume belongs to root, and the server runs
+//! as another user.
+
+use rustix::process::{getegid, geteuid};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// The sentences that follow the text of `error`, which came from writing at `path`. Empty unless
+/// the error is about permissions or a read-only file system.
+pub fn advice(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => {
+            ". Mount a writable volume there, or name another directory".to_owned()
+        }
+        ErrorKind::PermissionDenied => about_owner(path).unwrap_or_default(),
+        _ => String::new(),
+    }
+}
+
+fn about_owner(path: &Path) -> Option<String> {
+    // What lies below the obstacle does not exist, or cannot be seen.
+    let path = std::path::absolute(path).ok()?;
+    let (obstacle, metadata) = path
+        .ancestors()
+        .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let (shown, owner, mode) = (obstacle.display(), metadata.uid(), metadata.mode() & 0o7777);
+    if owner == user {
+        return Some(format!(
+            ". {shown} belongs to the server's user {user} and has mode {mode:04o}: check this \
+             mode, and the rules of SELinux or AppArmor"
+        ));
+    }
+    // The obstacle may be `/` or `/var/lib`, so the advice names no path to give away.
+    Some(format!(
+        ". The server runs as user {user}, but {shown} belongs to user {owner} and has mode \
+         {mode:04o}. Give the server a directory of its own (`chown -R {user}:{group} DIRECTORY`), \
+         or run it as the owner (`docker run --user {owner}`). In Kubernetes, set \
+         `fsGroup: {group}` in the pod's securityContext"
+    ))
+}
