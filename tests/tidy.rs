@@ -121,6 +121,16 @@ const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
         "reads a pid file and /proc in a process that is not a broker",
     ),
     (
+        "src/server/health.rs",
+        "std::fs",
+        "reads /proc and certificates in a process that is not a broker",
+    ),
+    (
+        "src/server/health.rs",
+        "TcpStream",
+        "connects as a client, in a process that is not a broker",
+    ),
+    (
         "src/server/top/fetch.rs",
         "Instant::now",
         "rates need the time, and no shard runs in the process of `trunkline top`",

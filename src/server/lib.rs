@@ -16,8 +16,10 @@
 //! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`top`] | the view of `trunkline top`: it uses no other room |
+//! | [`health`] | `trunkline health`, which asks a running server |
 #![deny(unsafe_code)]
 
+pub mod health;
 pub mod http;
 pub mod logger;
 pub mod lookup;

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Io, Options, Pin, parse_command_line,
 };
+use trunkline::runtime::machine::memory;
 use trunkline::runtime::probe;
 use trunkline::runtime::store::{check, measure};
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file, explain_command, jwt_command, signal_command};
-use trunkline::top;
+use trunkline::{health, top};
 
 // Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
 // that; docs/performance.md has the figures. AddressSanitizer can only watch the system's
@@ -21,10 +22,10 @@ use trunkline::top;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args_os();
-    let identity = Identity::from_argument_zero(arguments.next().as_deref());
-    let arguments: Vec<OsString> = arguments.collect();
-    let action = match parse_command_line(&identity, &arguments) {
+    memory::save_address_space();
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let (identity, arguments) = Identity::from_command_line(&words);
+    let action = match parse_command_line(&identity, arguments) {
         Ok(action) => action,
         Err(error) => {
             eprintln!("{error}");
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
             let say = &mut |line: &str| println!("{line}");
             ExitCode::from(check::run(&identity.program, &words, say))
         }
+        Action::Health(words) => ExitCode::from(health::run(&identity, &words)),
         Action::Top(words) => ExitCode::from(top::run(&words)),
         Action::Explain(words) => ExitCode::from(explain_command::run(&identity, &words)),
         Action::Jwt(words) => ExitCode::from(jwt_command::run(&identity, &words)),

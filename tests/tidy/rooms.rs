@@ -83,6 +83,10 @@ pub(crate) const LINES: &[(&[&str], &str)] = &[
         &["supervisor"],
         "it starts and stops everything, and only the binary starts it",
     ),
+    (
+        &["health"],
+        "it is a program of its own, which asks a running server",
+    ),
 ];
 
 /// Allowed uses between two rooms of one line.

@@ -52,6 +52,8 @@ pub enum Action {
     },
     /// Run `trunkline store` with these words.
     Store(Vec<String>),
+    /// Run `trunkline health` with these words.
+    Health(Vec<String>),
     /// Run `trunkline top` with these words.
     Top(Vec<String>),
     /// Show the tokens that these words are, or that they name as files.
@@ -171,6 +173,7 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
             });
         }
         Some("store") => return Ok(Action::Store(words.split_off(1))),
+        Some("health") => return Ok(Action::Health(words.split_off(1))),
         Some("top") => return Ok(Action::Top(words.split_off(1))),
         Some("explain") => return Ok(Action::Explain(words.split_off(1))),
         Some("jwt") => return Ok(Action::Jwt(words.split_off(1))),

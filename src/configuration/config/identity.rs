@@ -2,7 +2,7 @@
 //!
 //! *Control path.* Pure: the caller passes argument zero.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 /// The release of nats-server whose behaviour Trunkline matches. A link called `nats-server`
@@ -32,6 +32,17 @@ impl Identity {
         Identity {
             program: name.unwrap_or(OWN_NAME).to_owned(),
         }
+    }
+
+    /// The identity in a whole command line, and the arguments behind it.
+    ///
+    /// The entry point of nats-server's Alpine image takes a command, so the arguments of a
+    /// container may begin with the program's name. That name then counts.
+    pub fn from_command_line(words: &[OsString]) -> (Identity, &[OsString]) {
+        let is_name = |word: &OsString| word == "nats-server" || word == OWN_NAME;
+        let at = usize::from(words.get(1).is_some_and(is_name));
+        let identity = Identity::from_argument_zero(words.get(at).map(OsString::as_os_str));
+        (identity, words.get(at + 1..).unwrap_or_default())
     }
 
     /// Whether the program was started by a link called `nats-server`. Then texts and version are

@@ -27,7 +27,7 @@ use trunkline_configuration::config::{Identity, SignalCommand, SignalRequest};
 pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), SignalError> {
     let program = &identity.program;
     let target = Target::read(request.target.as_deref().unwrap_or_default());
-    let pids = choose(program, &target, || running(program))?;
+    let pids = choose(program, &target, || servers(program))?;
     let mut failures = Vec::new();
     for pid in pids {
         let delivered = match Pid::from_raw(pid) {
@@ -120,10 +120,22 @@ impl Target {
     }
 }
 
-/// The pids of other processes with the name `program`, in rising order.
+/// The processes with the name `program`, or else pid 1 if it runs the same file: in a container,
+/// the server and this command may have been started by different links.
+fn servers(program: &str) -> io::Result<Vec<i32>> {
+    let mut pids = running(&[program])?;
+    let file = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
+    let is_first = std::process::id() == 1;
+    if pids.is_empty() && !is_first && file("1").is_some_and(|first| Some(first) == file("self")) {
+        pids.push(1);
+    }
+    Ok(pids)
+}
+
+/// The pids of other processes with one of these names, in rising order.
 ///
 /// nats-server asks `pgrep`, which also finds processes whose name only contains this one.
-fn running(program: &str) -> io::Result<Vec<i32>> {
+pub(crate) fn running(names: &[&str]) -> io::Result<Vec<i32>> {
     let own = i32::try_from(std::process::id()).ok();
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -132,7 +144,8 @@ fn running(program: &str) -> io::Result<Vec<i32>> {
             continue;
         };
         // A process may end meanwhile. Then its files cannot be read.
-        if Some(pid) != own && is_named(pid, program).unwrap_or(false) {
+        let has_name = |name: &&str| is_named(pid, name).unwrap_or(false);
+        if Some(pid) != own && names.iter().any(has_name) {
             pids.push(pid);
         }
     }
@@ -244,6 +257,6 @@ mod tests {
         let name = name.file_name().unwrap().to_str().unwrap().to_owned();
         assert!(is_named(own, &name).unwrap());
         assert!(!is_named(own, "no-such-name").unwrap());
-        assert!(!running(&name).unwrap().contains(&own));
+        assert!(!running(&[&name]).unwrap().contains(&own));
     }
 }
