@@ -1,1 +1,183 @@
-//! The file tree of the image, as its user.
+//! The container image: it runs with the arguments and volumes that users give to nats-server's.
+
+pub(super) mod runtime;
+
+use crate::support::{Certificates, wait_until};
+use runtime::{Image, Network, PATIENCE, client, packaged_words, store_message};
+use rustix::process::Signal;
+use std::fs;
+
+/// Two containers in turn store one message each.
+fn keeps_streams(image: &Image, arguments: &[&str]) {
+    for sequence in [1, 2] {
+        let mut container = image.run(arguments).ready();
+        container.await_health();
+        assert_eq!(store_message("file"), sequence);
+        container.signal(Signal::TERM);
+        assert_eq!(container.exit_code(), Some(0), "{}", container.log());
+    }
+}
+
+fn refusal(image: &Image, arguments: &[&str]) -> String {
+    let mut container = image.run(arguments);
+    assert_eq!(container.exit_code(), Some(1), "{}", container.log());
+    container.log()
+}
+
+#[test]
+fn it_serves_without_arguments_and_without_io_uring() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    let mut container = image.run(&[]).ready();
+    assert!(container.log().contains("epoll"), "{}", container.log());
+    let mut client = client();
+    client.subscribe("a");
+    client.publish("a", b"hello");
+    assert_eq!(client.message().expect("a message").body, b"hello");
+    container.await_health();
+    for (reloads, name) in ["trunkline", "nats-server", "/nats-server"]
+        .iter()
+        .enumerate()
+    {
+        assert_eq!(
+            container.exec(&[name, "--signal", "reload"]),
+            (0, String::new())
+        );
+        let count = || {
+            container
+                .log()
+                .matches("Reloaded server configuration")
+                .count()
+        };
+        assert!(wait_until(PATIENCE, || count() > reloads));
+    }
+    container.signal(Signal::TERM);
+    assert_eq!(container.exit_code(), Some(0));
+}
+
+#[test]
+fn jetstream_alone_stores_where_nats_servers_volume_is() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    keeps_streams(&image, &["-js"]);
+    assert!(image.path("/tmp/nats/jetstream/trunkline").is_file());
+}
+
+#[test]
+fn the_service_of_the_compose_file_keeps_its_streams() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let mut image = Image::build(&network);
+    image.is_read_only = true;
+    let arguments = packaged_words("compose.yaml", "command: ");
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    keeps_streams(&image, &arguments);
+    let refused = refusal(&image, &["-js"]);
+    assert!(refused.contains("Mount a writable volume"), "{refused}");
+}
+
+#[test]
+fn a_user_that_the_platform_chooses_can_store() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let mut image = Image::build(&network);
+    image.user = "1000680000:0".to_owned();
+    keeps_streams(&image, &["nats-server", "-js", "-sd", "/data"]);
+}
+
+#[test]
+fn a_directory_of_another_owner_gets_advice() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let mut image = Image::build(&network);
+    image.volume("/data", 0, 0o755);
+    let arguments = ["-js", "-sd", "/data"];
+    for arguments in [&arguments[..], &["-P", "/data/pid"]] {
+        let refused = refusal(&image, arguments);
+        for text in [
+            "runs as user 65532, but /data belongs to user 0",
+            "chown -R 65532:65532",
+            "--user 0",
+            "fsGroup: 65532",
+        ] {
+            assert!(refused.contains(text), "{refused}");
+        }
+    }
+    let own = std::mem::replace(&mut image.user, "0:0".to_owned());
+    keeps_streams(&image, &arguments);
+    // The store now belongs to root.
+    image.user = own;
+    let refused = refusal(&image, &arguments);
+    assert!(
+        refused.contains("/data/jetstream belongs to user 0"),
+        "{refused}"
+    );
+}
+
+#[test]
+fn the_health_check_finds_the_ports_of_the_server() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    let certificates = Certificates::create();
+    for file in ["server.pem", "server.key"] {
+        fs::copy(certificates.path(file), image.path("/etc").join(file)).expect("a file");
+    }
+    let tls = "tls { cert_file: /etc/server.pem, key_file: /etc/server.key";
+    for config in [
+        "listen: 127.0.0.2:4333\nauthorization { token: secret }".to_owned(),
+        "http: 127.0.0.3:9000\nhttp_base_path: /nats/".to_owned(),
+        "unix_socket: /tmp/nats.sock".to_owned(),
+        format!("https_port: 9443\n{tls}, verify: true, ca_file: /etc/server.pem }}"),
+        format!("{tls}, handshake_first: true }}"),
+    ] {
+        fs::write(image.path("/etc/nats/nats-server.conf"), &config).expect("a file");
+        let container = image.run(&["--config", "nats-server.conf"]).ready();
+        container.await_health();
+    }
+}
+
+#[test]
+fn the_health_check_fails_with_the_reason() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    let mut container = image.run(&[]).ready();
+    let health = |url| container.exec(&["trunkline", "health", url]);
+    assert_eq!(health("127.0.0.1:8222"), (0, "ok\n".to_owned()));
+    for (url, reason) in [
+        ("http://127.0.0.1:8222/healthz?stream=S", "status 400"),
+        ("127.0.0.1:8223", "refused"),
+        ("--unknown", "unexpected argument"),
+    ] {
+        let (code, text) = health(url);
+        assert!(code == 1 && text.contains(reason), "{url}: {code} {text}");
+    }
+    let _client = client();
+    container.signal(Signal::USR2);
+    container.await_log("lame duck mode");
+    let is_refused = || matches!(container.health(), (1, text) if text.contains("status 500"));
+    assert!(wait_until(PATIENCE, is_refused));
+}
+
+#[test]
+fn the_health_check_notices_a_hanging_server_without_a_monitoring_port() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    let container = image.run(&["-p", "4333"]).ready();
+    container.await_health();
+    container.signal(Signal::STOP);
+    let hangs = || matches!(container.health(), (1, text) if text.contains("sends no INFO"));
+    assert!(wait_until(PATIENCE, hangs));
+}

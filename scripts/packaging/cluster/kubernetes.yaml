@@ -1,5 +1,5 @@
-# Three servers in one cluster. Replace the image and the password, and put the seccomp profile on
-# the nodes. See docs/cluster-deployment.md#in-kubernetes.
+# Three servers in one cluster. Replace the image and the password.
+# See docs/cluster-deployment.md#in-kubernetes.
 
 # A Secret, because the file contains the password of the routes.
 apiVersion: v1
@@ -113,7 +113,7 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
-            seccompProfile: { type: Localhost, localhostProfile: io_uring.json }
+            seccompProfile: { type: RuntimeDefault }
           # Without `subPath`, so that the kubelet updates the file.
           volumeMounts:
             - { name: config, mountPath: /etc/trunkline, readOnly: true }

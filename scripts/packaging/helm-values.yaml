@@ -1,0 +1,16 @@
+# Values for the official Helm chart of NATS. See docs/helm.md.
+container:
+  image:
+    # Where you have pushed the image.
+    repository: REPLACE-ME/trunkline
+    tag: 0.1.0
+
+# The image runs as user 65532, and a new volume belongs to root. The image with `-root` after its
+# tag needs none of this.
+podTemplate:
+  merge:
+    spec:
+      securityContext:
+        fsGroup: 65532
+        # Otherwise each start of a pod would change every file of the store.
+        fsGroupChangePolicy: OnRootMismatch
