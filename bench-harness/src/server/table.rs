@@ -17,8 +17,9 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 6] = [
+pub const TRUNKLINES: [&str; 7] = [
     TRUNKLINE,
+    "trunkline-epoll",
     "trunkline-sync-2m",
     "trunkline-tls",
     "trunkline-unix",
@@ -341,6 +342,7 @@ mod tests {
             "redis",
             "simplest-broker",
             "trunkline",
+            "trunkline-epoll",
             "trunkline-sync-2m",
             "trunkline-tls",
             "trunkline-unix",
