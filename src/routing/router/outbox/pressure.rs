@@ -81,7 +81,7 @@ impl Outboxes {
         // If all backlogs grow alike, the largest is at its limit when the room is used up.
         let largest = backlogs.first().map_or(0, |backlog| backlog.pending);
         let fitting = (largest as u128 * u128::from(allowed)).checked_div(u128::from(own));
-        let fitting = fitting.unwrap_or(allowed.into());
+        let fitting = fitting.unwrap_or_else(|| allowed.into());
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
         self.limits.pending = fitting.max(limits.pending_min).min(limits.pending_max);
         if own != self.pressure.counted {
