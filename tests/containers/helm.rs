@@ -6,6 +6,7 @@ use super::image::runtime::{
 };
 use crate::support::{Certificates, RawClient, http, tokens, wait_until};
 use nkeys::KeyPair;
+use rcgen::CertificateParams;
 use serde_json::{Value, json};
 use std::fs;
 use std::net::SocketAddr;
@@ -237,24 +238,58 @@ fn a_renewed_certificate_is_used_by_clients_probes_and_websocket() {
 
 #[test]
 fn pods_form_a_cluster_when_their_names_appear() {
+    form_a_cluster("nats");
+}
+
+#[test]
+fn pods_form_a_cluster_with_tls() {
+    form_a_cluster("tls");
+}
+
+/// `scheme` is that of the routes.
+fn form_a_cluster(scheme: &str) {
     let Some(network) = Network::enter() else {
         return;
     };
     let address = |number: u8, port| SocketAddr::from(([127, 0, 1, number + 1], port));
-    let routes =
-        [0, 1, 2].map(|number| format!("nats://ann:secret@nats-{number}.nats-headless:6222"));
+    let names = [0, 1, 2].map(|number| format!("nats-{number}.nats-headless"));
+    let routes = names
+        .each_ref()
+        .map(|name| format!("{scheme}://ann:secret@{name}:6222"));
+    let certificates = Certificates::create();
+    certificates.issue("route", &CertificateParams::new(names).expect("names"));
+    let secret = [
+        ("ca.crt", "ca.pem"),
+        ("tls.crt", "route.pem"),
+        ("tls.key", "route.key"),
+    ]
+    .map(|(name, file)| {
+        (
+            name,
+            fs::read_to_string(certificates.path(file)).expect("a file"),
+        )
+    });
     let images = [0, 1, 2].map(|number| {
         // The pods share one network here, so each listens on its own address only.
         let host = address(number, 0).ip();
-        let cluster = json!({
+        let mut cluster = json!({
             "authorization": { "password": "secret", "user": "ann" },
             "name": "nats", "no_advertise": true, "port": 6222, "routes": routes, "host": host,
         });
-        pod(
+        if scheme == "tls" {
+            cluster["tls"] = json!({
+                "ca_file": "/etc/nats-certs/cluster/ca.crt",
+                "cert_file": "/etc/nats-certs/cluster/tls.crt",
+                "key_file": "/etc/nats-certs/cluster/tls.key",
+            });
+        }
+        let image = pod(
             &network,
             number,
             &format!(r#"{HTTP} "host": "{host}", "cluster": {cluster:#},"#),
-        )
+        );
+        project(&image, "/etc/nats-certs/cluster", &secret);
+        image
     });
     let _containers = images.each_ref().map(|image| image.run(&ARGUMENTS).ready());
     // A pod is ready without the others.

@@ -110,6 +110,8 @@ fn a_directory_of_another_owner_gets_advice() {
             assert!(refused.contains(text), "{refused}");
         }
     }
+    let refused = refusal(&image, &["-P", "pid"]);
+    assert!(refused.contains("but / belongs to user 0"), "{refused}");
     let own = std::mem::replace(&mut image.user, "0:0".to_owned());
     keeps_streams(&image, &arguments);
     // The store now belongs to root.

@@ -22,8 +22,9 @@ pub fn advice(path: &Path, error: &io::Error) -> String {
 }
 
 fn about_owner(path: &Path) -> Option<String> {
+    // The folder of a bare file name is the empty path.
+    let path = std::path::absolute(Path::new(".").join(path)).ok()?;
     // What lies below the obstacle does not exist, or cannot be seen.
-    let path = std::path::absolute(path).ok()?;
     let (obstacle, metadata) = path
         .ancestors()
         .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
