@@ -4,7 +4,8 @@
 //!
 //! The `HEALTHCHECK` of an image cannot know the arguments of a container. So without a URL, the
 //! command finds the running server, and reads its command line and configuration file as the
-//! server did. It asks `/healthz` if there is a monitoring port, and otherwise connects as a client.
+//! server did. It asks `/healthz` if there is a monitoring port, and otherwise connects as a
+//! client.
 
 use crate::runtime::https;
 use crate::supervisor::config_file::{self, ProcessSurroundings};
