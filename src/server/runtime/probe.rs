@@ -1,4 +1,4 @@
-//! Whether this machine can run the broker, and on which driver. *Start-up, and `trunkline doctor`.*
+//! Whether this machine can run the broker, and on which driver. *Start-up, and `doctor`.*
 //!
 //! The broker asks this first. glommio ends the process when the kernel is too old, and "Operation
 //! not permitted" does not tell an operator which of five settings to change.

@@ -30,7 +30,8 @@ pub(in crate::runtime) const BUFFERS: u16 = 32;
 /// Bytes of one buffer. One receive brings at most so many.
 pub(in crate::runtime) const BUFFER_BYTES: u32 = 64 * 1024;
 
-const PAGE: usize = 4096;
+/// The largest page of the machines that we run on: aarch64 kernels may have 64 KiB.
+const PAGE: usize = 64 * 1024;
 const GROUP: u16 = 0;
 
 /// The buffers of one shard.
