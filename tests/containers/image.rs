@@ -89,6 +89,7 @@ fn a_user_that_the_platform_chooses_can_store() {
     let mut image = Image::build(&network);
     image.user = "1000680000:0".to_owned();
     keeps_streams(&image, &["nats-server", "-js", "-sd", "/data"]);
+    image.run(&["/nats-server", "-js", "-sd", "/data"]).ready();
 }
 
 #[test]
@@ -121,6 +122,35 @@ fn a_directory_of_another_owner_gets_advice() {
         refused.contains("/data/jetstream belongs to user 0"),
         "{refused}"
     );
+}
+
+#[test]
+fn streams_of_another_owner_get_advice() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let mut image = Image::build(&network);
+    let arguments = ["-js", "-sd", "/data"];
+    image.run(&arguments).ready();
+    let own = std::mem::replace(&mut image.user, "0:0".to_owned());
+    keeps_streams(&image, &arguments);
+    image.user = own;
+    let container = image.run(&arguments).ready();
+    let is_advised = || container.log().contains("belongs to user 0");
+    assert!(wait_until(PATIENCE, is_advised), "{}", container.log());
+}
+
+#[test]
+fn quit_and_abort_end_the_first_process() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let image = Image::build(&network);
+    for signal in [Signal::QUIT, Signal::ABORT] {
+        let mut container = image.run(&[]).ready();
+        container.signal(signal);
+        assert_eq!(container.exit_code(), Some(2), "{}", container.log());
+    }
 }
 
 #[test]

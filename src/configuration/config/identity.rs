@@ -39,7 +39,10 @@ impl Identity {
     /// The entry point of nats-server's Alpine image takes a command, so the arguments of a
     /// container may begin with the program's name. That name then counts.
     pub fn from_command_line(words: &[OsString]) -> (Identity, &[OsString]) {
-        let is_name = |word: &OsString| word == "nats-server" || word == OWN_NAME;
+        let is_name = |word: &OsString| {
+            let name = std::path::Path::new(word).file_name();
+            name.is_some_and(|name| name == "nats-server" || name == OWN_NAME)
+        };
         let at = usize::from(words.get(1).is_some_and(is_name));
         let identity = Identity::from_argument_zero(words.get(at).map(OsString::as_os_str));
         (identity, words.get(at + 1..).unwrap_or_default())

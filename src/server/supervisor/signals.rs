@@ -6,6 +6,7 @@
 //!   for a configuration file, a name server or the store, which survives an end at any time.
 //! - Signals that do not end a Go program do not end the broker: SIGIO and similar ones are
 //!   ignored.
+//! - QUIT and ABRT end it at once, also as the first process of a container.
 #![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
 use super::{ENTERING_LAME_DUCK, Message, signal_text};
@@ -13,8 +14,10 @@ use crate::logger::Logger;
 use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{
-    SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
+    SIGABRT, SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2,
+    SIGVTALRM, SIGXCPU, SIGXFSZ,
 };
+use signal_hook::flag::register_conditional_shutdown;
 use signal_hook::iterator::Signals;
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -62,6 +65,12 @@ impl Inbox {
     /// # Errors
     /// When the process is out of descriptors or threads.
     pub fn open() -> io::Result<Inbox> {
+        // The kernel gives process 1 no signal that it does not catch. The code is nats-server's.
+        if std::process::id() == 1 {
+            for signal in [SIGQUIT, SIGABRT] {
+                register_conditional_shutdown(signal, 2, Arc::new(true.into()))?;
+            }
+        }
         let (sender, messages) = channel();
         let start = Arc::new(Start::default());
         let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();

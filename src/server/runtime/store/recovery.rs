@@ -24,6 +24,7 @@ use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
 use crate::logger::Logger;
+use crate::runtime::files::ownership;
 use crate::runtime::progress;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -82,7 +83,8 @@ pub fn recover(
     }
     let mut recovered = open_all(store, listed.streams, seed, logger);
     for (path, error) in listed.unreadable {
-        let text = format!("Store: {} cannot be read: {error}", path.display());
+        let advice = ownership::advice(&path, &error);
+        let text = format!("Store: {} cannot be read: {error}{advice}", path.display());
         logger.log(Record::new(Level::Error, text));
         recovered.extend(unreadable(store, &path));
     }
@@ -337,7 +339,12 @@ fn read(
             linked.push(order);
             if is_last {
                 let orders = std::mem::take(&mut linked);
-                let report = |_: &Path, error: io::Error| log(Level::Error, &error.to_string());
+                let report = |path: &Path, error: io::Error| {
+                    log(
+                        Level::Error,
+                        &format!("{error}{}", ownership::advice(path, &error)),
+                    );
+                };
                 for (ticket, result) in work::perform(store, Syncs::ByCaller, orders, report) {
                     opening.completed(ticket, result);
                     progress::advance();

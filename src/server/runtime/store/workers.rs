@@ -22,6 +22,7 @@ use super::reserve::Reserve;
 use super::unsynced::Unsynced;
 use super::work::{self, Syncs};
 use crate::logger::Logger;
+use crate::runtime::files::ownership;
 use crate::runtime::work_queue::WorkQueue;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -287,7 +288,8 @@ impl Job {
             orders,
         } = self;
         let report = |path: &Path, error| {
-            let text = format!("Store: {}: {error}", path.display());
+            let advice = ownership::advice(path, &error);
+            let text = format!("Store: {}: {error}{advice}", path.display());
             logger.log(Record::new(Level::Error, text));
         };
         let results = work::perform_with_reserve(store, syncs, Some(reserve), orders, report);
