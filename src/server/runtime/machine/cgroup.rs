@@ -47,6 +47,8 @@ impl Cgroups {
         let mut limits = Vec::new();
         for group in self.lineage(Hierarchy::V2) {
             limits.extend(number(&read(&group, "memory.max")));
+            // Above this, the kernel slows the process down until it nearly stands still.
+            limits.extend(number(&read(&group, "memory.high")));
         }
         for group in self.lineage(Hierarchy::V1("memory")) {
             limits.extend(number(&read(&group, "memory.limit_in_bytes")));
@@ -204,6 +206,12 @@ mod tests {
             limits(own, &[V1, V2].concat(), &files),
             (Some(200), Some(3))
         );
+    }
+
+    #[test]
+    fn the_limit_at_which_the_kernel_throttles_counts() {
+        let files = [("cg/a/memory.high", "200"), ("cg/a/b/memory.max", "900")];
+        assert_eq!(limits("0::/a/b", V2, &files), (Some(200), None));
     }
 
     #[test]
