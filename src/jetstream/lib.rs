@@ -3,7 +3,7 @@
 //! | folder | what is in it |
 //! |---|---|
 //! | `home` | all streams of an account, on one shard |
-//! | `registrar` | the names and subjects of an account's streams |
+//! | `catalog` | the names and subjects of an account's streams |
 //! | `stream` | one stream: publishes, and requests about its messages |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `store` | the log of a stream |
@@ -28,16 +28,18 @@ pub mod answers;
 pub mod api;
 mod buffers;
 pub mod capacity;
+pub mod catalog;
 pub mod config;
 pub mod consumer;
 pub mod errors;
 pub mod home;
 pub mod json;
 mod patterns;
-pub mod registrar;
 pub mod schedule;
 pub mod store;
 pub mod stream;
 
 #[cfg(test)]
 mod tests;
+
+pub use catalog as registrar;

@@ -78,8 +78,8 @@ pub enum Kind {
 /// Which part of the server answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    Registrar,
-    /// The home of the stream. If there is none, the registrar says so.
+    Catalog,
+    /// The home of the stream. If there is none, the catalog says so.
     Home,
 }
 
@@ -251,7 +251,7 @@ impl<'a> Call<'a> {
             | Kind::StreamList
             | Kind::OfCluster
             | Kind::Snapshot
-            | Kind::Restore => Place::Registrar,
+            | Kind::Restore => Place::Catalog,
             _ => Place::Home,
         }
     }

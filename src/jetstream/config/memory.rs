@@ -3,7 +3,7 @@
 use crate::json;
 use serde::Serialize;
 
-/// How often a text is kept: by its owner, by the registrar, and in the indexes of subjects.
+/// How often a text is kept: by its owner, by the catalog, and in the indexes of subjects.
 const COPIES: usize = 4;
 
 /// What a value or a token of a subject takes beside its text. A token of a stream's subject takes

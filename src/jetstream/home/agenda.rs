@@ -2,7 +2,7 @@
 
 use super::StreamId;
 use super::line::Line;
-use crate::store::FileOrder;
+use crate::store::FileOp;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_configuration::base::clock::Now;
 
@@ -17,7 +17,7 @@ pub(super) struct Agenda {
     /// Streams that may have file orders.
     pub(super) changed: Line,
     /// Those that were taken out of a stream, and not given out yet.
-    pub(super) orders: VecDeque<(StreamId, FileOrder)>,
+    pub(super) orders: VecDeque<(StreamId, FileOp)>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: Line,
     /// The server stops, so no change waits for more to write with it.

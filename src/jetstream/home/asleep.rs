@@ -10,9 +10,9 @@ use super::interests::{InterestId, Wanted};
 use super::offline::{Outage, Retry};
 use super::{Home, StreamId};
 use crate::api::{Call, ConsumerInfo, Server, StreamInfo, StreamState};
+use crate::catalog::{Claimed, Entry};
 use crate::consumer::{Moment, read_ack, read_flow_control};
 use crate::json::Time;
-use crate::registrar::{Claimed, Entry};
 use crate::store::{
     Checkpoint, FileResult, Log, Opened, Opening, Report, Step, StreamDirectory, Ticket,
 };
@@ -169,7 +169,7 @@ impl Home {
         asleep: Asleep,
     ) -> Result<(u32, Claimed), &'static str> {
         let subjects = entry.config.subjects.clone();
-        let claimed = self.registrar.restore(entry)?;
+        let claimed = self.catalog.restore(entry)?;
         let key = ASLEEP | self.sleepers.next_key;
         self.sleepers.next_key += 1;
         self.usage.storage_changes(0, asleep.bytes);
@@ -324,7 +324,7 @@ impl Home {
         } = opened;
         let stream = self.restored(log, &states).ok_or(Outage::LostConfig)?;
         let name = stream.config().name.clone();
-        if self.sleepers.named(&name) != Some(key) && self.registrar.entry(&name).is_some() {
+        if self.sleepers.named(&name) != Some(key) && self.catalog.entry(&name).is_some() {
             return Err(Outage::NameTaken);
         }
         if let Some(Asleep {
@@ -333,9 +333,9 @@ impl Home {
             ..
         }) = self.take_sleeper(key)
         {
-            // The registrar has only what was known without the files.
-            self.registrar.remove(&known_as);
-            let claimed = self.registrar.restore(Entry {
+            // The catalog has only what was known without the files.
+            self.catalog.remove(&known_as);
+            let claimed = self.catalog.restore(Entry {
                 config: stream.config().clone(),
                 created: stream.created(),
             });
@@ -393,7 +393,7 @@ impl Home {
             return Some(self.streams.get(*key)?.stream.info(now));
         }
         let asleep = self.sleepers.streams.get(&self.sleepers.named(name)?)?;
-        let Entry { config, created } = self.registrar.entry(name)?.clone();
+        let Entry { config, created } = self.catalog.entry(name)?.clone();
         Some(StreamInfo {
             config,
             created,

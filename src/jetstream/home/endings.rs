@@ -4,7 +4,7 @@
 use super::{Purging, StreamId};
 use crate::answers::Answers;
 use crate::consumer::Moment;
-use crate::store::{FileOrder, FileResult, Log, Position, StreamDirectory, Ticket};
+use crate::store::{FileOp, FileResult, Log, Position, StreamDirectory, Ticket};
 use crate::stream::Consumers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Endings {
     }
 
     /// Takes out orders for one stream. `None`: there are no more.
-    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOrder>) -> Option<StreamId> {
+    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) -> Option<StreamId> {
         let id = self.changed.pop_first()?;
         if let Some(ending) = self.logs.get_mut(&id) {
             ending.log.take_orders(orders);

@@ -5,9 +5,9 @@ use super::cache::HomeCache;
 use crate::capacity::{Capacity, FairPool, Share};
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::consumer::{Interest, Moment};
-use crate::store::FileOrder;
+use crate::store::FileOp;
 use crate::stream::BATCHES_BYTES_MAX;
-use crate::stream::{Publication, Rest, Room, Stream};
+use crate::stream::{Publication, Quota, Rest, Stream};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -77,7 +77,7 @@ impl Held {
     }
 
     /// Does one slice of work. Returns whether there is more that can be done now.
-    pub(super) fn run(&mut self, room: &Room, time: Moment, clients: &mut dyn Interest) -> bool {
+    pub(super) fn run(&mut self, room: &Quota, time: Moment, clients: &mut dyn Interest) -> bool {
         if self.retry_at <= time.now {
             self.retry_at = Now::NEVER;
             self.stream.log_mut().retry();
@@ -134,7 +134,7 @@ impl Held {
 
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
     /// `now` is [`Now::NEVER`] when the server stops.
-    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOrder>) -> Option<Now> {
+    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {
         if now == Now::NEVER {
             self.stream.finish_changes();
             self.stream.log_mut().mark_end();
@@ -272,7 +272,7 @@ impl Usage {
     }
 
     /// What is left for a message to a stream, or without one for those that the stream makes.
-    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Room {
+    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Quota {
         let config = held.stream.config();
         let needed = message.map_or(0, |message| {
             let parts = [message.subject.as_bytes(), message.headers, message.payload];
@@ -297,7 +297,7 @@ impl Usage {
         // Open batches wait in memory, as unwritten messages do.
         let batches_max = usize::try_from(self.capacity.disk.waiting_max());
         let batches_max = batches_max.map_or(BATCHES_BYTES_MAX, |max| max.min(BATCHES_BYTES_MAX));
-        Room {
+        Quota {
             account: used.max.saturating_sub(used.bytes),
             server: leased.saturating_add(beyond_lease),
             has_index: self.index.allowance() > 0,

@@ -14,7 +14,7 @@ impl Home {
         }
         self.limits = limits;
         self.server = Rc::clone(server);
-        self.registrar.set_limits(limits);
+        self.catalog.set_limits(limits);
         self.usage.set_limits(&limits);
         for key in self.by_name.values() {
             if let Some(held) = self.streams.get_mut(*key) {

@@ -45,10 +45,10 @@ mod traced;
 
 use super::answers::{Answer, Answers};
 use super::api::{ApiCounts, Server};
+use super::catalog::Catalog;
 use super::config::{API_LEVEL, AccountLimits};
 use super::consumer::{Interest, Moment};
-use super::registrar::Registrar;
-use super::store::{Checkpoint, FileOrder, FileResult, Opened, Position, Ticket};
+use super::store::{Checkpoint, FileOp, FileResult, Opened, Position, Ticket};
 use super::stream::{Outgoing, Publication, Resting, Stream};
 use agenda::Agenda;
 use asleep::Sleepers;
@@ -101,7 +101,7 @@ pub struct Home {
     /// For names that clients see.
     names: Secrets,
     time: Moment,
-    registrar: Registrar,
+    catalog: Catalog,
     streams: Slab<Held>,
     by_name: BTreeMap<String, u32>,
     by_id: BTreeMap<StreamId, u32>,
@@ -138,7 +138,7 @@ impl Home {
                 now: Now::ZERO,
                 wall: 0,
             },
-            registrar: Registrar::new(limits, Arc::clone(&server.capacity)),
+            catalog: Catalog::new(limits, Arc::clone(&server.capacity)),
             streams: Slab::new(),
             by_name: BTreeMap::new(),
             by_id: BTreeMap::new(),
@@ -398,7 +398,7 @@ impl Home {
     }
 
     /// The next work for the files of a stream.
-    pub fn next_order(&mut self) -> Option<(StreamId, FileOrder)> {
+    pub fn next_order(&mut self) -> Option<(StreamId, FileOp)> {
         let mut orders = Vec::new();
         let now = match self.agenda.is_stopping {
             true => Now::NEVER,

@@ -9,11 +9,11 @@
 use super::Home;
 use super::asleep::{Asleep, Sleep, Sleepers};
 use crate::api::{Call, Kind};
+use crate::catalog::{Claimed, Entry};
 use crate::config::StreamConfig;
 use crate::consumer::Moment;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::json::{self, Time};
-use crate::registrar::{Claimed, Entry};
 use crate::store::StreamDirectory;
 use crate::stream::Publication;
 use serde::Serialize;
@@ -158,8 +158,8 @@ impl Home {
         });
         self.sleepers.retries.insert((at, key));
         let (name, why) = (asleep.name.clone(), outage.text());
-        if self.registrar.offline().get(&name) != Some(&why) {
-            self.registrar.set_offline(&name, why);
+        if self.catalog.offline().get(&name) != Some(&why) {
+            self.catalog.set_offline(&name, why);
             self.report(&name, &format!("is offline, and is tried again: {why}"));
         }
     }
@@ -180,7 +180,7 @@ impl Home {
             Kind::AccountInfo => return None,
             _ if self.sleepers.are_unlisted => UNLISTED,
             Kind::StreamDelete => return None,
-            _ => *self.registrar.offline().get(call.stream)?,
+            _ => *self.catalog.offline().get(call.stream)?,
         };
         Some(STREAM_OFFLINE.with(why))
     }
@@ -190,9 +190,9 @@ impl Home {
         let Some(Asleep { name, .. }) = self.sleepers.streams.get(&key) else {
             return;
         };
-        let entry = self.registrar.entry(name);
+        let entry = self.catalog.entry(name);
         let is_answered = entry.is_some_and(|entry| !entry.config.no_ack);
-        if let Some(why) = self.registrar.offline().get(name).filter(|_| is_answered) {
+        if let Some(why) = self.catalog.offline().get(name).filter(|_| is_answered) {
             let payload = json::write(&Refusal {
                 error: STREAM_OFFLINE.with(why),
                 stream: name,
@@ -206,7 +206,7 @@ impl Home {
     /// so. The empty name stands for streams that are not known.
     pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.sleepers.are_unlisted.then_some(("", UNLISTED));
-        let known = self.registrar.offline().iter();
+        let known = self.catalog.offline().iter();
         let known = known.map(|(name, why)| (&**name, *why));
         let offline = unlisted.into_iter().chain(known);
         let offline = offline.map(|(name, why)| (name, format!("is offline: {why}")));

@@ -25,8 +25,8 @@ impl Home {
         self.wake_some();
         self.endings.retry(time.now);
         self.endings.free_some();
-        if let Some(name) = self.registrar.first_name().map(str::to_owned) {
-            self.registrar.remove(&name);
+        if let Some(name) = self.catalog.first_name().map(str::to_owned) {
+            self.catalog.remove(&name);
             self.delete(&name, b"", Vec::new());
             self.usage.settle();
             let (name, action) = (&*name, Action::Delete);

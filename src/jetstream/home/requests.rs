@@ -7,10 +7,10 @@ use crate::account_directory::fits_a_directory;
 use crate::advisory::{Action, Advisory};
 use crate::api::{Call, Kind, Place};
 use crate::capacity::Shortage;
+use crate::catalog::{Catalog, Decision, Order, Used};
 use crate::config::{Storage, memory_of};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE};
-use crate::registrar::{Decision, Order, Registrar, Used};
 use crate::stream::{Publication, Request, refusal};
 use trunkline_configuration::base::budget::price;
 
@@ -69,7 +69,7 @@ impl Home {
                 }
             }
             _ if call.is_of_asset() => self.refuse(message),
-            _ => self.request_to_registrar(&request, clients),
+            _ => self.request_to_catalog(&request, clients),
         }
         // An answer does not count its own request. Of gets, only refused ones count.
         let is_refused_get = call.kind == Kind::MessageGet && self.api.errors > errors_before;
@@ -123,17 +123,17 @@ impl Home {
         has_responder
     }
 
-    fn request_to_registrar(&mut self, request: &Request<'_>, clients: &mut dyn Interest) {
+    fn request_to_catalog(&mut self, request: &Request<'_>, clients: &mut dyn Interest) {
         let call = &request.call;
         let now = self.time.wall;
-        let decision = self.registrar.decide(request, &self.server, now);
-        self.meter.count(self.registrar.meter.take());
+        let decision = self.catalog.decide(request, &self.server, now);
+        self.meter.count(self.catalog.meter.take());
         let payload = match decision {
             Decision::Answer(answer) => answer,
             Decision::Refuse(error) => return self.refuse_request(request, error),
             Decision::List { page, names } => {
                 let infos = names.iter().filter_map(|name| self.stream_info(name, now));
-                self.registrar.list(call, page, infos.collect())
+                self.catalog.list(call, page, infos.collect())
             }
             Decision::AccountInfo => {
                 let [memory, storage] = self.usage.bytes();
@@ -145,7 +145,7 @@ impl Home {
                     storage,
                     consumers: consumers + self.sleepers.consumers(),
                 };
-                self.registrar
+                self.catalog
                     .account_info(call, &self.server, &used, &self.api)
             }
             Decision::Order(order) => return self.carry_out(request, order, clients),
@@ -162,27 +162,27 @@ impl Home {
         let Call { kind, stream, .. } = request.call;
         let key = match order {
             Order::Create(entry) if !self.usage.has_disk_for(entry.config.storage) => {
-                self.registrar.remove(&entry.config.name);
+                self.catalog.remove(&entry.config.name);
                 return self.refuse_request(request, INSUFFICIENT_RESOURCES);
             }
             Order::Create(entry)
                 if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
             {
-                self.registrar.remove(&entry.config.name);
+                self.catalog.remove(&entry.config.name);
                 self.note_shortage(Shortage::Assets, entry.config.storage, 1);
                 return self.refuse_request(request, INSUFFICIENT_RESOURCES);
             }
             Order::Create(entry)
                 if entry.config.storage == Storage::File && !fits_a_directory(&self.account) =>
             {
-                self.registrar.remove(&entry.config.name);
+                self.catalog.remove(&entry.config.name);
                 let why = "error creating store for stream: the name of the account is too long";
                 return self.refuse_request(request, STREAM_CREATE.with(why));
             }
             Order::Create(entry) => Some(self.create(*entry)),
             Order::Show(name) => return self.show(request, &name),
             Order::Delete(name) => {
-                let answer = Registrar::deleted(&request.call);
+                let answer = Catalog::deleted(&request.call);
                 self.delete(&name, request.reply, answer);
                 None
             }
@@ -195,7 +195,7 @@ impl Home {
                 held.stream.allow_memory(self.usage.assets.allowance());
                 if let Err(error) = held.stream.update(*config) {
                     let old = held.stream.config().clone();
-                    self.registrar.take_back(old);
+                    self.catalog.take_back(old);
                     return self.refuse_request(request, error);
                 }
                 key.into_iter()

@@ -3,9 +3,9 @@
 use super::endings::Last;
 use super::held::Held;
 use super::{Home, Restored, StreamId};
+use crate::catalog::{Claimed, Entry};
 use crate::config::Storage;
 use crate::consumer::{Moment, Status};
-use crate::registrar::{Claimed, Entry};
 use crate::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
 use crate::stream::Stream;
 use std::cmp::Reverse;
@@ -76,7 +76,7 @@ impl Home {
             config: stream.config().clone(),
             created: stream.created(),
         };
-        let claimed = self.registrar.restore(entry)?;
+        let claimed = self.catalog.restore(entry)?;
         self.add(id, stream, None);
         Ok(claimed)
     }

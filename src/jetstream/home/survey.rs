@@ -54,7 +54,7 @@ impl Home {
     /// What the streams hold. This costs the same for any number of them.
     pub fn totals(&self) -> StreamTotals {
         let [memory, storage] = self.usage.bytes();
-        let reserved = self.registrar.reserved();
+        let reserved = self.catalog.reserved();
         StreamTotals {
             accounts: 1,
             memory,
@@ -67,7 +67,7 @@ impl Home {
             cache_hits: self.usage.cache.hits(),
             index_bytes: self.usage.index.bytes(),
             asset_bytes: self.usage.assets.bytes(),
-            offline: self.registrar.offline().len() as u64,
+            offline: self.catalog.offline().len() as u64,
             refused_at_limit: self.refusals.counts,
         }
     }

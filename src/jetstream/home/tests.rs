@@ -53,7 +53,7 @@ impl Interest for Clients {
 }
 
 impl Disk {
-    fn work(&mut self, order: &FileOrder) -> Bytes {
+    fn work(&mut self, order: &FileOp) -> Bytes {
         self.directory = Some(Arc::clone(&order.directory));
         if matches!(order.work, Work::List) {
             let files = self.files.iter();

@@ -22,7 +22,7 @@ use super::end::EndMark;
 use super::erasing::{Erasure, Erasures};
 use super::leftovers::Leftovers;
 use super::manifest::Manifests;
-use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
+use super::orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
 use super::ranges::Ranges;
 use super::reading::Reads;
 use super::record::Salt;
@@ -64,7 +64,7 @@ pub(super) struct Files {
 pub(super) struct Orders {
     pub(super) directory: Arc<StreamDirectory>,
     next_ticket: u64,
-    due: Vec<FileOrder>,
+    due: Vec<FileOp>,
     jobs: Vec<Job>,
 }
 
@@ -157,7 +157,7 @@ impl Orders {
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;
-            self.due.push(FileOrder {
+            self.due.push(FileOp {
                 ticket,
                 directory: Arc::clone(&self.directory),
                 file,
@@ -199,7 +199,7 @@ impl Orders {
 
 impl Log {
     /// Takes out the orders that are due.
-    pub fn take_orders(&mut self, orders: &mut Vec<FileOrder>) {
+    pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         if self.files.as_ref().is_some_and(|files| files.is_deleted) {
             self.remove_stream();
         } else {

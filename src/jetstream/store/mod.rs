@@ -69,7 +69,7 @@ pub use doubts::{Doubt, Place};
 pub use filter::Filter;
 pub use log::Log;
 pub use opening::{Opened, Opening, Report, SavedState, Step};
-pub use orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
+pub use orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
 pub use search::Count;
 pub use space::DiskSpace;
 pub use subjects::{SubjectId, SubjectState};

@@ -22,7 +22,7 @@ use super::end::EndMark;
 use super::files::Files;
 use super::head::{HEAD_BYTES, Head};
 use super::manifest::{self, Manifest, Standing};
-use super::orders::{FileError, FileNumber, FileOrder, FileResult, StreamDirectory, Ticket, Work};
+use super::orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
 use super::record::{Commit, Record, Salt, parse};
 use super::scan::{Scan, salt_at_end};
 use super::segment::{Segment, SegmentFile};
@@ -40,7 +40,7 @@ pub struct Opening {
     seed: u64,
     next_number: u32,
     next_ticket: u64,
-    orders: Vec<FileOrder>,
+    orders: Vec<FileOp>,
     /// Orders that are out, with the place of their result.
     out: BTreeMap<Ticket, usize>,
     /// Results of the orders of this phase.
@@ -241,7 +241,7 @@ impl Opening {
     }
 
     /// Takes out the orders that are due.
-    pub fn take_orders(&mut self, orders: &mut Vec<FileOrder>) {
+    pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         orders.append(&mut self.orders);
     }
 
@@ -289,7 +289,7 @@ impl Opening {
     fn order(&mut self, file: FileNumber, work: Work, is_linked: bool) {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
-        self.orders.push(FileOrder {
+        self.orders.push(FileOp {
             ticket,
             directory: Arc::clone(&self.directory),
             file,

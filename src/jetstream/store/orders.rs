@@ -26,7 +26,7 @@ pub struct StreamDirectory {
 
 /// One piece of work on one file.
 #[derive(Clone, Debug)]
-pub struct FileOrder {
+pub struct FileOp {
     pub ticket: Ticket,
     pub directory: Arc<StreamDirectory>,
     pub file: FileNumber,

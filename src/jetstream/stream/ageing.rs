@@ -6,7 +6,7 @@
 
 use super::checks::Origin;
 use super::job::Rest;
-use super::publish::Room;
+use super::publish::Quota;
 use super::{Publication, Stream};
 use crate::config::StreamConfig;
 use crate::consumer::Removal as Why;
@@ -134,7 +134,7 @@ impl Stream {
             payload: b"",
         };
         // It replaces a message, so it needs no room. Without a marker the message just ends.
-        let _ = self.accept(&marker, &Room::UNLIMITED, Origin::Marker);
+        let _ = self.accept(&marker, &Quota::UNLIMITED, Origin::Marker);
     }
 }
 

@@ -9,7 +9,7 @@ use super::checks::{Examination, Origin, Rollup, SEARCH_STEPS};
 use super::counters;
 use super::displaced::Arrival;
 use super::headers::{Name, PublishHeaders, without_level};
-use super::publish::{Accepted, HEADERS_BYTES_MAX, Room};
+use super::publish::{Accepted, HEADERS_BYTES_MAX, Quota};
 use super::view::View;
 use super::{Publication, Stream};
 use crate::advisory::Abandonment;
@@ -172,7 +172,7 @@ impl Stream {
         &mut self,
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
-        room: &Room,
+        room: &Quota,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         let id = publish_headers.get(Name::BatchId).unwrap_or_default();
@@ -267,7 +267,7 @@ impl Stream {
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
         is_stored: bool,
-        room: &Room,
+        room: &Quota,
     ) -> Result<(), ApiError> {
         if self.config.sealed {
             return Err(errors::STREAM_SEALED);
@@ -333,7 +333,12 @@ impl Stream {
 
     /// Checks all messages, then stores all of them. The log writes them in one wave, so a crash
     /// does not leave a part.
-    fn store_batch(&mut self, batch: &Batch, id: &[u8], room: &Room) -> Result<Accepted, ApiError> {
+    fn store_batch(
+        &mut self,
+        batch: &Batch,
+        id: &[u8],
+        room: &Quota,
+    ) -> Result<Accepted, ApiError> {
         let letters = batch.letters.iter();
         let publish_headers: Vec<PublishHeaders<'_>> = letters
             .map(|letter| PublishHeaders::of(&letter.headers))

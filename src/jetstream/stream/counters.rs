@@ -5,7 +5,7 @@
 
 use super::headers::{Name, PublishHeaders};
 use super::job::Rest;
-use super::publish::Room;
+use super::publish::Quota;
 use super::{Publication, Stream};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
@@ -208,7 +208,7 @@ impl Stream {
     }
 
     /// Publishes what has waited for a value.
-    pub(super) fn publish_waiting(&mut self, room: &Room) -> Rest {
+    pub(super) fn publish_waiting(&mut self, room: &Quota) -> Rest {
         let bytes = self.log.bytes();
         for _ in 0..PUBLISHED_AT_ONCE {
             let Some(letter) = self.waiting.letters.pop_front() else {

@@ -3,7 +3,7 @@
 //! What would take more space is refused while the disk is full. Acks, purges, expiry and deletions
 //! go on: the disk has a reserve for their records, and then they free space.
 
-use super::{Room, Stream};
+use super::{Quota, Stream};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
@@ -30,7 +30,7 @@ impl Stream {
     }
 
     /// Tells the log how large it can become.
-    pub fn fit_segments(&mut self, room: &Room) {
+    pub fn fit_segments(&mut self, room: &Quota) {
         if self.log.storage() == Storage::Memory {
             return;
         }

@@ -7,7 +7,7 @@
 
 use super::Stream;
 use super::checks::Rollup;
-use super::publish::Room;
+use super::publish::Quota;
 use crate::capacity::Shortage;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
@@ -47,7 +47,7 @@ const VISITS_A_STEP: usize = 4;
 impl Stream {
     /// Refuses messages that the server or the account has no room for. They are stored together.
     #[inline]
-    pub(super) fn admit(&self, arrivals: &[Arrival<'_>], room: &Room) -> Result<(), ApiError> {
+    pub(super) fn admit(&self, arrivals: &[Arrival<'_>], room: &Quota) -> Result<(), ApiError> {
         let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
         self.check_server(bytes, room)?;
         match bytes <= room.server.min(room.account) {
@@ -61,7 +61,7 @@ impl Stream {
         &self,
         arrivals: &[Arrival<'_>],
         bytes: u64,
-        room: &Room,
+        room: &Quota,
     ) -> Result<(), ApiError> {
         let growth = self.growth(arrivals, bytes, room.server.min(room.account));
         if growth > room.server {

@@ -9,7 +9,7 @@
 
 use super::checks::Origin;
 use super::headers::{Name, PublishHeaders, without_level};
-use super::publish::{Accepted, Room};
+use super::publish::{Accepted, Quota};
 use super::view::View;
 use super::{Publication, Stream};
 use crate::api::needs_higher_level;
@@ -184,7 +184,7 @@ impl Stream {
         message: &Publication<'_>,
         reply: &[u8],
         publish_headers: &PublishHeaders<'_>,
-        room: &Room,
+        room: &Quota,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         let tag = Tag::read(reply);
@@ -261,7 +261,7 @@ impl Stream {
         tag: &Tag<'_>,
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
-        room: &Room,
+        room: &Quota,
     ) -> Result<Next, ApiError> {
         let (reply, next) = (message.reply, batch.last + 1);
         if tag.operation == Operation::Ping {
@@ -338,7 +338,7 @@ impl Stream {
         &mut self,
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
-        room: &Room,
+        room: &Quota,
     ) -> Result<Sequence, ApiError> {
         let mut view = View::default();
         let time = self.time.wall.max(self.state().last_time);

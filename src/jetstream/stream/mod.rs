@@ -80,7 +80,7 @@ use trunkline_configuration::subject::Subject;
 pub use consumers::{Consumers, FromConsumer};
 pub use job::Rest;
 pub use outgoing::Outgoing;
-pub use publish::{BATCHES_BYTES_MAX, Room};
+pub use publish::{BATCHES_BYTES_MAX, Quota};
 pub use request::{Request, refusal};
 pub use resting::Resting;
 pub use saved::{has_open_damage, is_readable};
@@ -309,7 +309,7 @@ impl Stream {
     }
 
     /// Does one slice of the work that is left. `room` is for the messages that it stores.
-    pub fn run(&mut self, room: &Room, time: Moment) -> Rest {
+    pub fn run(&mut self, room: &Quota, time: Moment) -> Rest {
         self.time = time;
         if self.consumers.has_deliveries() && !self.draft.is_behind {
             // They leave first: this work may remove their messages.
@@ -322,7 +322,7 @@ impl Stream {
         rest
     }
 
-    fn run_slice(&mut self, room: &Room) -> Rest {
+    fn run_slice(&mut self, room: &Quota) -> Rest {
         let time = self.time;
         self.ids.forget_old(self.config.duplicate_window, time.wall);
         self.batches.forget_old(time.wall);

@@ -27,7 +27,7 @@ const STORED_TOKENS_MAX: usize = 256;
 
 /// What the account and the server have left for messages of this stream's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct Quota {
     pub account: u64,
     pub server: u64,
     /// Whether the index may grow. Displaced messages give no room there: their ids stay.
@@ -36,8 +36,8 @@ pub struct Room {
     pub batches: usize,
 }
 
-impl Room {
-    pub const UNLIMITED: Room = Room {
+impl Quota {
+    pub const UNLIMITED: Quota = Quota {
         account: u64::MAX,
         server: u64::MAX,
         has_index: true,
@@ -45,9 +45,9 @@ impl Room {
     };
 
     /// What is left when a stream has grown from `before` bytes to `now`.
-    pub(super) fn after(&self, before: u64, now: u64) -> Room {
+    pub(super) fn after(&self, before: u64, now: u64) -> Quota {
         let grown = now.saturating_sub(before);
-        Room {
+        Quota {
             account: self.account.saturating_sub(grown),
             server: self.server.saturating_sub(grown),
             ..*self
@@ -113,7 +113,7 @@ pub(super) const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 impl Stream {
     /// Stores a message, and answers the client. What the stream must remove for it may go on in
     /// [`Stream::run`].
-    pub fn publish(&mut self, message: &Publication<'_>, room: &Room, time: Moment) {
+    pub fn publish(&mut self, message: &Publication<'_>, room: &Quota, time: Moment) {
         self.time = time;
         if self.is_disk_behind() {
             return self.refuse_busy(message);
@@ -131,7 +131,7 @@ impl Stream {
     }
 
     /// Returns `false` if the message must wait for the value of a counter.
-    pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Room) -> bool {
+    pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Quota) -> bool {
         let result = self.accept(message, room, Origin::Client);
         if matches!(result, Ok(Accepted::Unread)) {
             return false;
@@ -214,7 +214,7 @@ impl Stream {
     pub(super) fn accept(
         &mut self,
         message: &Publication<'_>,
-        room: &Room,
+        room: &Quota,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         let stored = match origin {
@@ -235,7 +235,7 @@ impl Stream {
     pub(super) fn accept_transformed(
         &mut self,
         message: &Publication<'_>,
-        room: &Room,
+        room: &Quota,
         origin: Origin,
     ) -> Result<Accepted, ApiError> {
         let is_long = message.subject.as_bytes().len() > STORED_TOKENS_MAX;
@@ -344,7 +344,7 @@ impl Stream {
     }
 
     /// Refuses messages that the disk or the index cannot take, whatever they displace.
-    pub(super) fn check_server(&self, counted: u64, room: &Room) -> Result<(), ApiError> {
+    pub(super) fn check_server(&self, counted: u64, room: &Quota) -> Result<(), ApiError> {
         match self.log.fault() {
             Some(FileError::Failed) => {
                 Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))

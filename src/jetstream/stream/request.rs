@@ -47,7 +47,7 @@ impl Stream {
             Kind::StreamPurge => self.purge(request),
             Kind::MessageGet => self.get(request),
             Kind::MessageDelete => self.delete_message(request),
-            // The registrar answers those that are not about consumers.
+            // The catalog answers those that are not about consumers.
             _ => self.consumer_request(request, interest),
         };
         if let Err(error) = result {
@@ -210,7 +210,7 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     }
 }
 
-/// The answer to a request that a stream or the registrar refuses.
+/// The answer to a request that a stream or the catalog refuses.
 pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
     match call.kind {
         Kind::StreamInfo => api::answer(call.answer, Err::<api::Info, _>(error)),

@@ -8,7 +8,7 @@ use super::checks::Origin;
 use super::headers::{Name, PublishHeaders};
 use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
-use super::publish::Room;
+use super::publish::Quota;
 use super::purge::Purge;
 use super::timetable::Timetable;
 use super::{Publication, Stream};
@@ -337,7 +337,7 @@ impl Stream {
     }
 
     /// Publishes the scheduled messages that are due.
-    pub(super) fn publish_scheduled(&mut self, room: &Room) -> Rest {
+    pub(super) fn publish_scheduled(&mut self, room: &Quota) -> Rest {
         self.schedules.is_reading = false;
         let (slice, bytes) = (self.log.slice(), self.log.bytes());
         while !self.log.meter.has_reached(slice) {
@@ -354,7 +354,7 @@ impl Stream {
         Rest::More
     }
 
-    fn publish_due(&mut self, sequence: Sequence, due: u64, room: &Room) -> Rest {
+    fn publish_due(&mut self, sequence: Sequence, due: u64, room: &Quota) -> Rest {
         let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
         let (own, subject) = match self.log.get(sequence) {
             Lookup::Reading => return Rest::Reading,

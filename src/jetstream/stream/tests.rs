@@ -45,13 +45,13 @@ fn publish(stream: &mut Stream, subject: &str, headers: &str, payload: &str, now
         headers: headers.as_bytes(),
         payload: payload.as_bytes(),
     };
-    stream.publish(&message, &Room::UNLIMITED, at(now));
+    stream.publish(&message, &Quota::UNLIMITED, at(now));
     answer(stream)
 }
 
 fn finish(stream: &mut Stream, now: u64) -> usize {
     let mut slices = 0;
-    while stream.run(&Room::UNLIMITED, at(now)) != Rest::Idle {
+    while stream.run(&Quota::UNLIMITED, at(now)) != Rest::Idle {
         slices += 1;
     }
     slices
@@ -125,7 +125,7 @@ fn a_large_purge_takes_several_slices_and_spares_new_messages() {
             headers: b"",
             payload: b"",
         },
-        &Room::UNLIMITED,
+        &Quota::UNLIMITED,
         at(1),
     );
     assert!(finish(&mut stream, 1) > 1);
@@ -166,10 +166,10 @@ fn full_accounts_and_servers_refuse() {
         };
         stream.publish(
             &message,
-            &Room {
+            &Quota {
                 account,
                 server,
-                ..Room::UNLIMITED
+                ..Quota::UNLIMITED
             },
             at(1),
         );

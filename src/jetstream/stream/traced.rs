@@ -2,7 +2,7 @@
 
 use super::checks::Origin;
 use super::headers::{Name, PublishHeaders};
-use super::publish::{Accepted, Room};
+use super::publish::{Accepted, Quota};
 use super::{Publication, Stream};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
@@ -16,7 +16,7 @@ impl Stream {
         &mut self,
         message: &Publication<'_>,
         is_only: bool,
-        room: &Room,
+        room: &Quota,
         time: Moment,
     ) -> StreamStep {
         self.time = time;

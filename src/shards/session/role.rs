@@ -20,7 +20,7 @@ use trunkline_configuration::base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{FileOrder, FileResult, Ticket};
+use trunkline_jetstream::store::{FileOp, FileResult, Ticket};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;
@@ -223,7 +223,7 @@ pub struct FileWork {
     /// The session that wants it. It gets the result.
     pub home: ConnectionId,
     pub stream: StreamId,
-    pub order: FileOrder,
+    pub order: FileOp,
 }
 
 /// The result of a [`FileWork`].

@@ -22,10 +22,10 @@ use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot}
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_jetstream::api::Server;
+use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::config::ServerLimits;
 use trunkline_jetstream::home::{Home, Outage, Purging, Restored, StreamId, Unopened};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
-use trunkline_jetstream::registrar::Claimed;
 use trunkline_jetstream::store::{Log, StreamDirectory};
 
 /// The homes on this shard.

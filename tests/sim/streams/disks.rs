@@ -9,7 +9,7 @@ use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::jetstream::home::{Restored, StreamId};
 use trunkline::jetstream::store::{
-    Checkpoint, FileOrder, Opened, Opening, Report, Step, StreamDirectory, Work,
+    Checkpoint, FileOp, Opened, Opening, Report, Step, StreamDirectory, Work,
 };
 use trunkline::jetstream::stream::Resting;
 use trunkline::session::role::{FileDone, FileWork};
@@ -39,7 +39,7 @@ struct StreamDisk {
     /// The shard and the session that wait for results.
     home: (usize, ConnectionId),
     /// Linked orders of which the last one is still to come.
-    linked: Vec<FileOrder>,
+    linked: Vec<FileOp>,
 }
 
 /// How the server ends.

@@ -2,7 +2,7 @@
 //! or the end of the server.
 
 use super::*;
-use crate::registrar::Claimed;
+use crate::catalog::Claimed;
 use serde_json::json;
 
 /// More than any slice handles.

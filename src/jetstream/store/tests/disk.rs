@@ -3,7 +3,7 @@
 //! may vanish or come back, and orders fail. The simulator of the whole server has such disks, too
 //! (`tests/sim/streams`).
 
-use crate::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
+use crate::store::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use trunkline_configuration::base::rng::Rng;
@@ -26,7 +26,7 @@ pub(super) struct Disk {
     files: BTreeMap<FileNumber, SimFile>,
     pub(super) quarantine: Vec<FileNumber>,
     /// Linked orders, one after the other.
-    chains: Vec<VecDeque<FileOrder>>,
+    chains: Vec<VecDeque<FileOp>>,
     /// One order in so many fails. 0: none.
     pub(super) failures: u32,
     /// One sync in so many does nothing and says that it has. 0: none.
@@ -64,7 +64,7 @@ impl Disk {
             .collect()
     }
 
-    pub(super) fn submit(&mut self, orders: Vec<FileOrder>) {
+    pub(super) fn submit(&mut self, orders: Vec<FileOp>) {
         let mut chain = VecDeque::new();
         for order in orders {
             let is_linked = order.is_linked;
@@ -109,7 +109,7 @@ impl Disk {
         count > 0 && self.rng.below(count) == 0
     }
 
-    fn fail(&mut self, order: &FileOrder) -> FileError {
+    fn fail(&mut self, order: &FileOp) -> FileError {
         let file = self.files.entry(order.file).or_default();
         match &order.work {
             // Some of it may have been written.
@@ -131,9 +131,8 @@ impl Disk {
                 }
                 // The pages may be those of another chain. Linux reports the error to each
                 // descriptor that was open, and a chain writes and syncs through one descriptor.
-                let is_its_sync = |other: &FileOrder| {
-                    other.file == order.file && matches!(other.work, Work::Sync)
-                };
+                let is_its_sync =
+                    |other: &FileOp| other.file == order.file && matches!(other.work, Work::Sync);
                 for other in self.chains.iter_mut().flatten() {
                     if is_its_sync(other) {
                         other.work = FAILS;
@@ -148,7 +147,7 @@ impl Disk {
         }
     }
 
-    fn execute(&mut self, order: &FileOrder) -> FileResult {
+    fn execute(&mut self, order: &FileOp) -> FileResult {
         let is_lie = matches!(order.work, Work::Sync) && self.is_one_in(self.lies);
         if matches!(order.work, Work::SyncDirectory) {
             for file in self.files.values_mut() {

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::store::{
-    Checkpoint, Doubt, FileError, FileNumber, FileOrder, FileResult, LogState, Opened, Opening,
+    Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
 };
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
@@ -168,7 +168,7 @@ fn check_stream(found: Found, path: &Path) -> Checked {
 
 impl Checked {
     /// Does an order if it reads. Otherwise notes what it would do.
-    fn look(&mut self, order: FileOrder, files: &[(FileNumber, u64)], path: &Path) -> FileResult {
+    fn look(&mut self, order: FileOp, files: &[(FileNumber, u64)], path: &Path) -> FileResult {
         let name = order.file.name();
         match order.work {
             Work::Read { offset, bytes } => return self.read(&path.join(&name), offset, bytes),

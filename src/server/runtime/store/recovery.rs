@@ -35,8 +35,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::base::rng::Rng;
+use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
-use trunkline_jetstream::registrar::Entry;
 use trunkline_jetstream::store::{Checkpoint, Opened, Opening, Report, Step, StreamDirectory};
 use trunkline_jetstream::stream::Resting;
 

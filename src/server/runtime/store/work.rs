@@ -10,7 +10,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use trunkline_jetstream::store::{FileError, FileNumber, FileOrder, FileResult, Ticket, Work};
+use trunkline_jetstream::store::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
 /// When written data goes to stable storage.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub(super) enum Syncs<'a> {
 pub(super) fn perform(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
-    orders: Vec<FileOrder>,
+    orders: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
 ) -> Vec<(Ticket, FileResult)> {
     perform_with_reserve(store, syncs, None, orders, report)
@@ -39,7 +39,7 @@ pub(super) fn perform_with_reserve(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
     reserve: Option<&Reserve>,
-    orders: Vec<FileOrder>,
+    orders: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
 ) -> Vec<(Ticket, FileResult)> {
     let Some(first) = orders.first() else {
@@ -54,7 +54,7 @@ pub(super) fn perform_with_reserve(
     };
     let mut report = Some(report);
     let mut failed = None;
-    let mut perform = |order: FileOrder| {
+    let mut perform = |order: FileOp| {
         if let Some(error) = failed {
             return Err(error);
         }

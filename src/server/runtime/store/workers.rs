@@ -35,7 +35,7 @@ use trunkline_configuration::base::ids::{ConnectionId, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{DiskSpace, FileOrder, Work};
+use trunkline_jetstream::store::{DiskSpace, FileOp, Work};
 use trunkline_shards::session::role::{FileDone, FileWork};
 
 /// Flushes that are done at once.
@@ -51,7 +51,7 @@ pub struct StoreWorkers {
     queue: Arc<StopOnDrop>,
     figures: Arc<StoreFigures>,
     /// Linked orders of which the last one is still to come.
-    linked: Vec<FileOrder>,
+    linked: Vec<FileOp>,
 }
 
 /// Linked orders.
@@ -60,7 +60,7 @@ struct Job {
     shard: ShardId,
     home: ConnectionId,
     stream: StreamId,
-    orders: Vec<FileOrder>,
+    orders: Vec<FileOp>,
 }
 
 /// Work that waits.
@@ -365,7 +365,7 @@ mod tests {
             }
         }
 
-        fn submit(&mut self, orders: Vec<FileOrder>) {
+        fn submit(&mut self, orders: Vec<FileOp>) {
             for order in orders {
                 let (home, stream) = (HOME, StreamId(7));
                 let work = FileWork {

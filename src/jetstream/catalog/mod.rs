@@ -1,7 +1,7 @@
 //! The streams of one account: their names, subjects and reservations. It decides about new ones.
 //! *Control path.*
 //!
-//! One shard has the registrar, so two requests for one name or subject meet there. It answers what
+//! One shard has the catalog, so two requests for one name or subject meet there. It answers what
 //! needs no log, and hands the rest to the home of the stream as an [`Order`].
 //!
 //! Invariant: no request makes a message one for two streams. A crash can ([`Claimed::Shared`]).
@@ -32,7 +32,7 @@ const STREAMS_SHOWN: usize = 256;
 
 /// The streams of one account.
 #[derive(Debug, Default)]
-pub struct Registrar {
+pub struct Catalog {
     limits: AccountLimits,
     streams: BTreeMap<String, Entry>,
     /// Those of them whose files cannot be opened, each with the reason.
@@ -46,7 +46,7 @@ pub struct Registrar {
     pub meter: Meter,
 }
 
-/// A stream as the registrar knows it.
+/// A stream as the catalog knows it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     pub config: StreamConfig,
@@ -85,12 +85,12 @@ pub enum Decision {
     Refuse(ApiError),
     /// The home of the stream does it, and answers.
     Order(Order),
-    /// The answer needs what the homes of these streams know: [`Registrar::list`] makes it.
+    /// The answer needs what the homes of these streams know: [`Catalog::list`] makes it.
     List {
         page: Page,
         names: Vec<String>,
     },
-    /// The same for all streams: [`Registrar::account_info`].
+    /// The same for all streams: [`Catalog::account_info`].
     AccountInfo,
 }
 
@@ -104,12 +104,12 @@ pub enum Order {
     Delete(String),
 }
 
-impl Registrar {
-    pub fn new(limits: AccountLimits, capacity: Arc<Capacity>) -> Registrar {
-        Registrar {
+impl Catalog {
+    pub fn new(limits: AccountLimits, capacity: Arc<Capacity>) -> Catalog {
+        Catalog {
             limits,
             capacity,
-            ..Registrar::default()
+            ..Catalog::default()
         }
     }
 
