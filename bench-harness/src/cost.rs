@@ -90,6 +90,7 @@ impl Watch {
             memory_peak_bytes: self.peak_bytes,
             voluntary_switches: spent.voluntary_switches,
             involuntary_switches: spent.involuntary_switches,
+            busiest_shard: ended.busiest_shard(begun),
             system_calls_per_message: calls
                 .map(|calls| calls.system_calls as f64 / messages.max(1) as f64),
             bytes_per_receive: calls.and_then(Calls::bytes_per_receive),
@@ -114,7 +115,8 @@ impl ServerCost {
             memory_peak_bytes: self.memory_peak_bytes + other.memory_peak_bytes,
             voluntary_switches: self.voluntary_switches + other.voluntary_switches,
             involuntary_switches: self.involuntary_switches + other.involuntary_switches,
-            // Calls are counted only for a single server.
+            // These are known only for a single server.
+            busiest_shard: None,
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,
@@ -136,6 +138,8 @@ struct Thread {
     /// Nanoseconds on a processor, from `schedstat`. Absent on kernels without scheduler
     /// statistics.
     run_ns: Option<u64>,
+    /// Its name says that it is a shard of Trunkline.
+    is_shard: bool,
     voluntary_switches: u64,
     involuntary_switches: u64,
 }
@@ -194,6 +198,21 @@ impl Usage {
             involuntary_switches: sum(|thread| thread.involuntary_switches),
         }
     }
+
+    /// [`ServerCost::busiest_shard`] since `begun`.
+    fn busiest_shard(&self, begun: &Usage) -> Option<f64> {
+        let spent = |(id, thread): (&u32, &Thread)| {
+            Some(
+                thread
+                    .run_ns?
+                    .saturating_sub(begun.threads.get(id)?.run_ns?),
+            )
+        };
+        let shards = self.threads.iter().filter(|(_, thread)| thread.is_shard);
+        let spent_ns: Vec<u64> = shards.map(spent).collect::<Option<_>>()?;
+        let (most_ns, sum_ns) = (*spent_ns.iter().max()?, spent_ns.iter().sum::<u64>());
+        (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
+    }
 }
 
 impl Thread {
@@ -205,6 +224,7 @@ impl Thread {
             .and_then(|text| text.split_whitespace().next()?.parse().ok());
         Ok(Thread {
             run_ns,
+            is_shard: field(&status, "Name").is_some_and(|name| name.starts_with("shard-")),
             voluntary_switches: number("voluntary_ctxt_switches").unwrap_or(0),
             involuntary_switches: number("nonvoluntary_ctxt_switches").unwrap_or(0),
         })
@@ -271,10 +291,13 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 mod tests {
     use super::*;
 
+    const FIRST_SHARD: u32 = 10;
+
     fn usage(ticks: (u64, u64), threads: &[(u32, u64)]) -> Usage {
         let threads = threads.iter().map(|(id, run_ns)| {
             let thread = Thread {
                 run_ns: Some(*run_ns),
+                is_shard: *id >= FIRST_SHARD,
                 voluntary_switches: *run_ns / 100,
                 involuntary_switches: 1,
             };
@@ -305,6 +328,15 @@ mod tests {
         let spent = ended.since(&begun);
         let tick_ns = ticks_to_ns(1);
         assert_eq!((spent.user_ns, spent.system_ns), (3 * tick_ns, tick_ns));
+    }
+
+    #[test]
+    fn only_shards_count_for_the_busiest_shard() {
+        let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
+        let ended = usage((0, 0), &[(1, 9_000), (10, 6_000), (11, 3_000)]);
+        assert_eq!(ended.busiest_shard(&begun), Some(0.75));
+        let alone = usage((0, 0), &[(1, 9_000), (10, 6_000)]);
+        assert_eq!(alone.busiest_shard(&begun), None);
     }
 
     #[test]
@@ -340,6 +372,7 @@ mod tests {
             memory_peak_bytes: 5 * unit,
             voluntary_switches: 6 * unit,
             involuntary_switches: 7 * unit,
+            busiest_shard: None,
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,

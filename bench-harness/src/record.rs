@@ -122,6 +122,10 @@ pub struct ServerCost {
     pub memory_peak_bytes: u64,
     pub voluntary_switches: u64,
     pub involuntary_switches: u64,
+    /// The busiest shard's share of the processor time of all shards, 0 to 1. Only for a single
+    /// server with several shards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_shard: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub system_calls_per_message: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]

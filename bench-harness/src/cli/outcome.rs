@@ -187,6 +187,12 @@ fn server(record: &Record, cost: &ServerCost) -> String {
         count(cost.voluntary_switches),
         count(cost.involuntary_switches),
     );
+    if let Some(share) = cost.busiest_shard {
+        text += &format!(
+            "              the busiest shard took {:.0} % of the time of all shards\n",
+            share * 100.0
+        );
+    }
     if let Some(calls) = cost.system_calls_per_message {
         let moved = |bytes_each: Option<f64>, name: &str| {
             bytes_each.map_or_else(String::new, |each| format!(", {} a {name}", bytes(each)))

@@ -100,6 +100,7 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
             memory_peak_bytes: 1,
             voluntary_switches: 0,
             involuntary_switches: 0,
+            busiest_shard: None,
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,

@@ -13,7 +13,7 @@ use super::threads::{LoadThreads, tag};
 use super::{LoadError, Measurement, Observer, Phase, Progress, Settings, Target};
 use super::{cores, plan, propagation};
 use crate::scenario::subjects::{self, Names};
-use crate::scenario::{Exchange, Length, Rate, Scenario, Sharing};
+use crate::scenario::{Exchange, Length, Rate, Scenario, Sharing, Work};
 use crate::verification;
 use crate::wire::{Greeting, Protocol, Wire};
 use mio::Poll;
@@ -310,8 +310,17 @@ fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), L
             what,
         })
     };
-    if scenario.jetstream.is_some() && W::PROTOCOL != Protocol::Nats {
-        return lacks("streams");
+    match (&scenario.jetstream, W::PROTOCOL) {
+        (None, _) | (_, Protocol::Nats) => {}
+        (Some(_), Protocol::Mqtt) => return lacks("streams"),
+        (Some(jetstream), Protocol::Resp) if jetstream.work != Work::Publish => {
+            return lacks("JetStream consumers or buckets");
+        }
+        // The key of such a stream could be one of the user's, and it is deleted after the run.
+        (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
+            return lacks("streams for a fixed subject");
+        }
+        (Some(_), Protocol::Resp) => {}
     }
     let is_nats = |server: &Target| server.protocol == Protocol::Nats;
     if !target.others.is_empty() && !target.servers().all(is_nats) {

@@ -69,6 +69,7 @@ use crate::scenario::Scenario;
 use crate::wire::mqtt::Mqtt;
 use crate::wire::nats::Nats;
 use crate::wire::resp::Resp;
+use crate::wire::resp_streams::RespStreams;
 pub use crate::wire::{Credentials, Protocol, Signer};
 
 /// The server to load.
@@ -191,6 +192,9 @@ pub fn run(
 ) -> Result<Measurement, LoadError> {
     match target.protocol {
         Protocol::Nats => coordinator::run::<Nats>(scenario, target, settings, observer, stop),
+        Protocol::Resp if scenario.jetstream.is_some() => {
+            coordinator::run::<RespStreams>(scenario, target, settings, observer, stop)
+        }
         Protocol::Resp => coordinator::run::<Resp>(scenario, target, settings, observer, stop),
         Protocol::Mqtt => coordinator::run::<Mqtt>(scenario, target, settings, observer, stop),
     }

@@ -16,7 +16,7 @@ use crate::scenario::subjects::{self, Picker};
 use crate::scenario::{Exchange, JetStream, Rate, Scenario, Size, Work};
 use crate::stamp::Stamp;
 use crate::verification::OpenRequests;
-use crate::wire::{Message, Wire};
+use crate::wire::{Message, Protocol, Wire};
 use std::io::Write;
 use std::sync::Arc;
 
@@ -299,6 +299,9 @@ impl<W: Wire> Listener<W> for Publisher {
             Answers::None => self.unexpected += 1,
             Answers::Subscriber(requests) => {
                 requests.receive(message, now_ns, counters, self.is_stamped);
+            }
+            Answers::Stream(asks) if W::PROTOCOL == Protocol::Resp => {
+                asks.receive_id(message.payload, now_ns, counters);
             }
             Answers::Stream(asks) => asks.receive(message, now_ns, counters),
         }

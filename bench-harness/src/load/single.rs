@@ -1,4 +1,4 @@
-//! One NATS connection outside of the load threads. Its caller decides when it sends and reads.
+//! One connection outside of the load threads. Its caller decides when it sends and reads.
 
 use super::connect::{self, Spec, machine};
 use super::connection::{Connection, Listener};
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub(crate) struct SingleClient {
+pub(crate) struct SingleClient<W = Nats> {
     pub(crate) greeting: Greeting,
     poll: Poll,
     events: Events,
-    connection: Connection<Nats>,
+    connection: Connection<W>,
     clock: Clock,
     counters: Counters,
     buffer: Vec<u8>,
@@ -29,10 +29,21 @@ impl SingleClient {
         name: &str,
         patterns: impl Into<Arc<Vec<String>>>,
     ) -> Result<SingleClient, LoadError> {
+        SingleClient::connect(target, name, patterns)
+    }
+}
+
+impl<W: Wire> SingleClient<W> {
+    /// Like [`open`](SingleClient::open), in any protocol.
+    pub(super) fn connect(
+        target: &Target,
+        name: &str,
+        patterns: impl Into<Arc<Vec<String>>>,
+    ) -> Result<Self, LoadError> {
         let mut poll = Poll::new().map_err(machine("make an epoll"))?;
         let spec = Spec::single(name, patterns.into());
         let never = AtomicBool::new(false);
-        let opened = connect::open_all::<Nats>(&mut poll, target, &[spec], &never)?;
+        let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
         let mut opened = opened.expect("opening was not stopped");
         Ok(SingleClient {
             greeting: opened.greeting.unwrap_or_default(),

@@ -335,6 +335,8 @@ mod tests {
             "stream-publish-64",
             "stream-publish-window",
             "stream-publish-memory",
+            "streams-500",
+            "streams-2-busy",
             "stream-fetch",
             "stream-consume",
             "stream-consume-ack",

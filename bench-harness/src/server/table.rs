@@ -5,7 +5,7 @@
 use crate::load::Protocol;
 use crate::scenario::file::{FileError, Source, explain, nearest};
 use crate::scenario::quantity::{Seconds, Written};
-use crate::scenario::{Exchange, Scenario, Sharing};
+use crate::scenario::{Exchange, JetStream, Scenario, Sharing, Storage};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::env;
@@ -95,6 +95,9 @@ pub enum Ability {
     Requests,
     QueueGroups,
     Streams,
+    MemoryStreams,
+    Consumers,
+    Buckets,
 }
 
 /// The servers by name.
@@ -274,16 +277,24 @@ impl Server {
 
     /// A feature that the scenario needs and this server does not have.
     pub fn lacks(&self, scenario: &Scenario) -> Option<Ability> {
+        let streams = |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
         let wanted = [
             (
                 Ability::Requests,
-                matches!(scenario.exchange, Exchange::Request { .. }),
+                matches!(scenario.exchange, Exchange::Request { .. })
+                    && scenario.jetstream.is_none(),
             ),
             (
                 Ability::QueueGroups,
                 matches!(scenario.sharing, Sharing::Groups(_)),
             ),
             (Ability::Streams, scenario.jetstream.is_some()),
+            (
+                Ability::MemoryStreams,
+                streams(|load| load.storage == Storage::Memory),
+            ),
+            (Ability::Consumers, streams(|load| !load.work.is_answered())),
+            (Ability::Buckets, streams(|load| load.work.has_buckets())),
         ];
         wanted
             .into_iter()
@@ -320,6 +331,9 @@ impl fmt::Display for Ability {
             Ability::Requests => "requests",
             Ability::QueueGroups => "queue groups",
             Ability::Streams => "streams",
+            Ability::MemoryStreams => "streams in memory",
+            Ability::Consumers => "JetStream consumers",
+            Ability::Buckets => "key-value buckets",
         })
     }
 }
@@ -340,6 +354,7 @@ mod tests {
             "nats-server-ws",
             "nats-server-wss",
             "redis",
+            "redis-always",
             "simplest-broker",
             "trunkline",
             "trunkline-epoll",

@@ -10,6 +10,7 @@ mod decimal;
 pub mod mqtt;
 pub mod nats;
 pub mod resp;
+pub mod resp_streams;
 mod signer;
 
 use std::fmt;
@@ -20,7 +21,7 @@ pub use signer::Signer;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     Nats,
-    /// Redis publish and subscribe.
+    /// Redis: publish and subscribe, or streams.
     Resp,
     /// MQTT 3.1.1 with quality of service 0.
     Mqtt,

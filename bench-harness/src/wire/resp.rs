@@ -231,18 +231,18 @@ impl Head {
 
 /// Reads the parts of an answer one after another.
 #[derive(Debug)]
-struct Reader<'a> {
+pub(super) struct Reader<'a> {
     received: &'a [u8],
-    place: usize,
+    pub(super) place: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn new(received: &'a [u8]) -> Reader<'a> {
+    pub(super) fn new(received: &'a [u8]) -> Reader<'a> {
         Reader { received, place: 0 }
     }
 
     /// The next line, without its end.
-    fn peek(&self) -> Result<&'a [u8], Stop> {
+    pub(super) fn peek(&self) -> Result<&'a [u8], Stop> {
         let rest = &self.received[self.place..];
         // The first byte of every line is its type. If it is wrong, there is no need to wait for
         // more bytes.
@@ -256,7 +256,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn line(&mut self) -> Result<&'a [u8], Stop> {
+    pub(super) fn line(&mut self) -> Result<&'a [u8], Stop> {
         let line = self.peek()?;
         self.place += line.len() + 2;
         Ok(line)
@@ -275,7 +275,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn bulk(&mut self, length_max: usize) -> Result<Option<&'a [u8]>, Stop> {
+    pub(super) fn bulk(&mut self, length_max: usize) -> Result<Option<&'a [u8]>, Stop> {
         let Some(length) = self.bulk_length(length_max)? else {
             return Ok(None);
         };
@@ -315,7 +315,7 @@ fn version(info: &[u8]) -> Option<String> {
         .or_else(|| field("redis_version").map(|version| format!("redis {version}")))
 }
 
-fn write_command(out: &mut Vec<u8>, words: &[&[u8]]) {
+pub(crate) fn write_command(out: &mut Vec<u8>, words: &[&[u8]]) {
     out.push(b'*');
     decimal::write(out, words.len() as u64);
     out.extend_from_slice(b"\r\n");
@@ -356,10 +356,10 @@ fn glob(pattern: &str) -> Vec<u8> {
 /// A longer line is broken.
 const LINE_LENGTH_MAX: usize = 64 << 10;
 /// Subjects and patterns are much shorter.
-const WORD_LENGTH_MAX: usize = 64 << 10;
+pub(super) const WORD_LENGTH_MAX: usize = 64 << 10;
 const INFO_LENGTH_MAX: usize = 1 << 20;
 /// The default of `proto-max-bulk-len`.
-const PAYLOAD_LENGTH_MAX: usize = 512 << 20;
+pub(super) const PAYLOAD_LENGTH_MAX: usize = 512 << 20;
 
 #[cfg(test)]
 #[path = "resp_tests.rs"]

@@ -106,6 +106,26 @@ fn both_servers_pass_every_kind_of_work() {
 }
 
 #[test]
+fn redis_streams_take_part_where_clients_publish_to_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("scenarios.toml");
+    fs::write(&file, SCENARIOS).unwrap();
+    let file = file.display().to_string();
+    let run = |name| {
+        let server = ["run", name, "--file", &file, "--start", "redis-always"];
+        ran(&[&server[..], &["--duration", "100ms", "--warm-up", "20ms"]].concat())
+    };
+    for name in ["publish-one-by-one", "publish-at-a-rate"] {
+        let ran = run(name);
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        assert!(ran.out.contains("each is stored once"), "{}", ran.out);
+    }
+    let ran = run("queue");
+    assert_eq!(ran.code, Some(2), "{ran:?}");
+    assert!(ran.err.contains("no JetStream consumers"), "{}", ran.err);
+}
+
+#[test]
 fn a_run_says_what_it_verified() {
     let arguments = [
         "run",

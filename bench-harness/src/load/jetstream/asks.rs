@@ -2,6 +2,7 @@
 //!
 //! The answer of a stream does not have the payload, so the times of a message are kept here until
 //! its answer comes. The number at the end of the reply subject says which message it is.
+//! Redis answers in order.
 
 use super::answer::Answer;
 use super::audit::bond;
@@ -10,6 +11,7 @@ use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::stamp::Stamp;
 use crate::wire::Message;
+use crate::wire::resp_streams::id_as_number;
 use std::collections::VecDeque;
 use std::io::Write;
 
@@ -40,6 +42,17 @@ pub(in crate::load) struct Question {
     pub(in crate::load) sequence: u32,
     pub(in crate::load) intended_ns: u64,
     pub(in crate::load) written_ns: u64,
+}
+
+impl Question {
+    #[inline]
+    fn count_answer(&self, payload: &[u8], now_ns: u64, counters: &mut Counters) {
+        counters.deliver(payload.len(), now_ns);
+        counters.record(
+            now_ns.saturating_sub(self.intended_ns),
+            now_ns.saturating_sub(self.written_ns),
+        );
+    }
 }
 
 /// What the server has said about the messages of one publisher.
@@ -121,17 +134,32 @@ impl Asks {
         }
         // The workers of a queue count the messages.
         if self.work != Work::Queue {
-            counters.deliver(message.payload.len(), now_ns);
-            counters.record(
-                now_ns.saturating_sub(question.intended_ns),
-                now_ns.saturating_sub(question.written_ns),
-            );
+            question.count_answer(message.payload, now_ns, counters);
         }
         match self.work {
             Work::Get if self.is_verified => self.check_value(message.payload, question.subject),
             Work::Get => {}
-            _ => self.acknowledge(message.payload, &question),
+            _ => self.acknowledge(Answer::read(message.payload), &question),
         }
+    }
+
+    /// The id that Redis has given to the oldest message without an answer.
+    pub(in crate::load) fn receive_id(&mut self, id: &[u8], now_ns: u64, counters: &mut Counters) {
+        let Some(question) = self.open.pop_front().flatten() else {
+            self.answered.verdict.unexpected += 1;
+            return;
+        };
+        self.first += 1;
+        self.in_flight -= 1;
+        question.count_answer(id, now_ns, counters);
+        let answer = match id_as_number(id) {
+            Some(sequence) => Answer::Stored {
+                sequence,
+                is_duplicate: false,
+            },
+            None => Answer::Refused(String::from_utf8_lossy(id).into_owned()),
+        };
+        self.acknowledge(answer, &question);
     }
 
     /// Each key has the value that was put before the run.
@@ -149,8 +177,8 @@ impl Asks {
         }
     }
 
-    fn acknowledge(&mut self, payload: &[u8], question: &Question) {
-        match Answer::read(payload) {
+    fn acknowledge(&mut self, answer: Answer, question: &Question) {
+        match answer {
             Answer::Stored {
                 sequence,
                 is_duplicate: false,

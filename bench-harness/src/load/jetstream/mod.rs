@@ -8,6 +8,7 @@
 //! | `puller` | a connection that reads from a stream |
 //! | `filling` | fills streams before they are read |
 //! | `reading` | reads a whole stream |
+//! | `redis` | reads and deletes the streams of a Redis server |
 //! | `audit` | compares what is stored with what was acknowledged |
 //! | `values` | the same for key-value buckets |
 //!
@@ -20,10 +21,11 @@ mod audit;
 mod filling;
 mod puller;
 mod reading;
+mod redis;
 mod values;
 
 use super::publisher::Sent;
-use super::{LoadError, Target};
+use super::{LoadError, Protocol, Target};
 use crate::record::Verdict;
 use crate::scenario::jetstream::StreamName;
 use crate::scenario::subjects::Names;
@@ -34,6 +36,7 @@ pub(super) use asks::{Answered, Asks, Question};
 use audit::Audit;
 pub(super) use puller::Puller;
 pub(crate) use reading::{Stored, read};
+use redis::Redis;
 use serde_json::{Value, json};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -64,7 +67,6 @@ impl Streams<'_> {
         target: &'a Target,
         names: &Names,
     ) -> Result<Streams<'a>, LoadError> {
-        let mut api = Api::open(target)?;
         let mut streams = Streams {
             scenario,
             jetstream,
@@ -72,6 +74,10 @@ impl Streams<'_> {
             names: names.clone(),
             filled: Vec::new(),
         };
+        if target.protocol == Protocol::Resp {
+            return Ok(streams);
+        }
+        let mut api = Api::open(target)?;
         for name in names.streams() {
             let config = match jetstream.work.has_buckets() {
                 true => bucket_config(jetstream, name),
@@ -133,13 +139,12 @@ impl Streams<'_> {
         if !self.scenario.verify {
             return Ok(findings);
         }
-        let mut api = Api::open(self.target)?;
         match self.jetstream.work {
-            Work::Publish => self.audit_messages(&mut api, sent, is_complete, &mut findings)?,
-            Work::Put => self.audit_values(&mut api, sent, is_complete, &mut findings)?,
+            Work::Publish => self.audit_messages(sent, is_complete, &mut findings)?,
+            Work::Put => self.audit_values(sent, is_complete, &mut findings)?,
             Work::Fetch | Work::Consume | Work::Queue => {
                 if is_complete && self.jetstream.is_acknowledged() {
-                    self.audit_acks(&mut api, &mut findings)?;
+                    self.audit_acks(&mut Api::open(self.target)?, &mut findings)?;
                 }
             }
             Work::Get => {}
@@ -149,11 +154,11 @@ impl Streams<'_> {
 
     fn audit_values(
         &self,
-        api: &mut Api,
         sent: &[&Sent],
         is_complete: bool,
         findings: &mut Findings,
     ) -> Result<(), LoadError> {
+        let api = &mut Api::open(self.target)?;
         let mut values = Values::new(self.scenario, self.jetstream, sent, is_complete);
         for (stream, name) in self.names.streams().iter().enumerate() {
             values.begin(stream, &name.front);
@@ -165,15 +170,15 @@ impl Streams<'_> {
 
     fn audit_messages(
         &self,
-        api: &mut Api,
         sent: &[&Sent],
         is_complete: bool,
         findings: &mut Findings,
     ) -> Result<(), LoadError> {
         let mut audit = Audit::new(sent);
+        let mut keeper = Keeper::open(self.target)?;
         for (stream, name) in self.names.streams().iter().enumerate() {
             audit.begin(stream);
-            read(api, &name.stream, &mut |stored| audit.note(stored))?;
+            keeper.read(name, &mut |stored| audit.note(stored))?;
         }
         audit.finish(is_complete, findings);
         Ok(())
@@ -216,11 +221,47 @@ impl Streams<'_> {
 impl Drop for Streams<'_> {
     fn drop(&mut self) {
         // If the server is gone, nothing can be deleted.
-        let Ok(mut api) = Api::open(self.target) else {
+        let Ok(mut keeper) = Keeper::open(self.target) else {
             return;
         };
         for name in self.names.streams() {
-            let _ = api.request(&format!("STREAM.DELETE.{}", name.stream), &json!({}));
+            let _ = keeper.delete(name);
+        }
+    }
+}
+
+/// A connection to the server that keeps the streams.
+enum Keeper {
+    JetStream(Api),
+    Redis(Redis),
+}
+
+impl Keeper {
+    fn open(target: &Target) -> Result<Keeper, LoadError> {
+        match target.protocol {
+            Protocol::Resp => Redis::open(target).map(Keeper::Redis),
+            _ => Api::open(target).map(Keeper::JetStream),
+        }
+    }
+
+    fn read(
+        &mut self,
+        name: &StreamName,
+        each: &mut dyn FnMut(&Stored<'_>),
+    ) -> Result<(), LoadError> {
+        match self {
+            Keeper::JetStream(api) => read(api, &name.stream, each),
+            Keeper::Redis(redis) => redis.read(name, each),
+        }
+    }
+
+    fn delete(&mut self, name: &StreamName) -> Result<(), LoadError> {
+        match self {
+            Keeper::JetStream(api) => {
+                let delete = format!("STREAM.DELETE.{}", name.stream);
+                api.request(&delete, &json!({})).map(drop)
+            }
+            Keeper::Redis(redis) => redis.delete(name),
         }
     }
 }

@@ -1,0 +1,81 @@
+//! Reads and deletes the streams of a Redis server after a load. The load itself creates them.
+
+use super::reading::Stored;
+use crate::load::{Address, LoadError, SingleClient, Target};
+use crate::scenario::jetstream::StreamName;
+use crate::wire::Message;
+use crate::wire::resp::write_command;
+use crate::wire::resp_streams::{RespStreams, id_as_number};
+use std::time::{Duration, Instant};
+
+pub(super) struct Redis {
+    address: Address,
+    client: SingleClient<RespStreams>,
+}
+
+impl Redis {
+    pub(super) fn open(target: &Target) -> Result<Redis, LoadError> {
+        Ok(Redis {
+            address: target.address.clone(),
+            client: SingleClient::connect(target, "audit", Vec::new())?,
+        })
+    }
+
+    /// Calls `each` for all entries of the stream.
+    pub(super) fn read(
+        &mut self,
+        stream: &StreamName,
+        each: &mut dyn FnMut(&Stored<'_>),
+    ) -> Result<(), LoadError> {
+        let mut start = b"-".to_vec();
+        loop {
+            let mut last = Vec::new();
+            let command: [&[u8]; 6] = [b"XRANGE", &stream.front, &start, b"+", b"COUNT", b"10000"];
+            self.request(&command, &mut |id, entry| {
+                id.clone_into(&mut last);
+                each(&Stored {
+                    sequence: id_as_number(id).unwrap_or(0),
+                    subject: entry.subject,
+                    payload: entry.payload,
+                });
+            })?;
+            if last.is_empty() {
+                return Ok(());
+            }
+            // The bracket leaves this entry out.
+            start = [b"(", &last[..]].concat();
+        }
+    }
+
+    pub(super) fn delete(&mut self, stream: &StreamName) -> Result<(), LoadError> {
+        self.request(&[b"UNLINK", &stream.front], &mut |_, _| {})
+    }
+
+    /// Calls `each` with the id of each entry in the answer. An echo marks the end of the answer.
+    fn request(
+        &mut self,
+        command: &[&[u8]],
+        each: &mut dyn FnMut(&[u8], &Message<'_>),
+    ) -> Result<(), LoadError> {
+        write_command(self.client.outbox(), command);
+        write_command(self.client.outbox(), &[b"ECHO", b"end"]);
+        let (begun, mut is_over) = (Instant::now(), false);
+        while !is_over {
+            if begun.elapsed() > ANSWER_WITHIN {
+                return Err(LoadError::JetStream {
+                    address: self.address.clone(),
+                    asked: String::from_utf8_lossy(command[0]).into_owned(),
+                    said: "it does not answer".to_owned(),
+                });
+            }
+            self.client.turn(TICK, &mut |message| match message.reply {
+                Some(id) => each(id, message),
+                None => is_over = true,
+            })?;
+        }
+        Ok(())
+    }
+}
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const TICK: Duration = Duration::from_millis(50);
