@@ -20,7 +20,6 @@
 
 mod interest;
 mod mesh;
-#[path = "../src/micro/operations.rs"]
 mod operations;
 mod parser;
 mod router;

@@ -1,0 +1,1 @@
+../src/micro/operations.rs
