@@ -60,7 +60,10 @@ fn a_shard_that_is_never_pinned_has_all_cores() {
 
 fn start(pin: &str) -> Server {
     let launch = Launch::trunkline(1).flags(["-m", "-1", "--pin", pin]);
-    launch.start().expect("the server starts")
+    let server = launch.start().expect("the server starts");
+    // The ports file may come before the lines of the log have been read.
+    assert!(server.logs_within("Server is ready", TEST_TIMEOUT));
+    server
 }
 
 /// Starts a server. Returns it with the core of its shard, which a busy machine may have unpinned
