@@ -154,6 +154,7 @@ impl Orders {
         let first = Ticket(self.next_ticket);
         let last = Ticket(self.next_ticket + works.len() as u64 - 1);
         let can_wait = matches!(purpose, Purpose::Copy(Copying::Slice) | Purpose::MarkEnd);
+        let is_append = matches!(purpose, Purpose::Wave(_));
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;
@@ -164,6 +165,7 @@ impl Orders {
                 work,
                 is_linked: ticket != last,
                 can_wait,
+                is_append,
             });
         }
         self.jobs.push(Job {

@@ -21,13 +21,13 @@ use trunkline_configuration::subject::Subject;
 /// The messages of one stream.
 #[derive(Debug)]
 pub struct Log {
-    subjects: Subjects,
+    pub(super) subjects: Subjects,
     pub(super) segments: Segments,
     /// The sequence of the next message.
     pub(super) next: Sequence,
     pub(super) last_time: u64,
-    messages: u64,
-    bytes: u64,
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
     /// How many changes there were.
     pub(super) changes: u64,
     pub(super) segment_bytes_max: usize,
@@ -453,19 +453,7 @@ impl Log {
         self.messages -= 1;
         self.bytes -= bytes;
         if let Some(end) = self.subjects.remove(id, sequence) {
-            let mut visits = 0;
-            let is_it = |found: &(Sequence, &Entry)| {
-                visits += 1;
-                found.1.subject() == id
-            };
-            let next = match end {
-                Unknown::First => self.segments.after(sequence).find(is_it),
-                Unknown::Last => self.segments.before(sequence).find(is_it),
-            };
-            self.meter.count(visits / VISITS_A_STEP);
-            if let Some((next, _)) = next {
-                self.subjects.found(id, end, next);
-            }
+            self.find_end(id, end, sequence);
         }
         self.meter.count(self.subjects.take_steps());
         self.look_at(index);
@@ -474,6 +462,22 @@ impl Log {
             subject: id,
             bytes,
         })
+    }
+
+    /// Finds the new first message of a subject after `gone`, or its new last one before it.
+    pub(super) fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
+        let mut visits = 0;
+        let is_it = |found: &(Sequence, &Entry)| {
+            visits += 1;
+            found.1.subject() == id
+        };
+        let found = match end {
+            Unknown::First => self.segments.after(gone + 1).find(is_it),
+            Unknown::Last => self.segments.before(gone).find(is_it),
+        };
+        let (sequence, _) = found.expect("a subject has the messages that it counts");
+        self.meter.count(visits / VISITS_A_STEP);
+        self.subjects.found(id, end, sequence);
     }
 
     /// Counts a piece that was closed, so that its memory can be freed.
@@ -512,7 +516,7 @@ impl Log {
     }
 
     /// Notes what to do with a segment that has lost a message, or that was closed.
-    fn look_at(&mut self, index: usize) {
+    pub(super) fn look_at(&mut self, index: usize) {
         let segment = &self.segments[index];
         let (is_empty, is_closed) = (segment.alive() == 0, index + 1 < self.segments.len());
         match &mut self.files {

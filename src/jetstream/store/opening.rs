@@ -296,6 +296,7 @@ impl Opening {
             work,
             is_linked,
             can_wait: false,
+            is_append: false,
         });
         self.out.insert(ticket, self.results.len());
         self.results.push(Err(FileError::Failed));

@@ -36,6 +36,8 @@ pub struct FileOp {
     pub is_linked: bool,
     /// Work of other streams goes first.
     pub can_wait: bool,
+    /// The order is part of a wave: it adds to the end of a segment, behind a commit record.
+    pub is_append: bool,
 }
 
 #[derive(Clone, Debug)]

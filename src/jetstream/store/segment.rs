@@ -11,7 +11,8 @@ use super::head::{self, Previous};
 use super::orders::FileNumber;
 use super::record::{self, Record, Salt, length};
 use super::subjects::SubjectId;
-use super::{NewMessage, Sequence, Stored};
+use super::tally::tally;
+use super::{NewMessage, Sequence, Storage, Stored, SubjectState};
 use std::ops::{Range, RangeInclusive};
 
 /// Sequences and bytes at which a segment is closed.
@@ -34,6 +35,10 @@ pub(super) struct Segment {
     alive: usize,
     /// Bytes of the records of messages that are left.
     alive_bytes: u32,
+    /// Messages with headers that are left.
+    with_headers: usize,
+    /// It was found to have too many subjects to be dropped at once.
+    pub(super) has_many_subjects: bool,
     pub(super) content: Content,
     /// `None` in a log in memory.
     pub(super) file: Option<SegmentFile>,
@@ -104,6 +109,21 @@ const HAS_HEADERS: u32 = 1 << 31;
 const FAR: u32 = 1 << 31;
 
 impl Entry {
+    /// An entry from a file, for [`Segment::push`].
+    pub(super) fn saved(time: u64, offset: u32, size_and_flags: u32) -> Entry {
+        Entry {
+            time,
+            distance: 0,
+            offset,
+            size: size_and_flags,
+            subject: REMOVED,
+        }
+    }
+
+    pub(super) fn size_and_flags(&self) -> u32 {
+        self.size
+    }
+
     pub(super) fn subject(&self) -> SubjectId {
         SubjectId(self.subject)
     }
@@ -152,6 +172,8 @@ impl Segment {
             first: 0,
             alive: 0,
             alive_bytes: 0,
+            with_headers: 0,
+            has_many_subjects: false,
             content: Content::new(place),
             file,
         }
@@ -323,19 +345,54 @@ impl Segment {
         bytes: usize,
         has_headers: bool,
     ) {
+        let size = length(bytes) | if has_headers { HAS_HEADERS } else { 0 };
+        self.push(sequence, id, Entry::saved(time, offset, size));
+    }
+
+    /// Adds the entry of the newest message.
+    #[inline]
+    pub(super) fn push(&mut self, sequence: Sequence, id: SubjectId, entry: Entry) {
         let distance = self.distance_to(sequence);
         if distance >= FAR {
             self.far.push(sequence);
         }
         self.entries.push(Entry {
-            time,
             distance,
-            offset,
-            size: length(bytes) | if has_headers { HAS_HEADERS } else { 0 },
             subject: id.0,
+            ..entry
         });
         self.alive += 1;
-        self.alive_bytes += length(bytes);
+        self.alive_bytes += length(entry.record_bytes());
+        self.with_headers += usize::from(entry.has_headers());
+    }
+
+    /// Bytes of the messages that are left, as limits count them.
+    pub(super) fn counted_bytes(&self, storage: Storage) -> u64 {
+        let content = self.alive_bytes as usize - self.alive * record::MESSAGE_EXTRA_BYTES;
+        let extra = |count: usize, headers| count as u64 * storage.counted_bytes(0, headers);
+        content as u64
+            + extra(self.with_headers, true)
+            + extra(self.alive - self.with_headers, false)
+    }
+
+    /// The subjects of the messages that are left, ascending.
+    pub(super) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
+        tally(self.from(0))
+    }
+
+    /// The first message at or after `from`.
+    pub(super) fn first_from(&self, from: Sequence) -> Option<Sequence> {
+        self.from(from).next().map(|(sequence, _)| sequence)
+    }
+
+    /// Removes all messages. The time of the newest one stays known, so that times ascend.
+    pub(super) fn clear(&mut self) {
+        let newest = self.entries.last().map(|entry| Entry {
+            subject: REMOVED,
+            ..*entry
+        });
+        self.entries = Vec::from_iter(newest);
+        (self.first, self.alive, self.alive_bytes, self.with_headers) = (0, 0, 0, 0);
     }
 
     pub(super) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
@@ -361,6 +418,7 @@ impl Segment {
         entry.subject = REMOVED;
         self.alive -= 1;
         self.alive_bytes -= length(removed.record_bytes());
+        self.with_headers -= usize::from(removed.has_headers());
         if self.file.is_none()
             && let Some(piece) = self.content.release(removed.offset, removed.record_bytes())
         {
@@ -388,6 +446,7 @@ impl Segment {
         self.first = self.first.min(end);
         let alive = self.entries.iter().filter(|entry| entry.is_alive());
         self.alive = alive.clone().count();
+        self.with_headers = alive.clone().filter(|entry| entry.has_headers()).count();
         self.alive_bytes = alive.map(|entry| length(entry.record_bytes())).sum();
         self.content.truncate(place);
     }

@@ -18,7 +18,8 @@ impl Segments {
 
     /// The first message at or after `from`.
     pub(super) fn first_from(&self, from: Sequence) -> Option<Sequence> {
-        self.after(from).next().map(|(sequence, _)| sequence)
+        let mut segments = self.iter().skip(self.nearest(from));
+        segments.find_map(|segment| segment.first_from(from))
     }
 
     /// The messages at or after `from`, ascending.

@@ -238,6 +238,21 @@ impl Subjects {
         unknown
     }
 
+    /// Notes that `count` messages of a subject are gone. Returns its state if others are left.
+    /// The log must then search for the ends that are gone.
+    pub(super) fn remove_many(&mut self, id: SubjectId, count: u64) -> Option<SubjectState> {
+        self.forget_emptied();
+        self.between.remove(id.0);
+        let state = &mut self.nodes[id.0].state;
+        assert!(state.count >= count, "a subject loses only what it has");
+        state.count -= count;
+        if state.count == 0 {
+            self.len -= 1;
+            self.emptied = id.0;
+        }
+        self.state(id)
+    }
+
     /// What the search after [`Subjects::remove`] has found.
     pub(super) fn found(&mut self, id: SubjectId, end: Unknown, sequence: Sequence) {
         if let Some(node) = self.nodes.get_mut(id.0) {

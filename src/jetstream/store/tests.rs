@@ -30,6 +30,7 @@ fn change(
             model.last += 1;
             assert_eq!(log.skip(), model.last);
         }
+        2 if rng.below(8) == 0 && log.leading_segment().is_some() => drop_leading(log, model),
         kind if kind <= removals && !model.messages.is_empty() => {
             let oldest = rng.below(2) == 0;
             let index = rng.below(u32::try_from(model.messages.len()).expect("few"));
@@ -65,6 +66,53 @@ fn change(
     }
 }
 
+/// Drops the oldest segment of the log, and its messages from the model.
+fn drop_leading(log: &mut Log, model: &mut Model) {
+    let leading = log.leading_segment().expect("there is one");
+    let messages = &mut model.messages;
+    let count = messages.partition_point(|message| message.sequence <= leading.last);
+    let gone: Vec<_> = messages.drain(..count).collect();
+    let size = |message: &Rc<Message>| log.storage().message_bytes(&message.as_new());
+    assert_eq!(leading.first, gone[0].sequence);
+    assert_eq!(leading.messages, count as u64);
+    assert_eq!(leading.bytes, gone.iter().map(size).sum::<u64>());
+    let mut named = Vec::new();
+    assert!(log.drop_leading_segment(|name, count| {
+        named.extend((0..count).map(|_| name.to_vec()));
+    }));
+    let mut subjects: Vec<_> = gone.iter().map(|one| one.subject.clone()).collect();
+    named.sort();
+    subjects.sort();
+    assert_eq!(named, subjects);
+}
+
+#[test]
+fn saved_messages_come_back() {
+    for seed in 0..20 {
+        let mut rng = Rng::from_seed(seed);
+        let directory = std::sync::Arc::new(StreamDirectory {
+            account: "A".into(),
+            stream: "S".into(),
+            number: 1,
+        });
+        let new = || Log::in_files(std::sync::Arc::clone(&directory), 1, seed);
+        let (mut log, mut restored, mut model) = (new(), new(), Model::default());
+        for _ in 0..200 {
+            change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 1000);
+        }
+        let mut saved = Vec::new();
+        log.save_messages(0, &mut saved);
+        assert_eq!(new().restore_messages(&saved[..saved.len() - 1]), None);
+        assert_eq!(restored.restore_messages(&saved), Some(()));
+        (restored.next, restored.last_time) = (log.next, log.last_time);
+        model.compare(&restored, &mut rng);
+        let mut range = 20..=80;
+        model.messages.retain(|one| !range.contains(&one.sequence));
+        assert_eq!(restored.forget_some(&mut range), Forgotten::All);
+        model.compare(&restored, &mut rng);
+    }
+}
+
 #[test]
 fn a_log_in_memory_behaves_like_a_list() {
     for seed in 0..60 {
@@ -75,6 +123,9 @@ fn a_log_in_memory_behaves_like_a_list() {
             last: first - 1,
             ..Model::default()
         };
+        if seed % 2 == 1 {
+            log.set_segment_bytes_max(100_000);
+        }
         // Some runs grow, others stay small.
         let removals = 2 + rng.below(8);
         for step in 0..400 {

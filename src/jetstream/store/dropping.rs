@@ -1,0 +1,130 @@
+//! Removes all messages of a segment at once. *Control path.*
+//!
+//! The work grows with the subjects of the segment. Nothing is written for its messages: the next
+//! commit record names the first sequence that is left.
+
+use super::search::VISITS_A_STEP;
+use super::subjects::Unknown;
+use super::{Log, Sequence};
+use std::ops::RangeInclusive;
+use trunkline_configuration::base::budget::price;
+
+/// The oldest segment that has messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leading {
+    pub first: Sequence,
+    /// None of its messages has a higher sequence, and all other messages have.
+    pub last: Sequence,
+    pub messages: u64,
+    /// As [`super::LogState::bytes`] counts them.
+    pub bytes: u64,
+    /// None of its messages is newer.
+    pub last_time: u64,
+}
+
+/// How far [`Log::forget_some`] has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Forgotten {
+    All,
+    /// Call again in a later slice.
+    More,
+    /// Call again when the index has been read.
+    Waiting,
+}
+
+/// A segment with more subjects would hold up a shard for milliseconds.
+const SUBJECTS_MAX: usize = 8192;
+
+/// Messages that [`Log::forget_some`] removes one by one in a slice.
+const FORGOTTEN_A_SLICE: usize = 512;
+
+impl Log {
+    /// The oldest segment with messages, if it is closed.
+    pub fn leading_segment(&self) -> Option<Leading> {
+        let index = self.leading_index()?;
+        let segment = &self.segments[index];
+        Some(Leading {
+            first: segment.first_from(0)?,
+            last: self.segments[index + 1].base - 1,
+            messages: segment.alive() as u64,
+            bytes: segment.counted_bytes(self.storage()),
+            last_time: segment.newest_time()?,
+        })
+    }
+
+    /// Removes the messages of [`Log::leading_segment`]. `each` gets their subjects, each with its
+    /// number of messages. Returns `false`, and does nothing, if the subjects are too many.
+    pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
+        let leading = self.leading_index();
+        let is_dropped = leading.is_some_and(|index| self.forget_segment(index, each));
+        self.changes += u64::from(is_dropped);
+        is_dropped
+    }
+
+    /// Removes some messages of `range` from memory, and moves its start past them. The files know
+    /// of the removal already.
+    pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
+        let end = *range.end();
+        for _ in 0..FORGOTTEN_A_SLICE {
+            let first = self.segments.first_from(*range.start());
+            let Some(sequence) = first.filter(|sequence| *sequence <= end) else {
+                return Forgotten::All;
+            };
+            let index = self.segments.nearest(sequence);
+            let next = self.segments.get(index + 1);
+            let is_whole = next.is_some_and(|next| next.base - 1 <= end)
+                && self.segments[index].first_from(0) == Some(sequence);
+            if is_whole && self.forget_segment(index, |_, _| {}) {
+                return Forgotten::More;
+            }
+            if !self.is_indexed(sequence) {
+                return Forgotten::Waiting;
+            }
+            self.forget(sequence);
+            *range = sequence + 1..=end;
+        }
+        Forgotten::More
+    }
+
+    fn leading_index(&self) -> Option<usize> {
+        let mut closed = self.segments.range(..self.segments.len() - 1);
+        closed.position(|segment| segment.alive() > 0)
+    }
+
+    /// Removes the messages of a closed segment from memory, unless it has too many subjects.
+    fn forget_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
+        let (storage, end) = (self.storage(), self.segments[index + 1].base);
+        let segment = &mut self.segments[index];
+        if segment.has_many_subjects {
+            return false;
+        }
+        let subjects = segment.subjects();
+        self.meter.count(segment.alive() / VISITS_A_STEP);
+        if subjects.len() > SUBJECTS_MAX {
+            segment.has_many_subjects = true;
+            return false;
+        }
+        let base = segment.base;
+        self.messages -= segment.alive() as u64;
+        self.bytes -= segment.counted_bytes(storage);
+        segment.clear();
+        let mut name = Vec::new();
+        for (id, gone) in subjects {
+            self.subjects.name(id, &mut name);
+            each(&name, gone.count);
+            self.meter.count(price::LOOK_UP);
+            let Some(left) = self.subjects.remove_many(id, gone.count) else {
+                continue;
+            };
+            if left.first == gone.first {
+                self.find_end(id, Unknown::First, end - 1);
+            }
+            if left.last == gone.last {
+                self.find_end(id, Unknown::Last, base);
+            }
+        }
+        self.meter.count(self.subjects.take_steps());
+        self.look_at(index);
+        true
+    }
+}
