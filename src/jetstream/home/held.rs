@@ -155,6 +155,8 @@ impl Held {
             log.flush();
             log.take_orders(orders);
         }
+        self.stream.take_checkpoint(orders);
+        let log = self.stream.log_mut();
         let mut later = Now::NEVER;
         if is_due || log.durable() == log.end() {
             self.flush_at = Now::NEVER;

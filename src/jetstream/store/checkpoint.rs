@@ -1,16 +1,23 @@
 //! What is known of a log whose files were not read yet. *Control path.*
 //!
-//! A start that has read the files of a stream writes a checkpoint beside them. The next start does
-//! not read them if each file still has the length that the checkpoint names. This is enough: each
-//! change makes a file longer, or adds or removes one. Messages are overwritten only after a record
-//! of their removal, and a copy is shorter than its file.
+//! The *head* of a checkpoint names the segments with their lengths, and has the log's figures and
+//! states. It is right as long as the lengths are. This is enough: each change makes a file longer,
+//! or adds or removes one. Messages are overwritten only after a record of their removal, and a
+//! copy is shorter than its file.
 //!
 //! ```text
 //! magic and version [8] | stream u64 | first, first time, last, last time, messages, bytes,
 //! subjects: u64 each | files u32, each with number u32, length u64 |
 //! states, each with name length u16, name, values u32, each with length u32, value | crc u32
 //! ```
+//!
+//! A large log adds a *body*, from which it is opened: `opening/resuming.rs`.
+//!
+//! ```text
+//! magic and version [8] | length of the head u32 | head | body | crc u32
+//! ```
 
+use super::checkpointing::{add_part, next_part};
 use super::orders::FileNumber;
 use super::record::{length, sequence_at, u32_at, u64_at};
 use super::{LogState, SavedState};
@@ -18,6 +25,7 @@ use std::collections::BTreeMap;
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
+const MAGIC_WITH_BODY: [u8; 8] = *b"TRKLCHK\x02";
 
 /// A log as its files have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +88,10 @@ impl Checkpoint {
     /// Reads the checkpoint of a stream. `None` if it is of another one, or if a byte is not what
     /// was written.
     pub fn from_bytes(bytes: &[u8], stream: u64) -> Option<Checkpoint> {
+        let bytes = match bytes.strip_prefix(&MAGIC_WITH_BODY) {
+            Some(mut rest) => next_part(&mut rest)?,
+            None => bytes,
+        };
         let (content, crc) = bytes.split_last_chunk::<4>()?;
         let is_valid = content.starts_with(&MAGIC)
             && u64_at(content, 8)? == stream
@@ -106,6 +118,45 @@ impl Checkpoint {
             state,
             states: states.into(),
         })
+    }
+
+    /// Bytes at the beginning of the file that tell how far its head reaches.
+    pub const START_BYTES: u64 = 12;
+
+    /// How much of a file that begins with `start` [`Checkpoint::from_bytes`] needs.
+    pub fn head_bytes(start: &[u8]) -> u64 {
+        let head = start.strip_prefix(&MAGIC_WITH_BODY);
+        let head = head.and_then(|rest| u32_at(rest, 0));
+        head.map_or(u64::MAX, |head| Checkpoint::START_BYTES + u64::from(head))
+    }
+
+    /// Whether it tells of a log that has just these files.
+    pub fn fits(&self, listed: &[(FileNumber, u64)]) -> bool {
+        let is_segment = |file: &&(FileNumber, u64)| file.0.is_segment();
+        let mut own = self.files.iter().filter(is_segment).peekable();
+        own.peek().is_some() && own.eq(listed.iter().filter(is_segment))
+    }
+
+    /// The file, with the body that `write` appends.
+    pub(super) fn with_body(&self, stream: u64, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+        let mut bytes = MAGIC_WITH_BODY.to_vec();
+        add_part(&mut bytes, |out| out.extend(self.to_bytes(stream)));
+        write(&mut bytes);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// The reverse of [`Checkpoint::with_body`].
+    pub(super) fn with_body_from(bytes: &[u8], stream: u64) -> Option<(Checkpoint, &[u8])> {
+        let (content, crc) = bytes.split_last_chunk::<4>()?;
+        let mut rest = content.strip_prefix(&MAGIC_WITH_BODY)?;
+        let head = Checkpoint::from_bytes(next_part(&mut rest)?, stream)?;
+        (u32::from_le_bytes(*crc) == crc32c::crc32c(content)).then_some((head, rest))
+    }
+
+    /// Whether a file of which these bytes could be read may have a body.
+    pub(super) fn may_have_body(bytes: &[u8]) -> bool {
+        !bytes.starts_with(&MAGIC)
     }
 
     /// The states beside the messages.

@@ -359,6 +359,11 @@ impl Files {
             return self.give_up(false);
         };
         match (part, result) {
+            // A checkpoint tells a copy from its file by the length.
+            (Copying::Slice, Ok(_)) if present.to >= present.end => {
+                segments[index].keep_file();
+                self.give_up(false);
+            }
             (Copying::Slice, Ok(_)) if present.from >= present.end => {
                 present.stage = Stage::Complete;
             }

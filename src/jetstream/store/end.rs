@@ -19,7 +19,8 @@ use super::segment::Segment;
 pub(super) struct EndMark {
     /// What the file has, or is about to get.
     written: Option<Head>,
-    is_wanted: bool,
+    /// The server stops.
+    pub(super) is_wanted: bool,
     /// Writes that have failed.
     failures: u32,
 }

@@ -12,10 +12,12 @@
 //! | `states.rs` | knows where the states beside the messages are |
 //! | `manifest.rs` | writes down which files there are |
 //! | `end.rs` | marks the end of the log at a clean stop |
+//! | `checkpointing.rs` | writes what a start would have to read all segments for |
 //!
 //! Invariant: work that has failed is tried again, at the latest after [`Log::retry`].
 
 use super::cache::Cache;
+use super::checkpointing::Checkpoints;
 use super::compaction::{Compactor, Copying};
 use super::emptied::Emptied;
 use super::end::EndMark;
@@ -50,6 +52,7 @@ pub(super) struct Files {
     pub(super) leftovers: Leftovers,
     pub(super) end_mark: EndMark,
     pub(super) manifests: Manifests,
+    pub(super) checkpoints: Checkpoints,
     /// The damage that was found when the log was opened, and by reads since.
     pub(super) report: Option<Box<Report>>,
     /// Cutting, removing or overwriting has failed. Such work waits for [`Log::retry`].
@@ -92,6 +95,7 @@ pub(super) enum Purpose {
     /// Copy what is left of a segment.
     Copy(Copying),
     MarkEnd,
+    Checkpoint,
     /// Remove all files, and with them the stream.
     RemoveStream,
 }
@@ -117,6 +121,7 @@ impl Files {
             leftovers: Leftovers::default(),
             end_mark: EndMark::default(),
             manifests: Manifests::default(),
+            checkpoints: Checkpoints::default(),
             report: None,
             is_resting: false,
             erasures: Erasures::default(),
@@ -153,7 +158,10 @@ impl Orders {
     pub(super) fn add(&mut self, purpose: Purpose, works: Vec<(FileNumber, Work)>) {
         let first = Ticket(self.next_ticket);
         let last = Ticket(self.next_ticket + works.len() as u64 - 1);
-        let can_wait = matches!(purpose, Purpose::Copy(Copying::Slice) | Purpose::MarkEnd);
+        let can_wait = matches!(
+            purpose,
+            Purpose::Copy(Copying::Slice) | Purpose::MarkEnd | Purpose::Checkpoint
+        );
         let is_append = matches!(purpose, Purpose::Wave(_));
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
@@ -212,6 +220,7 @@ impl Log {
                 self.remove_empty_files();
             }
             self.write_end_mark();
+            self.write_checkpoint();
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
             }
@@ -232,6 +241,7 @@ impl Log {
         if files.is_deleted && !matches!(purpose, Purpose::RemoveStream) {
             return;
         }
+        files.checkpoints.note_result(&purpose, error);
         match (purpose, error) {
             (Purpose::Wave(wave), None) => self.wave_is_durable(wave),
             (Purpose::Wave(wave), Some(error)) => self.wave_has_failed(wave, error),
@@ -253,7 +263,7 @@ impl Log {
             (Purpose::CutOff(number), None) => files.leftovers.mark_cut(number, &mut self.segments),
             (Purpose::RemoveStrays(strays), None) => files.leftovers.forget_removed(&strays),
             (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => files.is_resting = true,
-            (Purpose::Erase(_) | Purpose::MarkEnd, None) => {}
+            (Purpose::Erase(_) | Purpose::MarkEnd, None) | (Purpose::Checkpoint, _) => {}
             (Purpose::MarkEnd, Some(_)) => files.end_mark.note_failure(),
             (Purpose::Copy(part), error) => {
                 let result = error.map_or(result, Err);

@@ -76,7 +76,7 @@ impl Manifest {
         Some(Manifest { file, closed })
     }
 
-    fn to_bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (number, standing) in &self.closed {
             bytes.extend(number.0.to_le_bytes());

@@ -37,6 +37,7 @@
 
 mod cache;
 mod checkpoint;
+mod checkpointing;
 mod compaction;
 mod content;
 mod doubts;
@@ -69,6 +70,7 @@ mod waves;
 
 pub use cache::Shortage;
 pub use checkpoint::Checkpoint;
+pub use checkpointing::{Memo, SMALL_LOG_BYTES};
 pub use doubts::{Doubt, Place};
 pub use dropping::{Forgotten, Leading};
 pub use filter::Filter;

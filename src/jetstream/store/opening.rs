@@ -1,15 +1,16 @@
 //! Opens a log from its files. *Control path.*
 //!
 //! The owner of the log lists the files of the stream's directory, does the orders, and calls
-//! [`Opening::step`] until the log is there. Segments are read one after the other.
+//! [`Opening::step`] until the log is there. Segments are read one after the other, from the
+//! checkpoint on if there is one that fits: `opening/resuming.rs`.
 //!
 //! Invariants
 //! - The log is as it was after one of its waves: the last one that was durable, or one in flight
 //!   then.
 //! - Before the log is there, its last wave is written again and synced: it may be in the memory of
 //!   the kernel only, and what is shown must be durable. A sync alone would not do. If one has
-//!   failed before, the kernel takes the pages for written. Logs with a checkpoint need none of
-//!   this.
+//!   failed before, the kernel takes the pages for written. Logs that are just as their checkpoint
+//!   says need none of this.
 //! - No file is removed because it is unknown. Files go if they were never written, or if they
 //!   are copies that were not finished. Others are put into quarantine.
 //! - What damage or a missing file may have cost a state is reported: `doubts.rs`, `manifest.rs`.
@@ -17,17 +18,21 @@
 //!   records.
 //! - No length from a file is used before it has been compared with what is left.
 
+mod resuming;
+
+use super::checkpointing::CHECKPOINT_BYTES_MAX;
 use super::doubts::{Doubt, Doubts, Place};
 use super::end::EndMark;
 use super::files::Files;
 use super::head::{HEAD_BYTES, Head};
 use super::manifest::{self, Manifest, Standing};
 use super::orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
-use super::record::{Commit, Record, Salt, parse};
+use super::record::{COMMIT_BYTES, Commit, Record, Salt, length, parse};
 use super::scan::{Scan, salt_at_end};
 use super::segment::{Segment, SegmentFile};
-use super::{Log, Sequence, ranges};
+use super::{Forgotten, Log, Sequence, ranges};
 use bytes::Bytes;
+use resuming::Resuming;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -77,6 +82,16 @@ pub struct Opening {
     last_written: FileNumber,
     /// For each segment, the sequence after those of the segments before it.
     starts: Vec<(FileNumber, Sequence)>,
+    /// All files, with their lengths.
+    listed: Vec<(FileNumber, u64)>,
+    may_use_checkpoint: bool,
+    /// There may be a checkpoint with a body, and the log is not from it.
+    has_unused_body: bool,
+    /// The length of the checkpoint that the log is from.
+    resumed_bytes: Option<u64>,
+    /// Bytes of segments that were read.
+    read_bytes: u64,
+    has_changed_files: bool,
 }
 
 #[derive(Debug)]
@@ -84,9 +99,14 @@ enum Phase {
     /// Waits for the list of the files.
     Listing,
     Heads(Vec<(FileNumber, u64)>),
-    /// Waits for the content of the first file.
-    Content,
+    /// Waits for the checkpoint.
+    Checkpoint,
+    Resuming(Box<Resuming>),
+    /// Waits for so many bytes of the first file.
+    Content(u32),
     Records(Records),
+    /// Waits for so many further bytes.
+    MoreRecords(Records, u32),
     /// Waits until the end is synced.
     Sync,
 }
@@ -107,6 +127,15 @@ struct File {
     is_followed: bool,
     /// No later file has a head, and nothing can be read where its own should be.
     is_headless_end: bool,
+    /// Up to here the checkpoint has told what is in it.
+    resumed: Option<u32>,
+}
+
+impl File {
+    /// Where reading begins: at the head, or at the last commit record that the checkpoint knows.
+    fn read_from(&self) -> u32 {
+        self.resumed.map_or(0, |end| end - length(COMMIT_BYTES))
+    }
 }
 
 /// The records of one segment that are still to be taken in.
@@ -173,7 +202,7 @@ pub struct Report {
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
 /// Bytes of one read.
-const READ_BYTES: u32 = 4 << 20;
+const READ_BYTES: u32 = 2 << 20;
 
 /// Records of one slice: some 100 µs.
 const SLICE: usize = 512;
@@ -188,6 +217,8 @@ impl Opening {
         seed: u64,
     ) -> Opening {
         files.sort_unstable();
+        let listed = files.clone();
+        files.retain(|(number, _)| *number < FileNumber::CHECKPOINT_DRAFT);
         let last = files.last().map_or(0, |(number, _)| number.0);
         let mut opening = Opening {
             directory,
@@ -217,6 +248,12 @@ impl Opening {
             manifest: None,
             last_written: FileNumber(0),
             starts: Vec::new(),
+            has_unused_body: listed.iter().any(|file| file.0 == FileNumber::CHECKPOINT),
+            listed,
+            may_use_checkpoint: true,
+            resumed_bytes: None,
+            read_bytes: 0,
+            has_changed_files: false,
         };
         for (number, _) in &files {
             let (offset, bytes) = (0, HEAD_BYTES);
@@ -237,6 +274,12 @@ impl Opening {
     /// Opens a log that is as it was when all files were synced. Nothing is written then.
     pub fn of_durable_files(mut self) -> Opening {
         self.is_durable = true;
+        self
+    }
+
+    /// Reads all segments, and so finds all damage.
+    pub fn without_checkpoint(mut self) -> Opening {
+        self.may_use_checkpoint = false;
         self
     }
 
@@ -264,7 +307,10 @@ impl Opening {
             Phase::Listing => match results.last() {
                 Some(Ok(listing)) => {
                     let (directory, files) = (&self.directory, FileNumber::listed(listing));
-                    *self = Opening::new(Arc::clone(directory), files, self.first, self.seed);
+                    *self = Opening {
+                        may_use_checkpoint: self.may_use_checkpoint,
+                        ..Opening::new(Arc::clone(directory), files, self.first, self.seed)
+                    };
                     Step::More
                 }
                 Some(Err(error)) => Step::Failed(*error),
@@ -273,12 +319,30 @@ impl Opening {
             Phase::Heads(files) => match results.into_iter().collect::<Result<Vec<_>, _>>() {
                 Ok(heads) => {
                     self.plan(&files, &heads);
-                    self.read_next()
+                    self.read_checkpoint()
                 }
                 Err(error) => Step::Failed(error),
             },
-            Phase::Content => self.begin_records(results),
+            Phase::Checkpoint => {
+                let mut results = results;
+                // The others are those of files that are out of the way.
+                let file = results.pop().and_then(Result::ok);
+                match results.into_iter().find_map(Result::err) {
+                    Some(error) => Step::Failed(error),
+                    None => self.begin_resuming(file),
+                }
+            }
+            Phase::Resuming(resuming) => self.resume(resuming),
+            Phase::Content(asked) => self.begin_records(results, asked),
             Phase::Records(records) => self.take_in(records),
+            Phase::MoreRecords(mut records, asked) => match results.last() {
+                Some(Ok(bytes)) => {
+                    records.scan.feed(bytes, asked);
+                    self.take_in(records)
+                }
+                Some(Err(error)) => Step::Failed(*error),
+                None => Step::Failed(FileError::Failed),
+            },
             Phase::Sync => match results.into_iter().find_map(Result::err) {
                 Some(error) => Step::Failed(error),
                 None => self.finish(),
@@ -287,6 +351,7 @@ impl Opening {
     }
 
     fn order(&mut self, file: FileNumber, work: Work, is_linked: bool) {
+        self.has_changed_files |= !matches!(work, Work::Read { .. } | Work::List);
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         self.orders.push(FileOp {
@@ -349,6 +414,7 @@ impl Opening {
                     head,
                     is_followed: later.is_some(),
                     is_headless_end,
+                    resumed: None,
                     known: match head {
                         Some(head) if head.is_copy => Some(bytes),
                         _ => known.map(|known| known.length),
@@ -362,15 +428,37 @@ impl Opening {
         }
     }
 
+    fn read_checkpoint(&mut self) -> Step {
+        let file = self.listed.last().copied();
+        let is_usable = |(number, bytes): &(FileNumber, u64)| {
+            *number == FileNumber::CHECKPOINT && (1..=CHECKPOINT_BYTES_MAX).contains(bytes)
+        };
+        let may_use = self.may_use_checkpoint && self.report == Report::default();
+        let Some((number, bytes)) = file.filter(|file| may_use && is_usable(file)) else {
+            return self.read_next();
+        };
+        let (offset, bytes) = (0, u32::try_from(bytes).unwrap_or(0));
+        self.order(number, Work::Read { offset, bytes }, false);
+        self.phase = Phase::Checkpoint;
+        Step::More
+    }
+
+    fn read(&mut self, file: FileNumber, offset: u32, bytes: u32) {
+        self.read_bytes += u64::from(bytes);
+        self.order(file, Work::Read { offset, bytes }, false);
+    }
+
     /// Reads the next segment. After the last one, syncs its end.
     fn read_next(&mut self) -> Step {
         if let Some(file) = self.files.front() {
-            let (number, end) = (file.number, file.bytes);
-            for offset in (0..end).step_by(READ_BYTES as usize) {
-                let bytes = READ_BYTES.min(end - offset);
-                self.order(number, Work::Read { offset, bytes }, false);
+            let (number, from) = (file.number, file.read_from());
+            // Without a salt, only the end of the file can tell what it is.
+            let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
+            let bytes = most.min(file.bytes - from);
+            if bytes > 0 {
+                self.read(number, from, bytes);
             }
-            self.phase = Phase::Content;
+            self.phase = Phase::Content(bytes);
             return Step::More;
         }
         self.phase = Phase::Sync;
@@ -380,9 +468,12 @@ impl Opening {
         if let Some(segment) = self.log.as_ref().and_then(|log| log.segments.back()) {
             let (number, bytes) = (segment.number(), segment.content.end());
             let (offset, wave) = std::mem::take(&mut self.last_wave);
-            let pieces = vec![wave];
             self.order(number, Work::Truncate { bytes }, true);
-            self.order(number, Work::Write { offset, pieces }, true);
+            // A wave that a checkpoint knows was durable before it.
+            if !wave.is_empty() {
+                let pieces = vec![wave];
+                self.order(number, Work::Write { offset, pieces }, true);
+            }
             self.order(number, Work::Sync, false);
             if !self.has_end_mark_file {
                 self.make_blank_end_mark();
@@ -407,15 +498,15 @@ impl Opening {
         }
     }
 
-    fn begin_records(&mut self, results: Vec<FileResult>) -> Step {
+    fn begin_records(&mut self, results: Vec<FileResult>, asked: u32) -> Step {
         let Some(file) = self.files.pop_front() else {
             return self.read_next();
         };
-        let mut data = Vec::new();
+        let mut data = Bytes::new();
         // The first results may be those of files that are out of the way. They have no bytes.
         for result in results {
             match result {
-                Ok(bytes) => data.extend_from_slice(&bytes),
+                Ok(bytes) => data = bytes,
                 Err(error) => return Step::Failed(error),
             }
         }
@@ -430,12 +521,38 @@ impl Opening {
             // A crash came before its first wave was durable, its head is lost, or it is a stray.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
+            } else if self.resumed_bytes.is_some() {
+                return self.begin_again();
             } else {
                 self.order(file.number, Work::Quarantine, false);
                 self.report.quarantined.push(file.number);
             }
             return self.read_next();
         };
+        let start = file.resumed.unwrap_or(HEAD_BYTES);
+        let mut scan = Scan::new([file.read_from(), start, file.bytes], salt, file.known)
+            .followed(file.is_followed)
+            .durable_up_to(file.least);
+        scan.feed(&data, asked);
+        if file.resumed.is_none() {
+            self.begin_segment(&file, salt);
+        } else {
+            let end = self.log.as_ref().map(|log| (log.next, log.last_time));
+            let commit = scan.commit_before();
+            if commit.map(|commit| (commit.next, commit.last_time)) != end {
+                return self.begin_again();
+            }
+        }
+        self.phase = Phase::Records(Records {
+            scan,
+            found: VecDeque::new(),
+            removed: VecDeque::new(),
+            done: start as usize,
+        });
+        Step::More
+    }
+
+    fn begin_segment(&mut self, file: &File, salt: Salt) {
         let next = self.log.as_ref().map_or(self.first, |log| log.next);
         self.starts.push((file.number, next));
         // Sequences may be used up before a segment, without being durable. But if files are
@@ -472,14 +589,6 @@ impl Opening {
         }
         self.is_copy = file.head.is_some_and(|head| head.is_copy);
         self.is_damaged = file.head.is_none();
-        let scan = Scan::new(data, HEAD_BYTES, salt, file.known).followed(file.is_followed);
-        self.phase = Phase::Records(Records {
-            scan: scan.durable_up_to(file.least),
-            found: VecDeque::new(),
-            removed: VecDeque::new(),
-            done: HEAD_BYTES as usize,
-        });
-        Step::More
     }
 
     /// Takes in some records.
@@ -489,14 +598,10 @@ impl Opening {
                 let Some(log) = &mut self.log else {
                     return Step::Failed(FileError::Failed);
                 };
-                match log.segments.first_from(*range.start()) {
-                    Some(sequence) if sequence <= *range.end() => {
-                        log.forget(sequence);
-                        *range = sequence + 1..=*range.end();
-                    }
-                    _ => {
-                        records.removed.pop_front();
-                    }
+                match log.forget_some(range) {
+                    Forgotten::All => drop(records.removed.pop_front()),
+                    Forgotten::More => break,
+                    Forgotten::Waiting => return self.begin_again(),
                 }
             } else if let Some(range) = records.found.front_mut() {
                 if range.start == range.end {
@@ -517,6 +622,12 @@ impl Opening {
                 records.found.extend(found);
                 self.phase = Phase::Records(records);
                 return Step::More;
+            } else if !records.scan.unread().is_empty() {
+                let unread = records.scan.unread();
+                let bytes = READ_BYTES.min(unread.end - unread.start);
+                self.read(FileNumber(self.place(0).0), unread.start, bytes);
+                self.phase = Phase::MoreRecords(records, bytes);
+                return Step::More;
             } else {
                 if records.scan.end() as usize > records.done || records.scan.is_cut {
                     self.note_damage(&records.scan, records.done..records.scan.end() as usize);
@@ -526,6 +637,9 @@ impl Opening {
                 }
                 let segment = self.log.as_ref().and_then(|log| log.segments.back());
                 self.is_damaged |= records.scan.damaged > 0;
+                if self.is_damaged && self.resumed_bytes.is_some() {
+                    return self.begin_again();
+                }
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
                     // If no record is damaged, the head is.
                     let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
@@ -570,16 +684,14 @@ impl Opening {
             && !matches!(record, Record::Message(_))
             && let Some(file) = log.segments.back_mut().and_then(|last| last.file.as_mut())
         {
-            file.other_bytes += super::record::length(bytes);
+            file.other_bytes += length(bytes);
         }
         if let Some(files) = &mut log.files {
             files.states.note(record, number);
             if self.is_copy
                 && matches!(record, Record::PutState { .. } | Record::ChangeState { .. })
             {
-                files
-                    .states
-                    .add_copied(number, super::record::length(bytes));
+                files.states.add_copied(number, length(bytes));
             }
         }
         match record {
@@ -588,7 +700,7 @@ impl Opening {
                     self.report.add_lost(from, message.sequence);
                 }
                 self.report.misplaced += u64::from(message.sequence < log.next);
-                log.restore(message, super::record::length(offset), bytes);
+                log.restore(message, length(offset), bytes);
             }
             Record::Removed(ranges) => {
                 let ranges: Vec<_> = ranges::read(ranges).collect();
@@ -652,7 +764,7 @@ impl Opening {
     /// An offset in the present segment.
     fn place(&self, offset: usize) -> Place {
         let file = self.starts.last().map_or(0, |(file, _)| file.0);
-        (file, super::record::length(offset))
+        (file, length(offset))
     }
 
     fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
@@ -681,27 +793,39 @@ impl Opening {
             .unwrap_or_else(|| self.new_log(self.first, None));
         // Files with older messages may have come back: their removal was not synced.
         let first = self.first_alive;
-        for _ in 0..SLICE {
-            match log.segments.first_from(0) {
-                Some(sequence) if sequence < first => {
-                    log.forget(sequence);
-                }
-                _ => {
-                    self.reach_end_mark(&mut log);
-                    self.compare_with_manifest(&mut log);
-                    self.report_doubts(&mut log);
-                    self.report.remove_lost(&(0..=first.saturating_sub(1)));
-                    log.mark_opened(self.next_ticket, &self.report);
-                    return Step::Done(Box::new(Opened {
-                        log,
-                        states: std::mem::take(&mut self.states),
-                        report: std::mem::take(&mut self.report),
-                    }));
-                }
+        match log.forget_some(&mut (0..=first.saturating_sub(1))) {
+            Forgotten::All => {}
+            Forgotten::More => {
+                self.log = Some(log);
+                return Step::More;
             }
+            Forgotten::Waiting => return self.begin_again(),
         }
-        self.log = Some(log);
-        Step::More
+        self.reach_end_mark(&mut log);
+        self.compare_with_manifest(&mut log);
+        self.report_doubts(&mut log);
+        self.report.remove_lost(&(0..=first.saturating_sub(1)));
+        let bytes = log.segments_bytes();
+        let files = log.files.as_mut().expect("the log is in files");
+        let is_there = |file| log.segments.with_file(file).is_some();
+        if self.resumed_bytes.is_some()
+            && (self.report != Report::default() || !files.states.files_with_values().all(is_there))
+        {
+            return self.begin_again();
+        }
+        let own = &mut files.checkpoints;
+        own.values.clone_from(&self.states);
+        own.written_since = self.read_bytes;
+        own.last_bytes = self.resumed_bytes.unwrap_or(0);
+        own.is_misleading = self.has_unused_body;
+        let has_all = self.resumed_bytes.is_some() || bytes <= super::SMALL_LOG_BYTES;
+        own.last = (self.is_durable && has_all).then_some((0, bytes));
+        log.mark_opened(self.next_ticket, &self.report);
+        Step::Done(Box::new(Opened {
+            log,
+            states: std::mem::take(&mut self.states),
+            report: std::mem::take(&mut self.report),
+        }))
     }
 
     /// Reports what the end mark names and the files lack, and uses up its sequences. Begins a new

@@ -13,6 +13,8 @@ pub struct Ticket(pub(super) u64);
 pub struct FileNumber(pub(super) u32);
 
 const END_MARK_NAME: &str = "end";
+const CHECKPOINT_NAME: &str = "checkpoint";
+const CHECKPOINT_DRAFT_NAME: &str = "checkpoint.new";
 
 /// The directory of a stream's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,13 +85,23 @@ pub enum FileError {
 }
 
 impl FileNumber {
-    /// The one file that is no segment: it says where the log ended at the last clean stop.
+    /// The file that says where the log ended at the last clean stop.
     pub const END_MARK: FileNumber = FileNumber(0);
+
+    /// The checkpoint, and the next one while it is written.
+    pub const CHECKPOINT: FileNumber = FileNumber(u32::MAX);
+    pub const CHECKPOINT_DRAFT: FileNumber = FileNumber(u32::MAX - 1);
+
+    pub fn is_segment(self) -> bool {
+        FileNumber::END_MARK < self && self < FileNumber::CHECKPOINT_DRAFT
+    }
 
     /// The name in the stream's directory.
     pub fn name(self) -> String {
         match self {
             FileNumber::END_MARK => END_MARK_NAME.to_owned(),
+            FileNumber::CHECKPOINT => CHECKPOINT_NAME.to_owned(),
+            FileNumber::CHECKPOINT_DRAFT => CHECKPOINT_DRAFT_NAME.to_owned(),
             FileNumber(number) => format!("{number:08x}.seg"),
         }
     }
@@ -112,8 +124,11 @@ impl FileNumber {
 
     /// The number in a name that [`FileNumber::name`] has made.
     pub fn parse(name: &str) -> Option<FileNumber> {
-        if name == END_MARK_NAME {
-            return Some(FileNumber::END_MARK);
+        match name {
+            END_MARK_NAME => return Some(FileNumber::END_MARK),
+            CHECKPOINT_NAME => return Some(FileNumber::CHECKPOINT),
+            CHECKPOINT_DRAFT_NAME => return Some(FileNumber::CHECKPOINT_DRAFT),
+            _ => {}
         }
         let number = u32::from_str_radix(name.strip_suffix(".seg")?, 16).ok()?;
         let number = FileNumber(number);

@@ -7,14 +7,30 @@
 //! A wave was durable if a later wave began, or if the next segment did. Commit records and heads
 //! say so. For the very last wave of a log, only the end mark of a clean stop does (`end.rs`).
 //! After a crash, damage there looks like a torn wave.
+//!
+//! A scan holds the file from the last wave on, as far as it is read. Only a wave that is not whole
+//! makes it ask for all the rest.
 
+use super::head::HEAD_BYTES;
 use super::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
 use memchr::memmem;
 use std::ops::Range;
 
 #[derive(Debug)]
 pub(super) struct Scan {
+    /// The file from `skipped` on, as far as it is read.
     data: Vec<u8>,
+    skipped: usize,
+    /// What is to be read ends here.
+    limit: usize,
+    /// The length of the segment, if the next one says it.
+    length: Option<u32>,
+    /// The least length of the last segment.
+    least: u32,
+    /// Where the last whole wave begins; 0 for the first one, which has the head.
+    last_wave: usize,
+    /// Up to here the records of the next wave are good.
+    checked: usize,
     salt: Salt,
     /// Up to here the segment was durable, says the next one or the end mark.
     known: usize,
@@ -48,29 +64,21 @@ pub(super) fn salt_at_end(data: &[u8]) -> Option<Salt> {
 }
 
 impl Scan {
-    /// Looks at the records of a file from `start` on. `known`: the length of the segment, if
-    /// another file says it.
-    pub(super) fn new(mut data: Vec<u8>, start: u32, salt: Salt, known: Option<u32>) -> Scan {
-        let known = known.map_or(0, |known| known as usize);
-        if known > 0 {
-            // What is missing is damaged, and what follows was never valid.
-            let missing = known.saturating_sub(data.len());
-            data.truncate(known);
-            return Scan {
-                known: data.len(),
-                is_followed: true,
-                at: start as usize,
-                damaged: missing,
-                is_cut: missing > 0,
-                data,
-                salt,
-            };
-        }
+    /// Looks at the records of a file of `bytes` bytes from `start` on. It is read from `from` on.
+    /// `known`: the length of the segment, if another file says it.
+    pub(super) fn new([from, start, bytes]: [u32; 3], salt: Salt, known: Option<u32>) -> Scan {
         Scan {
-            data,
+            data: Vec::new(),
+            skipped: from as usize,
+            // What follows the known length was never valid.
+            limit: bytes.min(known.unwrap_or(bytes)) as usize,
+            length: known,
+            least: 0,
+            last_wave: from as usize,
+            checked: 0,
             salt,
-            known,
-            is_followed: false,
+            known: 0,
+            is_followed: known.is_some(),
             at: start as usize,
             damaged: 0,
             is_cut: false,
@@ -85,12 +93,46 @@ impl Scan {
 
     /// Notes that the last segment was durable up to `length`. More waves may follow there.
     pub(super) fn durable_up_to(mut self, length: u32) -> Scan {
-        if !self.is_followed {
-            self.known = self.data.len().min(length as usize);
-            self.damaged = length as usize - self.known;
+        self.least = if self.is_followed { 0 } else { length };
+        self
+    }
+
+    /// What is not read yet.
+    pub(super) fn unread(&self) -> Range<u32> {
+        length(self.read_end())..length(self.limit)
+    }
+
+    fn read_end(&self) -> usize {
+        self.skipped + self.data.len()
+    }
+
+    /// Takes the next bytes of the file. Fewer than `asked` are its last ones.
+    pub(super) fn feed(&mut self, bytes: &[u8], asked: u32) {
+        self.data.drain(..self.last_wave - self.skipped);
+        self.skipped = self.last_wave;
+        let left = self.limit.saturating_sub(self.read_end());
+        self.data.extend_from_slice(&bytes[..bytes.len().min(left)]);
+        if bytes.len() < asked as usize || self.read_end() >= self.limit {
+            // What is missing is damaged.
+            self.limit = self.read_end();
+            let durable = self.length.unwrap_or(self.least) as usize;
+            self.known = durable.min(self.limit);
+            self.damaged = durable - self.known;
             self.is_cut = self.damaged > 0;
         }
-        self
+    }
+
+    /// The commit record that ends where the next wave begins.
+    pub(super) fn commit_before(&self) -> Option<Commit> {
+        match record::parse(self.verified(self.at.checked_sub(COMMIT_BYTES)?, self.at)?)? {
+            Record::Commit(commit) => Some(commit),
+            _ => None,
+        }
+    }
+
+    fn get(&self, range: Range<usize>) -> Option<&[u8]> {
+        let start = range.start.checked_sub(self.skipped)?;
+        self.data.get(start..range.end.checked_sub(self.skipped)?)
     }
 
     /// The end of the valid part, as far as the scan has come.
@@ -100,7 +142,7 @@ impl Scan {
 
     /// Bytes of the file, which may be damaged.
     pub(super) fn bytes(&self, range: Range<usize>) -> &[u8] {
-        self.data.get(range).unwrap_or_default()
+        self.get(range).unwrap_or_default()
     }
 
     pub(super) fn salt(&self) -> Salt {
@@ -109,27 +151,35 @@ impl Scan {
 
     /// The valid part from `offset` on.
     pub(super) fn from(&self, offset: usize) -> &[u8] {
-        self.data.get(offset..self.at).unwrap_or_default()
+        self.get(offset..self.at).unwrap_or_default()
     }
 
     /// The record at `offset`, which is in a range that [`Scan::next_wave`] has found.
     pub(super) fn record(&self, offset: usize) -> Option<&[u8]> {
-        record::first(self.data.get(offset..)?)
+        record::first(self.get(offset..self.read_end())?)
     }
 
-    /// Where the valid records of the next wave are. `None` at the end.
+    /// Where the valid records of the next wave are. `None` at the end of what is read.
     pub(super) fn next_wave(&mut self) -> Option<Vec<Range<usize>>> {
         let start = self.at;
-        let mut at = start;
-        while let Some(record) = self.verified(at, self.data.len()) {
+        let mut at = start.max(self.checked);
+        while let Some(record) = self.verified(at, self.read_end()) {
             at += record.len();
             if let Some(Record::Commit(commit)) = record::parse(record)
                 && commit.start as usize == start
             {
                 self.at = at;
+                if start > HEAD_BYTES as usize {
+                    self.last_wave = start;
+                }
                 return Some(std::iter::once(start..at).collect());
             }
         }
+        if !self.unread().is_empty() {
+            self.checked = at;
+            return None;
+        }
+        self.checked = 0;
         // The wave is not whole.
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
@@ -145,7 +195,9 @@ impl Scan {
         }
         let end = match self.is_followed {
             // Space that was reserved and not used is zero.
-            true if self.known == 0 => self.data.iter().rposition(|byte| *byte != 0)? + 1,
+            true if self.known == 0 => {
+                self.skipped + self.data.iter().rposition(|byte| *byte != 0)? + 1
+            }
             _ => self.known,
         };
         (start < end).then(|| self.salvage(end))
@@ -165,10 +217,10 @@ impl Scan {
 
     /// The next valid commit record, and its end.
     fn next_commit(&self, from: usize) -> Option<(Commit, usize)> {
-        let rest = self.data.get(from..)?;
+        let rest = self.get(from..self.read_end())?;
         let wanted = length(COMMIT_BYTES).to_le_bytes();
         memmem::find_iter(rest, &wanted).find_map(|at| {
-            let record = self.verified(from + at, self.data.len())?;
+            let record = self.verified(from + at, self.read_end())?;
             match record::parse(record)? {
                 Record::Commit(commit) => Some((commit, from + at + record.len())),
                 _ => None,
@@ -202,7 +254,7 @@ impl Scan {
     /// The first good record after a damaged one, or `end`.
     fn next_record(&self, damaged: usize, end: usize, work: &mut usize) -> usize {
         // The damage may have spared the length.
-        let rest = self.data.get(damaged..end).unwrap_or_default();
+        let rest = self.get(damaged..end).unwrap_or_default();
         if let Some(record) = record::first(rest) {
             let next = damaged + record.len();
             if next == end || self.verified(next, end).is_some() {
@@ -210,7 +262,7 @@ impl Scan {
             }
         }
         for at in damaged + 1..end {
-            let rest = self.data.get(at..end).unwrap_or_default();
+            let rest = self.get(at..end).unwrap_or_default();
             if let Some(record) = record::first(rest).filter(|record| record::has_kind(record)) {
                 let Some(left) = work.checked_sub(record.len()) else {
                     return end;
@@ -226,7 +278,7 @@ impl Scan {
 
     /// The record at `at`, if it is good and ends before `end`.
     fn verified(&self, at: usize, end: usize) -> Option<&[u8]> {
-        let bytes = self.data.get(at..end)?;
+        let bytes = self.get(at..end)?;
         let record = record::verified(bytes, self.salt, length(at))?;
         record::parse(record).map(|_| record)
     }

@@ -1,7 +1,7 @@
 //! Where the states beside the messages stand in the files. *Both paths.*
 //!
-//! The log does not keep their values in memory: their owners have them. It only notes which file
-//! has the latest complete value of each. That file, and all after it, cannot go.
+//! The log notes which file has the latest complete value of each. That file, and all after it,
+//! cannot go. The values themselves are kept for checkpoints: `checkpointing.rs`.
 //!
 //! A state that was removed stays noted too, as long as older files may have a value of it: without
 //! the record of its removal, it would come back with the next start.
@@ -10,9 +10,10 @@
 //! is in use now, the oldest one is given up as their place, and may be copied again.
 
 use super::Log;
+use super::checkpointing::{add_part, next_part};
 use super::files::Files;
 use super::orders::FileNumber;
-use super::record::Record;
+use super::record::{Record, u32_at, u64_at};
 use super::segments::Segments;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -64,6 +65,59 @@ pub(super) enum Hold {
 }
 
 impl States {
+    /// Appends the part of a checkpoint. All removals are durable when that is written.
+    pub(super) fn save(&self, out: &mut Vec<u8>) {
+        add_part(out, |out| {
+            for (file, bytes) in &self.in_copies {
+                out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
+            }
+        });
+        for (_, name) in self.values.iter().chain(&self.removals) {
+            let state = &self.by_name[name];
+            add_part(out, |out| {
+                out.extend(state.latest.0.to_le_bytes());
+                out.extend(state.oldest.0.to_le_bytes());
+                out.extend(state.bytes.to_le_bytes());
+                out.push(state.is_removed.into());
+                out.extend_from_slice(name);
+            });
+        }
+    }
+
+    /// The reverse of [`States::save`].
+    pub(super) fn restore(mut rest: &[u8], exists: impl Fn(FileNumber) -> bool) -> Option<States> {
+        let mut states = States::default();
+        for copy in next_part(&mut rest)?.chunks_exact(8) {
+            let file = FileNumber(u32_at(copy, 0)?);
+            if exists(file) {
+                states.take_copied(file);
+                states.add_copied(file, u32_at(copy, 4)?);
+            }
+        }
+        while !rest.is_empty() {
+            let (fields, name) = next_part(&mut rest)?.split_at_checked(17)?;
+            let state = State {
+                latest: FileNumber(u32_at(fields, 0)?),
+                oldest: FileNumber(u32_at(fields, 4)?),
+                is_removed: fields[16] == 1,
+                removed_by: 0,
+                bytes: u64_at(fields, 8).filter(|bytes| *bytes <= u32::MAX.into())?,
+            };
+            states.forget(name);
+            if !state.is_removed || state.oldest < state.latest {
+                states.bytes += state.bytes;
+                states.by_name.insert(name.into(), state);
+                states.like(state).insert((state.latest, name.into()));
+            }
+        }
+        Some(states)
+    }
+
+    /// The files with the latest values.
+    pub(super) fn files_with_values(&self) -> impl Iterator<Item = FileNumber> {
+        self.values.iter().map(|(file, _)| *file)
+    }
+
     /// Notes in which file a record of a state is.
     pub(super) fn note(&mut self, record: &Record<'_>, file: FileNumber) {
         match record {
@@ -260,6 +314,7 @@ impl Log {
         self.note_closed(number, closed);
         if let Some(files) = &mut self.files {
             files.states.note(record, number);
+            files.checkpoints.note_state(record);
         }
     }
 }

@@ -54,6 +54,12 @@ pub(super) struct Wave {
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
 
+impl Wave {
+    pub(super) fn bytes(&self) -> u64 {
+        u64::from(self.end - self.start)
+    }
+}
+
 impl Waves {
     /// The changes that are durable.
     pub(super) fn durable(&self) -> u64 {
@@ -162,6 +168,12 @@ impl Log {
 
 /// Waves.
 impl Log {
+    /// Whether each change so far is durable, or in the wave in flight.
+    pub(super) fn have_waves_all(&self) -> bool {
+        let waves = self.files.as_ref().map(|files| &files.waves);
+        waves.is_some_and(|waves| waves.submitted == self.changes && !waves.is_held_back)
+    }
+
     /// Begins a wave, if one is wanted and none is in flight.
     pub(super) fn submit(&mut self) {
         let (first, changes) = (self.state().first, self.changes);
@@ -169,7 +181,8 @@ impl Log {
             return;
         };
         let waves = &mut files.waves;
-        let can_begin = !waves.is_held_back && waves.fault.is_none();
+        let can_begin =
+            !waves.is_held_back && waves.fault.is_none() && !files.checkpoints.is_cutting;
         if !waves.is_flush_wanted || !can_begin || files.orders.wave().is_some() {
             return;
         }

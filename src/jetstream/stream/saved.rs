@@ -21,7 +21,7 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
-use crate::store::{Doubt, Filter, Found, Log, Lookup, SavedState, Sequence};
+use crate::store::{Doubt, FileOp, Filter, Found, Log, Lookup, SavedState, Sequence};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,9 +106,22 @@ impl Stream {
         !self.is_remembering
     }
 
+    /// Lets the log take a checkpoint, if one is due. To be called after [`Log::take_orders`].
+    pub fn take_checkpoint(&mut self, orders: &mut Vec<FileOp>) {
+        // A full disk needs its reserve for the records that free space.
+        if self.log.wants_checkpoint() && !self.is_disk_full() {
+            self.log.take_checkpoint(&[]);
+            self.log.take_orders(orders);
+        }
+    }
+
     /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
     /// removed: it would keep all later files on the disk. Returns whether there was such a state.
     pub fn renew_outdated_state(&mut self) -> bool {
+        if let Some(name) = self.log.take_overgrown_state() {
+            self.save(&name);
+            return true;
+        }
         let Some(name) = self.log.outdated_state() else {
             return false;
         };

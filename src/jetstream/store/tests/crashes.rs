@@ -24,6 +24,9 @@ pub(super) struct Run {
     /// How messages are removed.
     pub(super) how: Removal,
     pub(super) cache_bytes_max: u64,
+    takes_checkpoints: bool,
+    /// How often the log was opened from a checkpoint.
+    resumed: u32,
     /// Every message that was ever stored.
     pub(super) stored: BTreeMap<Sequence, Vec<Rc<Message>>>,
 }
@@ -39,6 +42,8 @@ impl Run {
             report: Report::default(),
             how: [Removal::Plain, Removal::Erase][(seed % 2) as usize],
             cache_bytes_max: 0,
+            takes_checkpoints: false,
+            resumed: 0,
             stored: BTreeMap::new(),
         };
         run.configure();
@@ -140,6 +145,11 @@ impl Run {
     fn give_orders(&mut self) {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
+        if self.takes_checkpoints {
+            self.log.checkpoint_eagerly();
+            self.log.take_checkpoint(b"memo");
+            self.log.take_orders(&mut orders);
+        }
         self.disk.submit(orders);
         for _ in 0..3 {
             let excess = self.log.cache_bytes().saturating_sub(self.cache_bytes_max);
@@ -219,6 +229,11 @@ impl Run {
         let opened = self.open();
         self.log = opened.log;
         self.report = opened.report;
+        self.resumed += u32::from(
+            self.log
+                .take_memo()
+                .is_some_and(|memo| memo.bytes == b"memo"),
+        );
         let state = self.log.state();
         let mut model = Model {
             last: state.last,
@@ -291,16 +306,30 @@ fn directory() -> Arc<StreamDirectory> {
 
 #[test]
 fn nothing_durable_is_lost_in_a_crash() {
+    crash_at_random(false);
+}
+
+#[test]
+fn a_checkpoint_and_the_waves_behind_it_give_the_same_log() {
+    let resumed = crash_at_random(true);
+    assert!(resumed > 100, "only {resumed} openings have used one");
+}
+
+/// Returns how many openings have used a checkpoint.
+fn crash_at_random(takes_checkpoints: bool) -> u32 {
+    let mut resumed = 0;
     // The further seeds have had rare cases, such as a head that counts sequences which only a torn
     // wave has skipped, or changes of a removed state that outlast its other records.
     for seed in seeds(300).chain([1176, 3888, 7173, 22_374, 22_644]) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
+        run.takes_checkpoints = takes_checkpoints;
         run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
         let removals = 2 + run.rng.below(9);
         for _ in 0..run.rng.below(600) {
             match run.rng.below(30) {
                 0 if seed % 3 == 0 => run.skip_far(),
+                1 if takes_checkpoints && seed % 4 == 1 => run.log.mark_end(),
                 0..15 => run.change(removals),
                 15..18 => run.log.flush(),
                 18..22 => run.give_orders(),
@@ -333,7 +362,14 @@ fn nothing_durable_is_lost_in_a_crash() {
         run.settle();
         run.disk.crash();
         run.recover_and_compare();
+        // The segments alone still tell the same.
+        run.takes_checkpoints = false;
+        run.disk.kill();
+        run.disk.cut(FileNumber::CHECKPOINT, 0);
+        run.recover_and_compare();
+        resumed += run.resumed;
     }
+    resumed
 }
 
 #[test]

@@ -212,10 +212,9 @@ impl Disk {
     fn replace(&mut self, file: FileNumber, by: FileNumber) -> FileResult {
         let is_lie = self.is_one_in(self.lies);
         let is_there = |file: &&SimFile| file.is_there;
-        self.files
-            .get(&file)
-            .filter(is_there)
-            .ok_or(FileError::Failed)?;
+        if file.is_segment() && self.files.get(&file).filter(is_there).is_none() {
+            return Err(FileError::Failed);
+        }
         self.files
             .get(&by)
             .filter(is_there)

@@ -116,7 +116,8 @@ struct Checked {
 fn check_stream(found: Found, path: &Path) -> Checked {
     let mut checked = Checked::default();
     let number = found.directory.number;
-    let mut opening = Opening::new(Arc::new(found.directory), found.files.clone(), 1, 0);
+    let mut opening =
+        Opening::new(Arc::new(found.directory), found.files.clone(), 1, 0).without_checkpoint();
     let opened = loop {
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
@@ -219,7 +220,7 @@ impl Checked {
                 let note = "its checkpoint is damaged, so a start reads all files";
                 self.notes.push(note.to_owned());
             }
-            Some(checkpoint) if checkpoint.files == files => {
+            Some(checkpoint) if checkpoint.fits(files) => {
                 let is_right =
                     checkpoint.state == opened.log.state() && checkpoint.states() == opened.states;
                 if !is_right && self.faults.is_empty() {

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
 /// What the format file has: the version is at the end.
-const FORMAT: &str = "trunkline store 2\n";
+const FORMAT: &str = "trunkline store 3\n";
 /// Earlier formats that this version reads. A start makes them the present one.
-const EARLIER_FORMATS: [&str; 1] = ["trunkline store 1\n"];
+const EARLIER_FORMATS: [&str; 2] = ["trunkline store 1\n", "trunkline store 2\n"];
 const FORMAT_FILE: &str = "trunkline";
 
 /// The file with the checkpoint of a stream.
@@ -267,7 +267,6 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
             Some(number) => found.files.push((number, fs::metadata(path)?.len())),
-            None if name == CHECKPOINT => {}
             None => found.others.push(path),
         }
         progress::advance();
@@ -413,7 +412,7 @@ pub(super) mod tests {
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
         let format = scratch.0.join("jetstream").join(FORMAT_FILE);
-        for unknown in ["trunkline store 3\n", "something else"] {
+        for unknown in ["trunkline store 4\n", "something else"] {
             fs::write(&format, unknown).unwrap();
             let refused = StoreDirectory::open(&scratch.0).unwrap_err();
             assert!(refused.contains(unknown.trim_end()), "{refused}");

@@ -1,9 +1,9 @@
 //! Opens the logs of streams, before the server takes clients. *At the start.*
 //!
-//! A stream in which nothing has happened since its last checkpoint is not read, if nothing will
-//! happen there before a client asks for it. So a start takes as long as it takes to read what was
-//! in use. Larger streams are read all the same: to read them later would take their clients too
-//! long.
+//! A small stream in which nothing has happened since its last checkpoint is not read, if nothing
+//! will happen there before a client asks for it. A large one is opened from its checkpoint, and
+//! only what was written after that is read. If a segment was changed after a checkpoint that it
+//! still fits, another program has done so: then all segments are read.
 //!
 //! Several threads open streams side by side. The logs come out as values, and their homes take
 //! them in.
@@ -27,7 +27,7 @@ use crate::logger::Logger;
 use crate::runtime::files::ownership;
 use crate::runtime::progress;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,7 +37,9 @@ use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
-use trunkline_jetstream::store::{Checkpoint, Opened, Opening, Report, Step, StreamDirectory};
+use trunkline_jetstream::store::{
+    Checkpoint, FileNumber, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
+};
 use trunkline_jetstream::stream::Resting;
 
 /// A stream of the store. If its log could not be opened, its files stay as they are.
@@ -47,11 +49,7 @@ pub struct Recovered {
     pub restored: Restored,
 }
 
-/// The files of a stream that is not read at the start, together. To read them takes some
-/// milliseconds, for which all streams of the account wait.
-const UNREAD_BYTES_MAX: u64 = 4 << 20;
-
-/// Streams that are opened at once. Each may hold a whole segment in memory.
+/// Streams that are opened at once.
 const THREADS: usize = 8;
 
 /// Attempts to open a stream. Without its files, its subjects may be unknown.
@@ -151,8 +149,9 @@ fn open_all(
     let work = || {
         let mut recovered = Vec::new();
         while let Some((found, seed)) = next() {
-            let unread = unread(store, &found);
-            recovered.extend(unread.or_else(|| open(store, found, seed, logger)));
+            let (fit, checkpoint) = compare_with_checkpoint(store, &found);
+            let unread = checkpoint.and_then(|checkpoint| unread(checkpoint, &found));
+            recovered.extend(unread.or_else(|| open(store, found, fit, seed, logger)));
             progress::advance();
         }
         recovered
@@ -226,7 +225,12 @@ fn offline(
 }
 
 fn read_checkpoint(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Checkpoint> {
-    let bytes = fs::read(store.of(directory).join(CHECKPOINT)).ok()?;
+    let file = File::open(store.of(directory).join(CHECKPOINT)).ok()?;
+    let mut bytes = Vec::new();
+    let mut start = (&file).take(Checkpoint::START_BYTES);
+    start.read_to_end(&mut bytes).ok()?;
+    let left = Checkpoint::head_bytes(&bytes) - bytes.len() as u64;
+    (&file).take(left).read_to_end(&mut bytes).ok()?;
     Checkpoint::from_bytes(&bytes, directory.number)
 }
 
@@ -235,14 +239,49 @@ fn last_known(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Ent
     Entry::read(&read_checkpoint(store, directory)?.states())
 }
 
-/// A stream that is as its checkpoint says, and that can stay unread.
-fn unread(store: &StoreDirectory, found: &Found) -> Option<Recovered> {
+/// How the segments of a stream compare with its checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fit {
+    Exact,
+    /// The stream has gone on, or there is no checkpoint.
+    Behind,
+    /// They have its lengths, but were changed later.
+    Touched,
+}
+
+/// Returns the checkpoint too, if it is exact.
+fn compare_with_checkpoint(store: &StoreDirectory, found: &Found) -> (Fit, Option<Checkpoint>) {
+    let checkpoint = read_checkpoint(store, &found.directory);
+    match checkpoint.filter(|checkpoint| checkpoint.fits(&found.files)) {
+        None => (Fit::Behind, None),
+        Some(_) if is_touched(store, found) => (Fit::Touched, None),
+        exact => (Fit::Exact, exact),
+    }
+}
+
+/// Whether a segment may have been changed after the checkpoint was written.
+fn is_touched(store: &StoreDirectory, found: &Found) -> bool {
+    let path = store.of(&found.directory);
+    let time = |file: FileNumber| fs::metadata(path.join(file.name()))?.modified();
+    let Ok(written) = time(FileNumber::CHECKPOINT) else {
+        return true;
+    };
+    let mut segments = found.files.iter().filter(|(file, _)| file.is_segment());
+    !segments.all(|(file, _)| time(*file).is_ok_and(|changed| changed <= written))
+}
+
+fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
+    let segments = files.iter().filter(|(file, _)| file.is_segment());
+    segments.map(|(_, length)| length).sum()
+}
+
+/// A stream that is as its checkpoint says, if it can stay unread.
+fn unread(mut checkpoint: Checkpoint, found: &Found) -> Option<Recovered> {
     let directory = &found.directory;
-    let checkpoint = read_checkpoint(store, directory)?;
-    let length: u64 = found.files.iter().map(|(_, length)| length).sum();
-    if checkpoint.files != found.files || length > UNREAD_BYTES_MAX {
+    if segments_bytes(&found.files) > SMALL_LOG_BYTES {
         return None;
     }
+    checkpoint.files.clone_from(&found.files);
     let resting = Resting::read(&checkpoint.state, &checkpoint.states())?;
     Some(Recovered {
         directory: Arc::new(directory.clone()),
@@ -250,15 +289,16 @@ fn unread(store: &StoreDirectory, found: &Found) -> Option<Recovered> {
     })
 }
 
-/// Writes the checkpoint of a stream that was read.
+/// Writes the checkpoint of a small stream that was read. A large log writes its own.
 fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -> io::Result<()> {
-    let files = find_files(directory.clone(), path)?.files;
+    let mut files = find_files(directory.clone(), path)?.files;
+    if segments_bytes(&files) > SMALL_LOG_BYTES {
+        return Ok(());
+    }
+    files.retain(|(file, _)| file.is_segment());
     let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
     let bytes = checkpoint.to_bytes(directory.number);
     let file = path.join(CHECKPOINT);
-    if fs::read(&file).is_ok_and(|written| written == bytes) {
-        return Ok(());
-    }
     // If a crash tears it, its checksum is wrong.
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
@@ -266,20 +306,31 @@ fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -
 }
 
 /// Opens one stream. `None` if its directory is set aside.
-fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Option<Recovered> {
+fn open(
+    store: &StoreDirectory,
+    found: Found,
+    fit: Fit,
+    seed: u64,
+    logger: &Logger,
+) -> Option<Recovered> {
     let directory = Arc::new(found.directory);
     let path = store.of(&directory);
     let log = |level, text: &str| {
         let text = format!("Store: {}: {text}", path.display());
         logger.log(Record::new(level, text));
     };
-    let bytes = found.files.iter().map(|(_, length)| length).sum();
+    let bytes = segments_bytes(&found.files);
     let had_files = !found.files.is_empty();
     // An attempt that has failed may have changed the files.
     let first = Opening::new(Arc::clone(&directory), found.files, 1, seed);
     let later = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
     let opened = std::iter::once(first)
         .chain(later)
+        .map(|opening| match fit {
+            Fit::Exact => opening.of_durable_files(),
+            Fit::Behind => opening,
+            Fit::Touched => opening.without_checkpoint(),
+        })
         .find_map(|opening| read(store, opening, log));
     let Some(opened) = opened else {
         return Some(offline(store, directory, bytes, Outage::Unreadable));
@@ -314,7 +365,7 @@ fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Opt
             Level::Warn,
             "its creation was not finished, and it is removed",
         );
-    } else if !is_damaged {
+    } else if !is_damaged && fit != Fit::Exact {
         // Without a checkpoint, the next start reads the files again.
         let _ = write_checkpoint(&directory, &path, &opened);
     }
