@@ -13,6 +13,7 @@
 //! | `server`, `disks` | shards with disks; files that outlive them |
 //! | `client` | what clients send, and what they do with messages |
 //! | `ledger`, `consumer`, `other` | what clients know, and what follows from it |
+//! | `gets`, `neighbours` | the same for single messages, and for streams on other shards |
 //! | `picture` | what the server shows at rest, compared with that |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
 
@@ -26,12 +27,16 @@ mod consumer;
 mod disk;
 #[path = "streams/disks.rs"]
 mod disks;
+#[path = "streams/gets.rs"]
+mod gets;
 #[path = "streams/ledger.rs"]
 mod ledger;
 #[path = "streams/mutant.rs"]
 mod mutant;
 #[path = "streams/mutants.rs"]
 mod mutants;
+#[path = "streams/neighbours.rs"]
+mod neighbours;
 #[path = "streams/other.rs"]
 mod other;
 #[path = "streams/picture.rs"]

@@ -1,8 +1,10 @@
 //! The clients: what they ask for, and what they do with answers and messages.
 
 use super::consumer::{Consumer, Deletion, Numbers};
+use super::gets::Get;
 use super::ledger::{Ledger, Message, Removal, Removed};
 use super::mutant::Mutant;
+use super::neighbours::Place;
 use super::plan::{Policy, SUBJECTS};
 use super::rules::{Checked, Rule, broken};
 use super::world::World;
@@ -54,6 +56,13 @@ pub(super) enum Request {
     },
     /// A message for another stream, which has just been created.
     Probe(usize),
+    NeighbourPublish(Place),
+    /// The state of a neighbour, asked for behind this message.
+    NeighbourInfo(Place),
+    Get {
+        get: Get,
+        asked: u64,
+    },
     /// For a picture of the stream.
     Look(super::picture::Part),
 }
@@ -82,7 +91,14 @@ impl World {
     }
 
     /// Publishes with these headers, or without any.
-    fn put(&mut self, client: usize, subject: &str, reply: &str, headers: &str, payload: &[u8]) {
+    pub(super) fn put(
+        &mut self,
+        client: usize,
+        subject: &str,
+        reply: &str,
+        headers: &str,
+        payload: &[u8],
+    ) {
         let total = headers.len() + payload.len();
         let gap = if reply.is_empty() { "" } else { " " };
         let head = match headers.len() {
@@ -116,7 +132,7 @@ impl World {
     }
 
     /// Returns the subject for the answer.
-    fn await_answer(&mut self, client: usize, request: Request) -> String {
+    pub(super) fn await_answer(&mut self, client: usize, request: Request) -> String {
         let asker = &mut self.clients[client];
         asker.next_token += 1;
         asker.requests.insert(asker.next_token, request);
@@ -129,6 +145,12 @@ impl World {
             return self.change(client);
         }
         let is_waiting = self.clients[client].requests.len() >= REQUESTS_MAX;
+        if !is_waiting && chance(&mut self.rngs.workload, self.ledger.plan.gets) {
+            return self.get(client);
+        }
+        if !is_waiting && self.plan().neighbours > 0 && chance(&mut self.rngs.workload, 20) {
+            return self.visit_neighbour(client);
+        }
         match range(&mut self.rngs.workload, 0, 100) {
             0..5 if !is_waiting => self.publish_batch(client),
             5..55 if !is_waiting && self.mutant == Mutant::HalfBatch => self.publish_batch(client),
@@ -156,7 +178,7 @@ impl World {
     }
 
     /// Publishes a new message. `expected`: its subject, and the last message there.
-    fn publish(&mut self, client: usize, expected: Option<(u32, u64)>) {
+    pub(super) fn publish(&mut self, client: usize, expected: Option<(u32, u64)>) {
         let number = self.ledger.messages.len();
         let rng = &mut self.rngs.workload;
         let subject = expected.map_or_else(|| rng.below(SUBJECTS), |(subject, _)| subject);
@@ -292,7 +314,7 @@ impl World {
                 }
             }
             35..60 => {
-                let last = self.ledger.seen.keys().next_back().copied().unwrap_or(1);
+                let last = self.ledger.last_seen().max(1);
                 let last = u32::try_from(last).expect("a short run");
                 let sequence = u64::from(range(&mut self.rngs.workload, 1, last + 2));
                 let is_plain = chance(&mut self.rngs.workload, 50);
@@ -336,7 +358,7 @@ impl World {
         let rng = &mut self.rngs.workload;
         let subject = chance(rng, 60).then(|| rng.below(SUBJECTS));
         let filter = subject.map_or(String::new(), |subject| format!("s.{subject}"));
-        let last = self.ledger.seen.keys().next_back().copied().unwrap_or(1);
+        let last = self.ledger.last_seen().max(1);
         let number = u64::from(rng.below(u32::try_from(last).expect("a short run") + 3));
         let (limit, what) = match rng.below(3) {
             0 => (format!(r#","seq":{number}"#), Removed::Before(number)),
@@ -347,7 +369,7 @@ impl World {
         self.remove(client, "PURGE", &body, subject, what);
     }
 
-    fn remove(
+    pub(super) fn remove(
         &mut self,
         client: usize,
         how: &str,
@@ -611,6 +633,9 @@ impl World {
                     ledger.winners.push((expected, sequence));
                 }
             }
+            Request::NeighbourPublish(place) => ledger.neighbour_answered(place, &answer),
+            Request::NeighbourInfo(place) => ledger.neighbour_showed(place, &answer),
+            Request::Get { get, asked } => self.take_get(get, asked, &headers, message.payload)?,
             Request::Remove(removal) => {
                 let removal = &mut ledger.removals[removal];
                 removal.over = Some(ledger.step);

@@ -6,6 +6,7 @@
 //! *must* be.
 
 use super::consumer::Consumer;
+use super::neighbours::Neighbour;
 use super::plan::{Plan, Policy, Retention};
 use super::rules::{Checked, Rule, broken};
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub(super) struct Ledger {
     pub(super) seen: BTreeMap<u64, Seen>,
     pub(super) removals: Vec<Removal>,
     pub(super) consumers: Vec<Consumer>,
+    pub(super) neighbours: Vec<Neighbour>,
     /// Messages that were stored because another one was the last: both sequences.
     pub(super) winners: Vec<(u64, u64)>,
     /// The disk has lost or changed what it had. From now on only contents count.
@@ -129,6 +131,7 @@ impl Ledger {
             seen: BTreeMap::new(),
             removals: Vec::new(),
             consumers: Vec::new(),
+            neighbours: Vec::new(),
             winners: Vec::new(),
             is_damaged: false,
         }
@@ -140,6 +143,11 @@ impl Ledger {
         let letters = b"abcdefghijklmnopqrstuvwxyz".repeat(length / 26 + 2);
         let rest = length.saturating_sub(start.len());
         [&start, &letters[number % 26..][..rest]].concat()
+    }
+
+    /// The highest sequence that a client has seen. 0: none.
+    pub(super) fn last_seen(&self) -> u64 {
+        self.seen.keys().next_back().copied().unwrap_or(0)
     }
 
     /// A client has read a message. Returns its number.

@@ -27,4 +27,10 @@ pub(super) enum Mutant {
     AnswerBeforeSubjects,
     /// The messages of an atomic batch are stored one by one.
     HalfBatch,
+    /// A message whose index cannot be read counts as absent.
+    IndexAsAbsence,
+    /// The figures of an account leave out the streams of other shards.
+    ForgetHost,
+    /// Messages expire only with a whole segment.
+    ExpireSegments,
 }

@@ -2,6 +2,7 @@
 
 use super::ledger::Removed;
 use super::mutant::Mutant;
+use super::neighbours::bytes_of;
 use super::plan::{Plan, Retention};
 use super::rules::Rule;
 use super::world::World;
@@ -19,6 +20,9 @@ impl Mutant {
             crashes: 3,
             moves: 0,
             silent: 0,
+            neighbours: 0,
+            gets: 0,
+            expires: false,
             ..plan
         };
         match self {
@@ -26,6 +30,9 @@ impl Mutant {
             Mutant::DeliverBeforeSync => (plan.lies, plan.silent) = (1, 100),
             Mutant::CutAtDamage | Mutant::IgnoreSalt => plan.flips = 1,
             Mutant::HalfBatch => (plan.clients, plan.crashes) = (1, 10),
+            Mutant::IndexAsAbsence => plan.gets = 20,
+            Mutant::ForgetHost => plan.neighbours = 1,
+            Mutant::ExpireSegments => (plan.expires, plan.has_clock_steps) = (true, false),
             _ => {}
         }
         if matches!(
@@ -60,6 +67,16 @@ impl World {
             Mutant::ForgetPurge if removals.any(|removal| removal.has_succeeded) => {
                 let counts = picture.consumers.values_mut();
                 counts.for_each(|counts| counts.pending += 1);
+            }
+            Mutant::ForgetHost => {
+                picture.account.bytes -= picture.neighbours.values().map(bytes_of).sum::<u64>();
+            }
+            Mutant::ExpireSegments => {
+                if let Some(Removed::Before(end)) = removals.next().map(|removal| removal.what)
+                    && let Some(seen) = self.ledger.seen.get(&(end - 1))
+                {
+                    picture.messages.insert(end - 1, seen.message);
+                }
             }
             _ => {}
         }
@@ -147,4 +164,19 @@ fn an_answer_before_the_subjects_are_known_is_caught() {
 #[test]
 fn half_a_batch_is_caught() {
     assert_caught(Mutant::HalfBatch, &[Rule::Atomic]);
+}
+
+#[test]
+fn a_message_that_an_index_hides_is_caught() {
+    assert_caught(Mutant::IndexAsAbsence, &[Rule::Found]);
+}
+
+#[test]
+fn an_account_that_leaves_out_a_host_is_caught() {
+    assert_caught(Mutant::ForgetHost, &[Rule::Counts]);
+}
+
+#[test]
+fn a_message_that_outlives_its_age_is_caught() {
+    assert_caught(Mutant::ExpireSegments, &[Rule::Removed]);
 }

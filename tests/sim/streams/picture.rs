@@ -2,7 +2,9 @@
 //! clients know.
 
 use super::client::Request;
+use super::gets::{Get, Got, header};
 use super::ledger::Ledger;
+use super::neighbours::{Contents, bytes_of};
 use super::plan::Policy;
 use super::rules::{Checked, Rule, broken};
 use super::world::World;
@@ -18,6 +20,18 @@ pub(super) struct Picture {
     /// By number.
     pub(super) consumers: BTreeMap<usize, Counts>,
     streams: Vec<String>,
+    pub(super) neighbours: BTreeMap<usize, Contents>,
+    pub(super) account: Account,
+    gets: Vec<(Get, Got)>,
+}
+
+/// What the server says of the account, whose streams may lie on several shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Account {
+    streams: u64,
+    consumers: u64,
+    /// In files and in memory.
+    pub(super) bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -28,6 +42,8 @@ struct Info {
     first: u64,
     last: u64,
     subjects: u64,
+    /// The number of messages for each subject.
+    by_subject: BTreeMap<String, u64>,
     deleted: u64,
 }
 
@@ -47,7 +63,13 @@ pub(super) enum Part {
     Messages,
     Streams,
     Consumer(usize),
+    Neighbour(usize),
+    Account,
+    Get(Get),
 }
+
+/// So many single messages are asked for.
+const GETS: usize = 4;
 
 impl Picture {
     /// Takes an answer in. Returns whether it was the last one about this part.
@@ -58,8 +80,10 @@ impl Picture {
         payload: &[u8],
         ledger: &mut Ledger,
     ) -> Checked<bool> {
-        if part == Part::Messages {
-            return self.take_message(headers, payload, ledger);
+        match part {
+            Part::Messages => return self.take_message(headers, payload, ledger),
+            Part::Neighbour(index) => return Ok(self.take_neighbour(index, headers, payload)),
+            _ => {}
         }
         let answer: Value = serde_json::from_slice(payload).unwrap_or_default();
         let number = |value: &Value| value.as_u64().unwrap_or(u64::MAX);
@@ -74,6 +98,8 @@ impl Picture {
                     first: number(&state["first_seq"]),
                     last: number(&state["last_seq"]),
                     subjects: state["num_subjects"].as_u64().unwrap_or(0),
+                    by_subject: serde_json::from_value(state["subjects"].clone())
+                        .unwrap_or_default(),
                     deleted: state["num_deleted"].as_u64().unwrap_or(0),
                 });
             }
@@ -85,6 +111,14 @@ impl Picture {
                     pending: number(&answer["num_pending"]),
                 };
                 self.consumers.insert(index, counts);
+            }
+            Part::Get(get) => self.gets.push((get, ledger.got(headers, payload)?)),
+            Part::Account => {
+                self.account = Account {
+                    streams: number(&answer["streams"]),
+                    consumers: number(&answer["consumers"]),
+                    bytes: number(&answer["storage"]).saturating_add(number(&answer["memory"])),
+                };
             }
             Part::Streams => {
                 let names = answer["streams"].as_array().into_iter().flatten();
@@ -101,6 +135,7 @@ impl Picture {
     pub(super) fn is_same(&self, other: &Picture) -> bool {
         let [own, others] = [self, other].map(|picture| {
             let mut picture = picture.clone();
+            picture.gets.clear();
             for counts in picture.consumers.values_mut() {
                 let has_begun = counts.floor > 0 || counts.ack_pending > 0;
                 counts.delivered = if has_begun { counts.delivered } else { 0 };
@@ -116,17 +151,22 @@ impl Picture {
         payload: &[u8],
         ledger: &mut Ledger,
     ) -> Checked<bool> {
-        let header = |name: &str| {
-            let mut lines = headers.lines();
-            lines.find_map(|line| line.strip_prefix(name)).unwrap_or("")
-        };
-        if headers.starts_with("NATS/1.0 ") {
+        let Got::Message(sequence) = ledger.got(headers, payload)? else {
             return Ok(true);
-        }
-        let sequence = header("Nats-Sequence: ").parse().unwrap_or(0);
-        let number = ledger.read(sequence, header("Nats-Subject: "), payload)?;
-        self.messages.insert(sequence, number);
+        };
+        self.messages
+            .insert(sequence, ledger.seen[&sequence].message);
         Ok(false)
+    }
+
+    fn take_neighbour(&mut self, index: usize, headers: &str, payload: &[u8]) -> bool {
+        let contents = self.neighbours.entry(index).or_default();
+        let Ok(sequence) = header(headers, "Nats-Sequence").parse() else {
+            return true;
+        };
+        let number = String::from_utf8_lossy(payload).parse();
+        contents.insert(sequence, number.unwrap_or(usize::MAX));
+        false
     }
 
     /// Compares what the stream has with what clients know.
@@ -155,7 +195,34 @@ impl Picture {
         for (index, counts) in &self.consumers {
             self.check_consumer(*index, counts, ledger)?;
         }
-        Ok(())
+        for (get, got) in &self.gets {
+            let expected = get.among(&self.messages, ledger);
+            if *got != expected {
+                return broken(
+                    Rule::Found,
+                    format!("{get:?} gets {got:?}, not {expected:?}"),
+                );
+            }
+        }
+        for (index, contents) in &self.neighbours {
+            ledger.neighbours[*index].check(*index, contents)?;
+        }
+        self.check_account(info)
+    }
+
+    fn check_account(&self, info: &Info) -> Checked {
+        let has = Account {
+            streams: self.streams.len() as u64,
+            consumers: self.consumers.len() as u64,
+            bytes: info.bytes + self.neighbours.values().map(bytes_of).sum::<u64>(),
+        };
+        match self.account == has {
+            true => Ok(()),
+            false => broken(
+                Rule::Counts,
+                format!("it shows {:?} and has {has:?}", self.account),
+            ),
+        }
     }
 
     fn check_messages(&self, info: &Info, ledger: &Ledger) -> Checked {
@@ -179,7 +246,7 @@ impl Picture {
                 let text = format!("message {number} is at {sequence}, behind {before}");
                 return broken(Rule::Order, text);
             }
-            *by_subject.entry(message.subject).or_insert(0) += 1;
+            *by_subject.entry(message.subject()).or_insert(0) += 1;
             bytes += message.bytes();
         }
         let messages = self.messages.len() as u64;
@@ -196,6 +263,7 @@ impl Picture {
             first: if info.last == 0 { 0 } else { first },
             last: info.last,
             subjects: by_subject.len() as u64,
+            by_subject: by_subject.clone(),
             deleted: (info.last + 1 - first).saturating_sub(messages),
         };
         if *info != shown {
@@ -305,9 +373,17 @@ impl World {
 
     fn take_picture(&mut self) -> Checked {
         self.picture = Picture::default();
-        self.ask_for(Part::Info, "STREAM.INFO.S", "");
+        self.ask_for(Part::Info, "STREAM.INFO.S", r#"{"subjects_filter":">"}"#);
+        self.ask_for(Part::Account, "INFO", "");
+        for _ in 0..GETS {
+            let get = Get::any(&self.ledger, &mut self.rngs.workload);
+            self.ask_for(Part::Get(get), "DIRECT.GET.S", &get.body());
+        }
         let all = r#"{"seq":1,"batch":1000000}"#;
         self.ask_for(Part::Messages, "DIRECT.GET.S", all);
+        for index in 0..self.ledger.neighbours.len() {
+            self.ask_for(Part::Neighbour(index), &format!("DIRECT.GET.N{index}"), all);
+        }
         self.ask_for(Part::Streams, "STREAM.NAMES", "");
         for index in 0..self.ledger.consumers.len() {
             let subject = format!("CONSUMER.INFO.S.{}", self.ledger.consumers[index].name);

@@ -40,6 +40,12 @@ pub(super) struct Plan {
     pub(super) has_clock_steps: bool,
     /// The server's `max_cache`. Most are so small that a run often reads.
     pub(super) cache_bytes_max: u64,
+    /// Other streams with messages.
+    pub(super) neighbours: u32,
+    /// How often clients ask for single messages, in percent of their operations.
+    pub(super) gets: u32,
+    /// The stream gets a maximum age at the end.
+    pub(super) expires: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,11 +114,15 @@ impl Plan {
             disk_speed: *pick(rng, &[2, 10, 30]),
             has_clock_steps: chance(rng, 20),
             cache_bytes_max: *pick(rng, &[0, 2_000, 20_000, 1 << 30]),
+            neighbours: *pick(rng, &[0, 0, 1, 3]),
+            gets: *pick(rng, &[0, 5, 20]),
+            expires: chance(rng, 25),
         };
         let plan = Plan {
             // A memory stream does not outlive the server.
             crashes: if is_file { plan.crashes } else { 0 },
             flips: if is_file { plan.flips } else { 0 },
+            expires: plan.expires && !plan.has_clock_steps,
             ..plan
         };
         mutant.plan(plan)
@@ -146,6 +156,14 @@ impl Plan {
 
     /// The body of the request that creates the stream. The description has a number.
     pub(super) fn stream(&self, description: u32) -> String {
+        self.stream_with_age(description, Duration::ZERO)
+    }
+
+    /// The same with a maximum age, unless that is zero.
+    pub(super) fn stream_with_age(&self, description: u32, age: Duration) -> String {
+        let day = Duration::from_hours(24);
+        let window = if age.is_zero() { day } else { age }.as_nanos();
+        let age = age.as_nanos();
         let storage = if self.is_file { "file" } else { "memory" };
         let retention = match self.retention {
             Retention::Limits => "limits",
@@ -160,7 +178,7 @@ impl Plan {
         format!(
             r#"{{"name":"S","subjects":["s.*"],"storage":"{storage}","retention":"{retention}",
             "max_msgs":{messages},"max_bytes":{bytes},"max_msgs_per_subject":{per_subject},
-            "discard":"{discard}","duplicate_window":86400000000000,"allow_direct":true,
+            "discard":"{discard}","max_age":{age},"duplicate_window":{window},"allow_direct":true,
             "allow_rollup_hdrs":true,"allow_atomic":true,"description":"{description}"}}"#
         )
     }

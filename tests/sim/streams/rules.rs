@@ -40,6 +40,8 @@ pub(super) enum Rule {
     Atomic,
     /// After the answer to its creation, a stream gets the messages of all clients.
     Ready,
+    /// A request for a message that is there finds it.
+    Found,
 }
 
 #[derive(Debug)]

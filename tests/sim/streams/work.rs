@@ -1,6 +1,7 @@
 //! How often runs have met the rare cases.
 
 use super::ledger::Ledger;
+use super::neighbours::Neighbour;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Work {
@@ -18,6 +19,9 @@ pub(super) struct Work {
     pub(super) power_cuts: u64,
     pub(super) moves: u64,
     pub(super) damaged: u64,
+    /// Messages that neighbours have acknowledged.
+    pub(super) beside: u64,
+    pub(super) expired: u64,
 }
 
 impl Work {
@@ -35,6 +39,7 @@ impl Work {
         self.consumers = count(ledger.consumers.len());
         let redeliveries = ledger.consumers.iter().map(|one| one.redeliveries());
         self.redeliveries = redeliveries.sum();
+        self.beside = ledger.neighbours.iter().map(Neighbour::acknowledged).sum();
     }
 
     pub(super) fn add(&mut self, other: &Work) {
@@ -51,6 +56,8 @@ impl Work {
         self.power_cuts += other.power_cuts;
         self.moves += other.moves;
         self.damaged += other.damaged;
+        self.beside += other.beside;
+        self.expired += other.expired;
     }
 
     /// Panics if one of the rare cases has not occurred.
@@ -67,6 +74,8 @@ impl Work {
             self.power_cuts,
             self.moves,
             self.damaged,
+            self.beside,
+            self.expired,
         ];
         assert!(rare.iter().all(|count| *count > 0), "{self:#?}");
     }

@@ -4,7 +4,7 @@
 use super::client::{Client, OTHERS, Request};
 use super::consumer::Consumer;
 use super::disks::End;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Removed};
 use super::mutant::Mutant;
 use super::other::Other;
 use super::picture::Picture;
@@ -53,6 +53,9 @@ const PAUSES: u32 = 8;
 /// for a second.
 const PAUSES_MAX: u32 = 200;
 
+/// Longer than the rest of a run.
+const AGE_MAX: Duration = Duration::from_hours(5);
+
 /// How often a consumer is asked for the rest of its messages.
 const DRAINS_MAX: u32 = 200;
 
@@ -93,8 +96,19 @@ impl World {
         for client in 0..self.clients.len() {
             self.come_back(client);
         }
-        let body = self.plan().stream(0);
-        self.ask(0, "STREAM.CREATE.S", &body, Request::Create);
+        // The order of creation decides on the shards.
+        let place = self.rngs.workload.below(self.ledger.plan.neighbours + 1);
+        for at in 0..=self.plan().neighbours {
+            match at == place {
+                true => self.ask(
+                    0,
+                    "STREAM.CREATE.S",
+                    &self.plan().stream(0),
+                    Request::Create,
+                ),
+                false => self.create_neighbour(),
+            }
+        }
         self.come_to_rest()?;
         for _ in 0..range(&mut self.rngs.workload, 0, 4) {
             self.create_consumer(0);
@@ -114,6 +128,9 @@ impl World {
             if self.plan().is_file && chance(&mut self.rngs.faults, 50) {
                 self.restart_at_rest()?;
             }
+        }
+        if self.plan().expires && self.plan().flips == 0 && !self.ledger.is_damaged {
+            self.expire()?;
         }
         if self.plan().flips > 0 && !self.ledger.is_damaged {
             self.damage()?;
@@ -263,6 +280,31 @@ impl World {
             }
         }
         broken(Rule::Answers, "the server never rests")
+    }
+
+    /// After a long pause some more messages come, and the stream gets a maximum age. All messages
+    /// from before the pause expire, and no others.
+    fn expire(&mut self) -> Checked {
+        let end = self
+            .picture
+            .messages
+            .keys()
+            .next_back()
+            .map_or(1, |last| last + 1);
+        self.work.expired += self.picture.messages.len() as u64;
+        self.wait(2 * AGE_MAX);
+        for _ in 0..range(&mut self.rngs.workload, 0, 20) {
+            self.publish(0, None);
+        }
+        self.come_to_rest()?;
+        self.described += 1;
+        let body = self.plan().stream_with_age(self.described, AGE_MAX);
+        self.remove(0, "UPDATE", &body, None, Removed::Before(end));
+        self.look()?;
+        match self.plan().is_file {
+            true => self.restart_at_rest(),
+            false => Ok(()),
+        }
     }
 
     /// Fetches everything, and checks that nothing was left out.
