@@ -161,7 +161,7 @@ impl Plan {
 
     /// The same with a maximum age, unless that is zero.
     pub(super) fn stream_with_age(&self, description: u32, age: Duration) -> String {
-        let day = Duration::from_hours(24);
+        let day = Duration::from_secs(24 * 3600);
         let window = if age.is_zero() { day } else { age }.as_nanos();
         let age = age.as_nanos();
         let storage = if self.is_file { "file" } else { "memory" };

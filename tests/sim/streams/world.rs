@@ -54,7 +54,7 @@ const PAUSES: u32 = 8;
 const PAUSES_MAX: u32 = 200;
 
 /// Longer than the rest of a run.
-const AGE_MAX: Duration = Duration::from_hours(5);
+const AGE_MAX: Duration = Duration::from_secs(5 * 3600);
 
 /// How often a consumer is asked for the rest of its messages.
 const DRAINS_MAX: u32 = 200;
