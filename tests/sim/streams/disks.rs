@@ -40,6 +40,8 @@ struct StreamDisk {
     home: (usize, ConnectionId),
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
+    /// Bits have changed. Only a start that reads all segments reports what they have cost.
+    is_flipped: bool,
 }
 
 /// How the server ends.
@@ -93,6 +95,7 @@ impl Disks {
                 disk: Disk::new(seed),
                 home: (shard, home),
                 linked: Vec::new(),
+                is_flipped: false,
             });
         stream.home = (shard, home);
         if self.mutant == Mutant::NoDirectorySync && matches!(order.work, Work::SyncDirectory) {
@@ -163,6 +166,7 @@ impl Disks {
         let Some(stream) = stream else {
             return;
         };
+        stream.is_flipped = true;
         let ignores_salt = self.mutant == Mutant::IgnoreSalt;
         if ignores_salt || (self.mutant == Mutant::None && chance(&mut self.rng, 30)) {
             return stream.disk.misdirect(ignores_salt);
@@ -221,6 +225,9 @@ impl Disks {
             // So small that a run has many files.
             let segment = range(&mut self.rng, 1_000, 30_000);
             opened.log.set_segment_bytes_max(segment as usize);
+            if chance(&mut self.rng, 70) {
+                opened.log.checkpoint_eagerly();
+            }
             let files = stream.disk.list();
             let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
             let resting = Resting::read(&checkpoint.state, &checkpoint.states());
@@ -242,6 +249,9 @@ impl StreamDisk {
     fn open(&mut self, seed: u64, steps: u32) -> Option<Opened> {
         (self.disk.failures, self.disk.lies) = (0, 0);
         let mut opening = Opening::new(Arc::clone(&self.directory), self.disk.list(), 1, seed);
+        if self.is_flipped {
+            opening = opening.without_checkpoint();
+        }
         for _ in 0..steps {
             let mut orders = Vec::new();
             opening.take_orders(&mut orders);
