@@ -1,6 +1,7 @@
 //! Streams on disks that are full, damaged or failing.
 
 mod calls;
+mod checkpoints;
 mod damage;
 mod failed_flushes;
 mod failed_reads;
