@@ -7,6 +7,9 @@
 //! that was used since the last visit stays for another lap. At the end of a lap, the tail of the
 //! open segment becomes a piece, so that it can go too.
 //!
+//! What was written does not wait for a lap. The newest pieces stay for readers that follow the end
+//! of the log, and few of them if there is no reader.
+//!
 //! Invariants
 //! - A piece stays until it is durable.
 //! - A piece that was read for a client stays until the client has got it, or until a lap for
@@ -32,7 +35,16 @@ pub(super) struct Cache {
     /// Reads that have ended, and whose messages were not looked up again.
     misses: u64,
     hits: u64,
+    /// The newest pieces that were written, and their bytes. Some may be gone.
+    written: VecDeque<(FileNumber, Range<u32>)>,
+    written_bytes: u64,
+    /// Bytes that were written since a message was looked up.
+    unread_bytes: u64,
 }
+
+/// Written bytes that stay in memory while messages are read, and while none is.
+const WRITTEN_FOR_READERS: u64 = 32 << 20;
+const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
 
 /// Why the owner of a log frees its cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +72,9 @@ impl Default for Cache {
             room: PIECE_BYTES,
             misses: 0,
             hits: 0,
+            written: VecDeque::new(),
+            written_bytes: 0,
+            unread_bytes: 0,
         }
     }
 }
@@ -69,8 +84,16 @@ fn bytes_of(piece: &Range<u32>) -> u64 {
 }
 
 impl Cache {
-    /// Notes a piece that is in memory.
+    /// Notes a piece that was written.
     pub(super) fn add(&mut self, file: FileNumber, range: Range<u32>) {
+        self.written_bytes += bytes_of(&range);
+        self.unread_bytes += bytes_of(&range);
+        self.written.push_back((file, range.clone()));
+        self.add_read(file, range);
+    }
+
+    /// Notes a piece that was read.
+    pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
         self.bytes += bytes_of(&range);
         self.pieces.push_back((file, range));
     }
@@ -97,6 +120,7 @@ impl Cache {
     /// A message was looked up, and is in memory.
     #[inline]
     pub(super) fn note_found(&mut self) {
+        self.unread_bytes = 0;
         match self.misses {
             0 => self.hits += 1,
             _ => self.misses -= 1,
@@ -133,6 +157,7 @@ impl Cache {
         }
         if self.pieces.is_empty() {
             self.pieces = VecDeque::new();
+            (self.written, self.written_bytes) = (VecDeque::new(), 0);
         }
         self.unvisited == 0
     }
@@ -164,6 +189,41 @@ impl Log {
     pub fn take_cache_hits(&mut self) -> u64 {
         let files = self.files.as_mut();
         files.map_or(0, |files| std::mem::take(&mut files.cache.hits))
+    }
+
+    /// Frees the durable pieces that the end of the log has left behind.
+    pub(super) fn free_written(&mut self) {
+        let Some(cache) = self.files.as_mut().map(|files| &mut files.cache) else {
+            return;
+        };
+        let kept = match cache.unread_bytes > WRITTEN_FOR_READERS {
+            true => WRITTEN_WITHOUT_READERS,
+            false => WRITTEN_FOR_READERS,
+        };
+        while cache.written_bytes > kept
+            && let Some(piece) = cache.written.front().cloned()
+        {
+            let (number, range) = &piece;
+            let place = cache.pieces.iter().rposition(|other| *other == piece);
+            if let Some((place, index)) = place.zip(self.segments.with_file(*number)) {
+                let segment = &mut self.segments[index];
+                if segment
+                    .file
+                    .as_ref()
+                    .is_none_or(|file| file.durable < range.end)
+                {
+                    return;
+                }
+                // The first visit only takes back that it was used.
+                if (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1))) {
+                    cache.pieces.remove(place);
+                    cache.unvisited -= usize::from(place < cache.unvisited);
+                    cache.bytes -= bytes_of(range);
+                }
+            }
+            cache.written.pop_front();
+            cache.written_bytes -= bytes_of(range);
+        }
     }
 
     /// Does a slice of a lap. Returns whether the lap is over.

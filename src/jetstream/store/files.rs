@@ -243,7 +243,10 @@ impl Log {
         }
         files.checkpoints.note_result(&purpose, error);
         match (purpose, error) {
-            (Purpose::Wave(wave), None) => self.wave_is_durable(wave),
+            (Purpose::Wave(wave), None) => {
+                self.wave_is_durable(wave);
+                self.free_written();
+            }
             (Purpose::Wave(wave), Some(error)) => self.wave_has_failed(wave, error),
             (Purpose::Read(file, range), _) => {
                 files.finish_read(&mut self.segments, file, range, result);

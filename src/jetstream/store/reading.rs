@@ -161,7 +161,7 @@ impl Files {
             }
         }
         segment.content.insert(range.start, bytes.into());
-        self.cache.add(number, range);
+        self.cache.add_read(number, range);
         self.cache.note_miss();
     }
 

@@ -261,17 +261,7 @@ pub(super) struct Remember {
 impl Remember {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
         for _ in 0..REMOVED_AT_ONCE {
-            let found = match self.next < self.ids_from {
-                true => match stream.log.next_with_headers(self.next) {
-                    Found::Message(sequence) if sequence >= self.ids_from => {
-                        Found::More(self.ids_from)
-                    }
-                    Found::End => Found::More(self.ids_from),
-                    found => found,
-                },
-                false => stream.log.next(self.next, &Filter::all()),
-            };
-            let sequence = match found {
+            let sequence = match stream.log.next_with_headers(self.next) {
                 Found::Message(sequence) => sequence,
                 Found::More(next) => {
                     self.next = next;
@@ -292,8 +282,10 @@ impl Remember {
                     if !id.is_empty() && sequence >= self.ids_from {
                         stream.ids.insert(id, sequence, time);
                     }
-                    stream.last_id.clear();
-                    stream.last_id.extend_from_slice(id);
+                    let is_last = || stream.log.next(sequence + 1, &Filter::all()) == Found::End;
+                    if !id.is_empty() && is_last() {
+                        stream.last_id = id.to_vec();
+                    }
                     stream.remember_schedule(sequence, &headers, &publish_headers, time);
                 }
                 _ => {}
