@@ -323,9 +323,9 @@ fn join(server: &Server, user: &str) -> RawClient {
 /// The answer with its headers. It comes even if nothing responds: then it says so.
 fn request(client: &mut RawClient, subject: &str, body: &str) -> String {
     let length = body.len();
-    let text = format!("SUB in 9\r\nPUB {subject} in {length}\r\n{body}\r\n");
+    // The subscription ends with the answer, so it cannot get that of another client.
+    let text = format!("SUB in 9\r\nUNSUB 9 1\r\nPUB {subject} in {length}\r\n{body}\r\n");
     client.send(text.as_bytes()).expect("the server reads");
     let answer = client.message().expect("an answer");
-    client.send(b"UNSUB 9\r\n").expect("the server reads");
     String::from_utf8_lossy(&answer.body).into_owned()
 }

@@ -29,9 +29,10 @@ fn the_log_contains_whole_lines(shards: u32) {
     let is_full = || size(&log) > ROOM - 512;
     assert!(wait_until(TEST_TIMEOUT, &is_full), "{} bytes", size(&log));
     talk(&server, 100);
+    let why = "cannot be written, its lines are dropped: file too large";
+    assert!(server.logs_within(why, TEST_TIMEOUT), "{}", server.log());
     let said = server.log();
-    let told_once = said.matches("cannot be written, its lines are dropped: file too large");
-    assert_eq!(told_once.count(), 1, "standard error says why: {said}");
+    assert_eq!(said.matches(why).count(), 1, "it is told once: {said}");
     let page = http::get(server.monitor(), "/metrics")
         .expect("the server replies")
         .text();

@@ -28,6 +28,7 @@ mod client;
 pub(crate) mod filter;
 pub(crate) mod http;
 pub(crate) mod jetstream;
+mod log;
 pub(crate) mod peer;
 mod server;
 mod tls;

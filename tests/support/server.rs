@@ -2,22 +2,19 @@
 //! the test.
 //!
 //! - The port comes from the ports file, which both servers write once they accept connections.
-//! - A thread always reads standard error, so that the server never blocks on it, and keeps it for
-//!   [`Server::log`].
+//! - Standard error is kept for [`Server::log`].
 //! - Only this child process gets signals.
 
 use super::RawClient;
 use super::filter::{self, Answer, Filter};
+use super::log::Log;
 use std::ffi::{CStr, OsString};
-use std::io::{self, BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-use std::{env, fs, process};
+use std::{env, fs, io, process, thread};
 
 /// The program, flags and configuration of a server.
 #[derive(Debug, Clone)]
@@ -173,17 +170,13 @@ impl Launch {
             .spawn()
             .map_err(|error| format!("cannot start {}: {error}", self.program.display()))?;
 
-        let log = Arc::new(Mutex::new(String::new()));
-        let reader = child.stderr.take().map(|stderr| {
-            let log = Arc::clone(&log);
-            thread::spawn(move || keep(stderr, &log))
-        });
+        let stderr = child.stderr.take().expect("standard error is a pipe");
+        let log = Log::follow(child.id(), stderr);
         // If this function fails after this point, it drops `server`, which ends the process.
         let mut server = Server {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             child,
             log,
-            reader,
             folder,
         };
         server.await_ports_file()?;
@@ -232,8 +225,7 @@ fn address_of(url: &serde_json::Value) -> Option<SocketAddr> {
 pub(crate) struct Server {
     address: SocketAddr,
     child: Child,
-    log: Arc<Mutex<String>>,
-    reader: Option<JoinHandle<()>>,
+    log: Log,
     folder: Folder,
 }
 
@@ -299,10 +291,7 @@ impl Server {
 
     /// The server's output on standard error so far.
     pub(crate) fn log(&self) -> String {
-        self.log
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.log.text()
     }
 
     /// Waits until the log contains `needle`. Returns whether it does.
@@ -434,7 +423,7 @@ impl Server {
             ended.is_some()
         });
         if ended.is_some() {
-            self.join_reader();
+            self.log.finish();
         }
         ended.unwrap_or_else(|| {
             Err(io::Error::new(
@@ -458,7 +447,7 @@ impl Server {
         }
         if ended.is_some() {
             // Read the rest of the log. The pipe ends with the process.
-            self.join_reader();
+            self.log.finish();
         }
         let why = ended.map_or_else(
             || "wrote no ports file".to_owned(),
@@ -481,12 +470,6 @@ impl Server {
     fn port_in_ports_file(&self) -> Option<SocketAddr> {
         address_of(&self.ports_file()?["nats"][0])
     }
-
-    fn join_reader(&mut self) {
-        if let Some(reader) = self.reader.take() {
-            drop(reader.join());
-        }
-    }
 }
 
 impl Drop for Server {
@@ -495,7 +478,7 @@ impl Drop for Server {
         // Errors mean that the process has already ended.
         drop(self.child.kill());
         drop(self.child.wait());
-        self.join_reader();
+        self.log.finish();
         // If a test fails because its broker has crashed, say so.
         if let (true, Some(status)) = (thread::panicking(), ended) {
             let log = self.log();
@@ -535,18 +518,6 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.path));
-    }
-}
-
-fn keep(stderr: impl io::Read, log: &Mutex<String>) {
-    let mut stderr = BufReader::new(stderr);
-    let mut line = Vec::new();
-    while matches!(stderr.read_until(b'\n', &mut line), Ok(1..)) {
-        let text = String::from_utf8_lossy(&line);
-        log.lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push_str(&text);
-        line.clear();
     }
 }
 
