@@ -88,6 +88,8 @@ impl Disk {
                 self.directory = None;
             }
             Work::Sync | Work::SyncDirectory | Work::Quarantine | Work::List => {}
+            // Without index files, the entries come from the segments.
+            Work::WriteIndex { .. } | Work::ReadIndex { .. } | Work::RemoveIndex => {}
         }
         Bytes::new()
     }

@@ -175,7 +175,10 @@ impl Log {
             Purpose::Read(_, range) => bytes_of(range),
             _ => 0,
         });
-        files.cache.bytes + open.content.tail_bytes() as u64 + reads.sum::<u64>()
+        self.index_cache_bytes()
+            + files.cache.bytes
+            + open.content.tail_bytes() as u64
+            + reads.sum::<u64>()
     }
 
     /// Says how much room the cache has. The log reads no further ahead.
@@ -249,6 +252,9 @@ impl Log {
             && let Some(closed) = open.content.close_early()
         {
             files.cache.add(file.number, closed);
+        }
+        if is_over {
+            self.free_index(shortage);
         }
         is_over
     }

@@ -28,6 +28,7 @@
 
 use super::files::{Files, Purpose};
 use super::head::{HEAD_BYTES, Head};
+use super::indexing::Part;
 use super::orders::{FileNumber, FileResult, Work};
 use super::record::{self, Commit, Record, Salt, length};
 use super::segment::{Copied, Segment};
@@ -290,6 +291,9 @@ impl Files {
             return;
         };
         let (old, salt) = (file.number, file.salt);
+        if segments[index].is_evicted() {
+            return self.index.want(old, Part::Whole);
+        }
         self.compactor.sparse.remove(&old);
         let rests_on_old = |index: &usize| {
             let file = segments[*index].file.as_ref();
@@ -367,6 +371,10 @@ impl Files {
             (Copying::Slice, Ok(_)) if present.from >= present.end => {
                 present.stage = Stage::Complete;
             }
+            (Copying::Slice, Ok(_)) if present.from == HEAD_BYTES && segments[index].has_lost() => {
+                segments[index].keep_file();
+                self.give_up(false);
+            }
             (Copying::Slice, Ok(bytes)) if segments[index].alive() > 0 => {
                 present.due = changes;
                 match present.copy(&bytes, &segments[index], &self.states, first) {
@@ -387,6 +395,7 @@ impl Files {
                 self.erasures.file_is_replaced(present.old, &copied);
                 self.cache.forget(|number| number == present.old);
                 segments[index].replace_file(&copied, present.to);
+                self.index.write_later(present.old);
             }
             (Copying::SyncNames, Ok(_)) => {
                 if let Some(file) = &mut segments[index].file {

@@ -43,7 +43,7 @@ struct Piece {
 
 /// What has happened to a piece since the cache last looked at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
+pub(super) enum Need {
     Unused,
     /// It was written, or a record was read from it.
     Used,

@@ -86,7 +86,7 @@ impl Log {
         Forgotten::More
     }
 
-    fn leading_index(&self) -> Option<usize> {
+    pub(super) fn leading_index(&self) -> Option<usize> {
         let mut closed = self.segments.range(..self.segments.len() - 1);
         closed.position(|segment| segment.alive() > 0)
     }
@@ -125,6 +125,7 @@ impl Log {
         }
         self.meter.count(self.subjects.take_steps());
         self.look_at(index);
+        self.recount_index();
         true
     }
 }

@@ -127,7 +127,7 @@ impl Segments {
     /// Where the record of a message is, in a log in files.
     pub(super) fn place_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
         let segment = &self[self.index_of(sequence)?];
-        let entry = segment.entry(sequence)?;
+        let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;
         let end = entry.offset + record::length(entry.record_bytes());
         let file = segment.file.as_ref()?;
         Some((file.number, entry.offset..end))

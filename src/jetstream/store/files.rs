@@ -5,6 +5,7 @@
 //! | `waves.rs` | writes what has happened to the log |
 //! | `reading.rs` | reads messages |
 //! | `cache.rs` | keeps some of them in memory |
+//! | `indexing.rs` | moves the entries of closed segments to files and back |
 //! | `emptied.rs` | removes files without messages |
 //! | `leftovers.rs` | clears away reserved space, and what failed work has left |
 //! | `compaction.rs` | copies what is left of others |
@@ -22,6 +23,7 @@ use super::compaction::{Compactor, Copying};
 use super::emptied::Emptied;
 use super::end::EndMark;
 use super::erasing::{Erasure, Erasures};
+use super::indexing::{Index, Indexing};
 use super::leftovers::Leftovers;
 use super::manifest::Manifests;
 use super::orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
@@ -47,6 +49,7 @@ pub(super) struct Files {
     pub(super) states: States,
     pub(super) cache: Cache,
     pub(super) reads: Reads,
+    pub(super) index: Index,
     pub(super) emptied: Emptied,
     pub(super) compactor: Compactor,
     pub(super) leftovers: Leftovers,
@@ -84,6 +87,7 @@ struct Job {
 pub(super) enum Purpose {
     Wave(Wave),
     Read(FileNumber, Range<u32>),
+    Index(FileNumber, Indexing),
     /// Remove these files.
     Remove(Vec<FileNumber>),
     /// Cut off the tail of a closed segment.
@@ -116,6 +120,7 @@ impl Files {
             states: States::default(),
             cache: Cache::default(),
             reads: Reads::default(),
+            index: Index::default(),
             emptied: Emptied::default(),
             compactor: Compactor::default(),
             leftovers: Leftovers::default(),
@@ -224,6 +229,7 @@ impl Log {
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
             }
+            self.order_index_work();
         }
         if let Some(files) = &mut self.files {
             orders.append(&mut files.orders.due);
@@ -251,6 +257,7 @@ impl Log {
             (Purpose::Read(file, range), _) => {
                 files.finish_read(&mut self.segments, file, range, result);
             }
+            (Purpose::Index(file, done), _) => self.finish_indexing(file, done, result),
             (Purpose::Remove(removed), None) => {
                 for number in &removed {
                     files.states.take_copied(*number);
@@ -311,6 +318,7 @@ impl Log {
             files.waves.fault().is_some()
                 || files.is_resting
                 || files.reads.have_failed()
+                || files.index.wants_retry()
                 || files.compactor.is_resting()
                 || self.is_spent()
         })
@@ -323,6 +331,7 @@ impl Log {
             files.is_resting = false;
             files.waves.retry();
             files.reads.retry();
+            files.index.retry();
             files.compactor.retry();
             self.close_if_spent();
         }
@@ -349,6 +358,13 @@ impl Log {
         files.report = (*report != Report::default()).then(|| Box::new(report.clone()));
         files.orders.set_next_ticket(next_ticket);
         files.waves.begin_after(self.next, self.last_time);
+        let closed = self.segments.len() - 1;
+        for segment in self.segments.range_mut(..closed) {
+            segment.may_have_index_file = true;
+            if segment.alive() == 0 {
+                files.index.forget(segment);
+            }
+        }
         for segment in self.segments.iter() {
             if segment.has_tail() {
                 files.leftovers.add_tail(segment.number());
@@ -358,5 +374,6 @@ impl Log {
                 _ => files.compactor.look_at(segment, self.segment_bytes_max),
             }
         }
+        self.review_index();
     }
 }

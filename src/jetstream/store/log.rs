@@ -3,15 +3,16 @@
 //! It has segments, ascending by sequence. The last one is open: new messages go there. In memory,
 //! a segment without a message is dropped. What files need is in [`super::files`].
 
+use super::content::Need;
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
-use super::search::{Matches, VISITS_A_STEP, Verdicts};
+use super::search::{Matches, VISITS_A_STEP};
 use super::segment::{self, Entry, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
 use super::{
-    Count, Filter, Found, LogMemory, LogState, Lookup, NewMessage, Removal, Removed, Sequence,
-    Storage, Stored, SubjectId, SubjectState, record,
+    Filter, LogMemory, LogState, Lookup, NewMessage, Removal, Removed, Sequence, Storage, Stored,
+    SubjectId, SubjectState, record,
 };
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,9 +39,6 @@ pub struct Log {
     /// The work of searches. The stream adds its own.
     pub meter: Meter,
 }
-
-/// Messages that one slice visits for their headers.
-const ENTRIES_SLICE: usize = 4096;
 
 /// Nodes of the subjects that one slice visits.
 const SUBJECTS_SLICE: u32 = 4096;
@@ -116,6 +114,9 @@ impl Log {
             false => (bytes_max / LIMIT_PART).max(LIMIT_SEGMENT_BYTES_MIN),
         };
         self.segment_bytes_fitting = usize::try_from(by_held.min(by_limit)).unwrap_or(usize::MAX);
+        if let Some(files) = &mut self.files {
+            files.index.is_disk_full = is_disk_full;
+        }
     }
 
     /// The length at which the open segment is closed.
@@ -139,17 +140,22 @@ impl Log {
     pub fn memory(&self) -> LogMemory {
         let each = size_of::<Entry>() + size_of::<Sequence>();
         let files = self.files.as_ref();
+        let (in_files, summaries) = files.map_or((0, 0), |files| {
+            (files.index.messages, files.index.summaries_bytes)
+        });
         LogMemory {
-            index: self.messages * each as u64 + self.subjects.bytes() as u64,
+            index: self.messages.saturating_sub(in_files) * each as u64
+                + summaries
+                + self.subjects.bytes() as u64,
             removed_states: files.map_or(0, |files| files.states.removals_bytes()),
         }
     }
 
     pub fn state(&self) -> LogState {
-        let first = self.segments.after(0).next();
+        let first = self.segments.iter().find_map(Segment::first_message);
         LogState {
             first: first.map_or(self.next, |(sequence, _)| sequence),
-            first_time: first.map_or(0, |(_, entry)| entry.time),
+            first_time: first.map_or(0, |(_, time)| time),
             last: self.next - 1,
             last_time: self.last_time,
             messages: self.messages,
@@ -190,7 +196,7 @@ impl Log {
         self.changes += 1;
     }
 
-    /// Removes a message. `None` if there is none with this sequence.
+    /// Removes a message, which must be indexed. `None` if there is none with this sequence.
     pub fn remove(&mut self, sequence: Sequence, how: Removal) -> Option<Removed> {
         let place = match how {
             Removal::Erase => self.segments.place_of(sequence),
@@ -225,9 +231,17 @@ impl Log {
         else {
             return Lookup::Gone;
         };
-        let Some(entry) = segment.entry(sequence) else {
-            return Lookup::Gone;
+        let entry = match (segment.entry(sequence), &mut self.files) {
+            (Some(entry), Some(files)) if entry.is_lost() => {
+                return files.read_lost(segment.number(), sequence, entry);
+            }
+            (Some(entry), _) => entry,
+            (None, Some(files)) if segment.contains(sequence) => {
+                return files.read_entry(segment, sequence);
+            }
+            (None, _) => return Lookup::Gone,
         };
+        segment.need.set(Need::Used);
         match (segment.read(entry), &mut self.files) {
             (Some(message), Some(files)) if is_counted => {
                 files.cache.note_found();
@@ -239,108 +253,9 @@ impl Log {
         }
     }
 
-    /// The first message at or after `from` whose subject matches.
-    pub fn next(&self, from: Sequence, filter: &Filter) -> Found {
-        if let Some(subject) = filter.literal() {
-            match self.subject(subject) {
-                Some((_, state)) if state.first >= from => return Found::Message(state.first),
-                Some((_, state)) if state.last >= from => {}
-                _ => return Found::End,
-            }
-        }
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        for (sequence, entry) in self.segments.after(from) {
-            if matches.includes(entry.subject()) {
-                return Found::Message(sequence);
-            }
-            if matches.is_over() {
-                return Found::More(sequence + 1);
-            }
-        }
-        Found::End
-    }
-
-    /// The first message with headers at or after `from`.
-    pub fn next_with_headers(&self, from: Sequence) -> Found {
-        for (visited, (sequence, entry)) in self.segments.after(from).enumerate() {
-            if entry.has_headers() {
-                return Found::Message(sequence);
-            }
-            if visited >= ENTRIES_SLICE {
-                return Found::More(sequence + 1);
-            }
-        }
-        Found::End
-    }
-
-    /// Moves `before` back past `count` matching messages, or past all if there are fewer. Returns
-    /// whether it has arrived, and `count` is 0. If not, call again with the same values.
-    pub fn go_back(&self, before: &mut Sequence, count: &mut u64, filter: &Filter) -> bool {
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        for (sequence, entry) in self.segments.before(*before) {
-            if *count == 0 {
-                break;
-            }
-            if matches.is_over() {
-                return false;
-            }
-            *before = sequence;
-            *count -= u64::from(matches.includes(entry.subject()));
-        }
-        *count = 0;
-        true
-    }
-
-    /// How many messages match. `None`: not all are counted yet.
-    pub fn count(&self, count: &mut Count, filter: &Filter) -> Option<u64> {
-        if count.next == count.from
-            && let Some(at_once) = self.count_at_once(count.from, filter)
-        {
-            return Some(at_once);
-        }
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        for (sequence, entry) in self.segments.after(count.next) {
-            if matches.is_over() {
-                count.next = sequence;
-                count
-                    .verdicts
-                    .get_or_insert_with(|| Verdicts::before(self.next));
-                return None;
-            }
-            count.found += u64::from(match &mut count.verdicts {
-                Some(verdicts) => verdicts.include(sequence, entry.subject(), &mut matches),
-                None => matches.includes(entry.subject()),
-            });
-        }
-        count.next = self.next;
-        Some(count.found)
-    }
-
-    /// The count, if no message must be looked at for it.
-    fn count_at_once(&self, from: Sequence, filter: &Filter) -> Option<u64> {
-        if filter.is_all() {
-            let start = self.segments.nearest(from);
-            let alive = self.segments.iter().skip(start + 1).map(Segment::alive);
-            let in_first = self.segments[start].from(from).count();
-            self.meter.count(in_first / VISITS_A_STEP);
-            return Some((in_first + alive.sum::<usize>()) as u64);
-        }
-        let mut subjects = Vec::new();
-        if from > self.state().first || !self.all_subjects(filter, &mut subjects) {
-            return None;
-        }
-        let states = subjects.iter().filter_map(|id| self.subjects.state(*id));
-        Some(states.map(|state| state.count).sum())
-    }
-
-    /// The first message that is not older than `time`, or the sequence of the next one to come.
+    /// [`Log::find_time`] for a log whose entries are all in memory.
     pub fn at_time(&self, time: u64) -> Sequence {
-        let is_older =
-            |segment: &Segment| segment.newest_time().is_some_and(|newest| newest < time);
-        let index = self.segments.partition_point(is_older);
-        let mut segments = self.segments.iter().skip(index);
-        let found = segments.find_map(|segment| segment.at_time(time));
-        found.unwrap_or(self.next)
+        self.find_time(time).expect("no entries are evicted")
     }
 
     // ---------------------------------------------------------------------------------------------
@@ -361,26 +276,16 @@ impl Log {
         self.subjects.name(id, name);
     }
 
-    /// The subject of a message, without reading it.
+    /// The subject of a message, which must be indexed.
     pub fn subject_of(&self, sequence: Sequence) -> Option<SubjectId> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
-        segment.entry(sequence).map(Entry::subject)
+        segment.indexed_entry(sequence).map(Entry::subject)
     }
 
-    /// The messages from `from` on, without reading them: sequence, subject and counted bytes.
-    pub fn sizes(&self, from: Sequence) -> impl Iterator<Item = (Sequence, SubjectId, u64)> {
-        let storage = self.storage();
-        self.segments.after(from).map(move |(sequence, entry)| {
-            let content = entry.record_bytes() - record::MESSAGE_EXTRA_BYTES;
-            let bytes = storage.counted_bytes(content, entry.has_headers());
-            (sequence, entry.subject(), bytes)
-        })
-    }
-
-    /// When a message was stored, without reading it.
+    /// When a message was stored. It must be indexed.
     pub fn time_of(&self, sequence: Sequence) -> Option<u64> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
-        segment.entry(sequence).map(|entry| entry.time)
+        segment.indexed_entry(sequence).map(|entry| entry.time)
     }
 
     /// Adds matching subjects to `found`. Returns whether these were all; if not, call again with
@@ -405,7 +310,7 @@ impl Log {
     }
 
     /// The subjects that match, if few nodes must be visited for them.
-    fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
+    pub(super) fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
         if let Some(subject) = filter.literal() {
             self.meter.count(price::NODE + subject.len());
             found.extend(self.subjects.find(subject));
@@ -448,8 +353,8 @@ impl Log {
         let index = self.segments.index_of(sequence)?;
         let entry = self.segments[index].remove(sequence)?;
         let id = entry.subject();
-        let content = entry.record_bytes() - record::MESSAGE_EXTRA_BYTES;
-        let bytes = self.storage().counted_bytes(content, entry.has_headers());
+        let bytes = entry.counted_bytes(self.storage());
+        self.fetch_ahead(index);
         self.messages -= 1;
         self.bytes -= bytes;
         if let Some(end) = self.subjects.remove(id, sequence) {
@@ -467,15 +372,13 @@ impl Log {
     /// Finds the new first message of a subject after `gone`, or its new last one before it.
     pub(super) fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
         let mut visits = 0;
-        let is_it = |found: &(Sequence, &Entry)| {
-            visits += 1;
-            found.1.subject() == id
-        };
+        let index = self.segments.nearest(gone);
+        let search = |segment: &mut Segment| segment.neighbour(id, end, gone, &mut visits);
         let found = match end {
-            Unknown::First => self.segments.after(gone + 1).find(is_it),
-            Unknown::Last => self.segments.before(gone).find(is_it),
+            Unknown::First => self.segments.range_mut(index..).find_map(search),
+            Unknown::Last => self.segments.range_mut(..=index).rev().find_map(search),
         };
-        let (sequence, _) = found.expect("a subject has the messages that it counts");
+        let sequence = found.expect("a subject has the messages that it counts");
         self.meter.count(visits / VISITS_A_STEP);
         self.subjects.found(id, end, sequence);
     }
@@ -510,6 +413,10 @@ impl Log {
         {
             files.leftovers.add_tail(number);
         }
+        self.segments[last].close();
+        if let Some(files) = &mut self.files {
+            files.index.write_later(number);
+        }
         let file = self.files.as_mut().map(|files| files.next_file());
         self.segments.push_back(Segment::new(self.next, file));
         self.look_at(last);
@@ -520,7 +427,10 @@ impl Log {
         let segment = &self.segments[index];
         let (is_empty, is_closed) = (segment.alive() == 0, index + 1 < self.segments.len());
         match &mut self.files {
-            Some(files) if is_empty => files.emptied.add(segment.number()),
+            Some(files) if is_empty => {
+                files.emptied.add(segment.number());
+                files.index.forget(&mut self.segments[index]);
+            }
             Some(files) if is_closed => {
                 files.compactor.look_at(segment, self.segment_bytes_max);
             }

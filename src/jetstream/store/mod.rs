@@ -28,8 +28,8 @@
 //!   begin with the same sequence.
 //! - Consumers, configuration and sources are *states* under a name. The log does not look into
 //!   them.
-//! - The place, size, time and subject of each message are in memory, 24 bytes in all, for closed
-//!   segments too. So searches and counts never wait for the disk.
+//! - The place, size, time and subject of a message are its *entry*, 24 bytes. Those of a closed
+//!   segment may be on the disk only, so a search or a removal may have to wait: `indexing.rs`.
 //!
 //! Invariants
 //! - No sequence is used twice, and the sequences of messages ascend.
@@ -47,6 +47,7 @@ mod end;
 mod erasing;
 mod files;
 mod filter;
+mod finding;
 mod head;
 mod indexing;
 mod leftovers;
@@ -56,6 +57,7 @@ mod opening;
 mod orders;
 mod ranges;
 mod reading;
+mod rebuilding;
 mod record;
 mod saving;
 mod scan;

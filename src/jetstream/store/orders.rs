@@ -69,6 +69,12 @@ pub enum Work {
     Replace { by: FileNumber },
     /// Move the file out of the way, where an operator finds it.
     Quarantine,
+    /// Write the index file of this segment anew, and do not sync it.
+    WriteIndex { bytes: Bytes },
+    /// Read a range of the index file. If there is none, the result is empty.
+    ReadIndex { offset: u32, bytes: u32 },
+    /// Remove the index file, if it is there.
+    RemoveIndex,
     /// Remove the directory with all files. It is done when no crash can bring the stream back. The
     /// file does not matter.
     RemoveStream,
@@ -104,6 +110,16 @@ impl FileNumber {
             FileNumber::CHECKPOINT_DRAFT => CHECKPOINT_DRAFT_NAME.to_owned(),
             FileNumber(number) => format!("{number:08x}.seg"),
         }
+    }
+
+    /// The name of a segment's index file.
+    pub fn index_name(self) -> String {
+        format!("{:08x}.idx", self.0)
+    }
+
+    /// The segment of a name that [`FileNumber::index_name`] has made.
+    pub fn parse_index(name: &str) -> Option<FileNumber> {
+        FileNumber::parse(&format!("{}.seg", name.strip_suffix(".idx")?))
     }
 
     /// The result of [`Work::List`] for these files with their lengths.

@@ -3,11 +3,12 @@
 //! Invariant: a read that fails says nothing about a message. Only bytes that were read and have a
 //! wrong checksum are damage.
 
-use super::content::PIECE_BYTES;
+use super::content::{Need, PIECE_BYTES};
 use super::files::{Files, Purpose};
+use super::indexing::Part;
 use super::orders::{FileNumber, FileResult, Work};
 use super::record;
-use super::segment::Segment;
+use super::segment::{Entry, Segment};
 use super::segments::Segments;
 use super::{Log, Lookup, Sequence};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ pub(super) struct Reads {
 }
 
 /// Reads of a message that fail before the next one waits for [`Log::retry`].
-const READ_ATTEMPTS: u32 = 3;
+pub(super) const READ_ATTEMPTS: u32 = 3;
 
 impl Reads {
     pub(super) fn have_failed(&self) -> bool {
@@ -45,16 +46,23 @@ impl Reads {
 impl Log {
     /// Whether reads of this message have failed just now, and the next one is some time away.
     pub fn is_unreadable(&self, sequence: Sequence) -> bool {
-        let place = self.files.as_ref().zip(self.segments.place_of(sequence));
-        place.is_some_and(|(files, (file, range))| {
-            files.reads.failures(file, range.start) >= READ_ATTEMPTS
-        })
+        let segment = self
+            .segments
+            .index_of(sequence)
+            .map(|at| &self.segments[at]);
+        let Some((files, segment)) = self.files.as_ref().zip(segment) else {
+            return false;
+        };
+        let has_failed =
+            |entry: &Entry| files.reads.failures(segment.number(), entry.offset) >= READ_ATTEMPTS;
+        segment.entry(sequence).is_some_and(has_failed)
+            || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
     }
 
     /// Whether any read has failed since the last [`Log::retry`].
     pub fn has_failed_reads(&self) -> bool {
         let files = self.files.as_ref();
-        files.is_some_and(|files| files.reads.have_failed())
+        files.is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
     }
 
     /// The first and the last message that reads have found to be damaged since the last call.
@@ -85,6 +93,24 @@ impl Files {
             true => self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
             false => RANDOM_READ_BYTES,
         }
+    }
+
+    /// Orders the entry of a message in an evicted segment.
+    pub(super) fn read_entry(&self, segment: &Segment, sequence: Sequence) -> Lookup<'static> {
+        let part = segment.block_for(sequence).map_or(Part::Whole, Part::Block);
+        self.index.want(segment.number(), part);
+        Lookup::Reading
+    }
+
+    /// The answer for a message of which the segment has no record.
+    pub(super) fn read_lost(
+        &mut self,
+        file: FileNumber,
+        sequence: Sequence,
+        entry: &Entry,
+    ) -> Lookup<'static> {
+        self.note_damage(file, sequence, entry.record_bytes());
+        Lookup::Damaged
     }
 
     /// Orders what is missing to read a message.
@@ -161,6 +187,7 @@ impl Files {
             }
         }
         segment.content.insert(range.start, bytes.into());
+        segment.need.set(Need::Awaited);
         self.cache.add_read(number, range);
         self.cache.note_miss();
     }

@@ -1,7 +1,8 @@
 //! What a search over the messages of a log remembers. *Both paths.*
 
+use super::segment::Summary;
 use super::subjects::Subjects;
-use super::{Filter, Sequence, SubjectId};
+use super::{Filter, Sequence, SubjectId, SubjectState};
 use trunkline_configuration::base::budget::{Meter, price};
 
 /// A count of the messages from a sequence on. [`super::Log::count`] works on it in slices.
@@ -126,6 +127,28 @@ impl<'a> Matches<'a> {
     /// Whether the slice is over.
     pub(super) fn is_over(&self) -> bool {
         self.work > SLICE_WORK
+    }
+
+    /// Calls `each` for the matching subjects of a summary. `None` if it says so, or if the slice
+    /// is over first.
+    pub(super) fn among(
+        &mut self,
+        summary: &Summary,
+        mut each: impl FnMut(SubjectState) -> Option<()>,
+    ) -> Option<()> {
+        self.work += NAME_WORK;
+        if let Some(literal) = self.literal {
+            return summary.subject(literal).map_or(Some(()), each);
+        }
+        for (id, state) in summary.subjects() {
+            if self.is_over() {
+                return None;
+            }
+            if self.includes(id) {
+                each(state)?;
+            }
+        }
+        Some(())
     }
 
     pub(super) fn includes(&mut self, id: SubjectId) -> bool {

@@ -5,14 +5,26 @@
 //! - Entries ascend by sequence, by place and, as far as the owner of the log sees to it, by time.
 //! - Entries of removed messages go when they are more than half. So a segment of which little is
 //!   left takes little memory.
+//! - An *evicted* segment has a summary, and at most some blocks of its entries.
 
-use super::content::Content;
+mod by_subject;
+mod eviction;
+mod index_file;
+mod saved;
+mod summary;
+
+pub(super) use index_file::IndexFile;
+pub(super) use summary::Summary;
+
+use super::content::{Content, Need};
 use super::head::{self, Previous};
 use super::orders::FileNumber;
 use super::record::{self, Record, Salt, length};
 use super::subjects::SubjectId;
 use super::tally::tally;
 use super::{NewMessage, Sequence, Storage, Stored, SubjectState};
+use by_subject::BySubject;
+use std::cell::Cell;
 use std::ops::{Range, RangeInclusive};
 
 /// Sequences and bytes at which a segment is closed.
@@ -39,6 +51,18 @@ pub(super) struct Segment {
     with_headers: usize,
     /// It was found to have too many subjects to be dropped at once.
     pub(super) has_many_subjects: bool,
+    /// The time of its last message, also if that is removed.
+    newest_time: Option<u64>,
+    /// From an eviction until the next removal.
+    summary: Option<Box<Summary>>,
+    is_evicted: bool,
+    by_subject: Option<Box<BySubject>>,
+    /// The file that has its entries.
+    pub(super) index_file: Option<IndexFile>,
+    /// There may be such a file, also a stale one.
+    pub(super) may_have_index_file: bool,
+    /// What has happened to its entries since the cache last looked.
+    pub(super) need: Cell<Need>,
     pub(super) content: Content,
     /// `None` in a log in memory.
     pub(super) file: Option<SegmentFile>,
@@ -106,6 +130,8 @@ impl Copied {
 
 const REMOVED: u32 = u32::MAX;
 const HAS_HEADERS: u32 = 1 << 31;
+/// In the size of an entry whose record a rebuild has not found. Its place means nothing.
+const LOST: u32 = 1 << 30;
 const FAR: u32 = 1 << 31;
 
 impl Entry {
@@ -133,7 +159,17 @@ impl Entry {
     }
 
     pub(super) fn record_bytes(&self) -> usize {
-        (self.size & !HAS_HEADERS) as usize
+        (self.size & (LOST - 1)) as usize
+    }
+
+    /// The size of the message, as limits count it.
+    pub(super) fn counted_bytes(&self, storage: Storage) -> u64 {
+        let content = self.record_bytes() - record::MESSAGE_EXTRA_BYTES;
+        storage.counted_bytes(content, self.has_headers())
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.size & LOST != 0
     }
 
     fn end(&self) -> u32 {
@@ -174,6 +210,13 @@ impl Segment {
             alive_bytes: 0,
             with_headers: 0,
             has_many_subjects: false,
+            newest_time: None,
+            summary: None,
+            is_evicted: false,
+            by_subject: None,
+            index_file: None,
+            may_have_index_file: false,
+            need: Cell::new(Need::Unused),
             content: Content::new(place),
             file,
         }
@@ -219,6 +262,7 @@ impl Segment {
 
     /// A copy with `end` bytes has taken the place of the file.
     pub(super) fn replace_file(&mut self, copied: &Copied, end: u32) {
+        self.index_file = None;
         let mut copies = copied.places.iter().peekable();
         self.entries.retain_mut(|entry| {
             while copies.next_if(|(old, _)| *old < entry.offset).is_some() {}
@@ -352,6 +396,7 @@ impl Segment {
     /// Adds the entry of the newest message.
     #[inline]
     pub(super) fn push(&mut self, sequence: Sequence, id: SubjectId, entry: Entry) {
+        assert!(self.summary.is_none(), "it is open");
         let distance = self.distance_to(sequence);
         if distance >= FAR {
             self.far.push(sequence);
@@ -364,6 +409,7 @@ impl Segment {
         self.alive += 1;
         self.alive_bytes += length(entry.record_bytes());
         self.with_headers += usize::from(entry.has_headers());
+        self.newest_time = Some(entry.time);
     }
 
     /// Bytes of the messages that are left, as limits count them.
@@ -377,24 +423,96 @@ impl Segment {
 
     /// The subjects of the messages that are left, ascending.
     pub(super) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
-        tally(self.from(0))
+        match &self.summary {
+            Some(summary) => summary.subjects().collect(),
+            None => tally(self.from(0)),
+        }
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        self.is_evicted
+    }
+
+    /// The summary, if it stands for the entries.
+    #[inline]
+    pub(super) fn evicted(&self) -> Option<&Summary> {
+        self.summary.as_deref().filter(|_| self.is_evicted)
+    }
+
+    pub(super) fn has_headers(&self) -> bool {
+        self.with_headers > 0
+    }
+
+    /// Whether it has messages without a record.
+    pub(super) fn has_lost(&self) -> bool {
+        self.from(0).any(|(_, entry)| entry.is_lost())
+    }
+
+    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+        match self.evicted() {
+            Some(summary) => sequence >= self.base && summary.contains(self.distance_to(sequence)),
+            None => self.index_of(sequence).is_some(),
+        }
+    }
+
+    /// The sequence and the time of the first message.
+    #[inline]
+    pub(super) fn first_message(&self) -> Option<(Sequence, u64)> {
+        match self.evicted() {
+            Some(summary) => Some((summary.first(), summary.first_time)),
+            None => self.from(0).next().map(|(at, entry)| (at, entry.time)),
+        }
     }
 
     /// The first message at or after `from`.
+    #[inline]
     pub(super) fn first_from(&self, from: Sequence) -> Option<Sequence> {
-        self.from(from).next().map(|(sequence, _)| sequence)
+        match self.evicted() {
+            Some(summary) => Some(self.sequence_at(summary.from(self.distance_to(from)).next()?)),
+            None => self.from(from).next().map(|(sequence, _)| sequence),
+        }
     }
 
-    /// Removes all messages. The time of the newest one stays known, so that times ascend.
+    /// How many messages are at or after `from`.
+    pub(super) fn count_from(&self, from: Sequence) -> usize {
+        match &self.summary {
+            Some(summary) => summary.count_from(self.distance_to(from)),
+            None => self.from(from).count(),
+        }
+    }
+
+    /// No message follows. Only what happens from now on counts as a use of its entries.
+    pub(super) fn close(&mut self) {
+        self.entries.shrink_to_fit();
+        self.need.set(Need::Unused);
+    }
+
+    /// Removes all messages.
     pub(super) fn clear(&mut self) {
-        let newest = self.entries.last().map(|entry| Entry {
-            subject: REMOVED,
-            ..*entry
-        });
-        self.entries = Vec::from_iter(newest);
-        (self.first, self.alive, self.alive_bytes, self.with_headers) = (0, 0, 0, 0);
+        self.set_entries(Vec::new());
+        (self.summary, self.is_evicted) = (None, false);
+        (self.alive, self.alive_bytes, self.with_headers) = (0, 0, 0);
     }
 
+    fn set_entries(&mut self, entries: Vec<Entry>) {
+        (self.entries, self.first, self.by_subject) = (entries, 0, None);
+    }
+
+    /// The entry of a message, with its subject.
+    pub(super) fn indexed_entry(&self, sequence: Sequence) -> Option<&Entry> {
+        self.entries.get(self.indexed(sequence)?)
+    }
+
+    #[inline]
+    fn indexed(&self, sequence: Sequence) -> Option<usize> {
+        assert!(
+            !self.is_evicted || !self.contains(sequence),
+            "the message is indexed"
+        );
+        self.index_of(sequence)
+    }
+
+    /// The entry of a message, if it is in memory. In an evicted segment it has no subject.
     pub(super) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
         let index = self.index_of(sequence)?;
         self.entries.get(index)
@@ -412,8 +530,10 @@ impl Segment {
 
     /// Removes a message. In a log in memory, its record goes too.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
-        let index = self.index_of(sequence)?;
-        let entry = self.entries.get_mut(index)?;
+        let index = self.indexed(sequence)?;
+        self.summary = None;
+        self.need.set(Need::Used);
+        let entry = &mut self.entries[index];
         let removed = *entry;
         entry.subject = REMOVED;
         self.alive -= 1;
@@ -443,6 +563,8 @@ impl Segment {
     pub(super) fn truncate(&mut self, place: u32) {
         let end = self.entries.partition_point(|entry| entry.offset < place);
         self.entries.truncate(end);
+        self.newest_time = self.entries.last().map(|entry| entry.time);
+        self.by_subject = None;
         self.first = self.first.min(end);
         let alive = self.entries.iter().filter(|entry| entry.is_alive());
         self.alive = alive.clone().count();
@@ -453,12 +575,14 @@ impl Segment {
 
     /// The messages at or after `from`, ascending.
     pub(super) fn from(&self, from: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+        assert!(!self.is_evicted, "its entries are in memory");
         let start = self.lower_bound(from).max(self.first);
         self.iterate(start..self.entries.len())
     }
 
     /// The messages before `before`, descending.
     pub(super) fn before(&self, before: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+        assert!(!self.is_evicted, "its entries are in memory");
         let end = self.lower_bound(before).max(self.first);
         self.iterate(self.first..end).rev()
     }
@@ -466,7 +590,8 @@ impl Segment {
     /// The sequences from the base to `end` without a message.
     pub(super) fn holes(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
         let mut next = self.base;
-        let ends = self.from(0).map(|(sequence, _)| sequence).chain([end]);
+        let ends = std::iter::successors(self.first_from(0), |at| self.first_from(at + 1));
+        let ends = ends.chain([end]);
         ends.filter_map(move |sequence| {
             let hole = next..=sequence.saturating_sub(1);
             next = sequence + 1;
@@ -475,7 +600,7 @@ impl Segment {
     }
 
     pub(super) fn newest_time(&self) -> Option<u64> {
-        self.entries.last().map(|entry| entry.time)
+        self.newest_time
     }
 
     /// The first message that is not older than `time`.
@@ -490,7 +615,18 @@ impl Segment {
     pub(super) fn to_read(&self, offset: u32, bytes_max: usize) -> Range<u32> {
         let limit = self.content.next_in_memory(offset);
         let start = self.entries.partition_point(|entry| entry.offset < offset);
-        let later = self.entries.iter().skip(start).map(Entry::end);
+        // Each message that is read is verified by its entry, and the next block may be missing.
+        let file = self.index_file.as_ref().filter(|_| self.is_evicted);
+        let end = match file.zip(self.entries.get(start)) {
+            Some((file, entry)) => file.distances_of(file.block_of(entry.distance)).end,
+            None if self.is_evicted => 0,
+            None => u32::MAX,
+        };
+        let later = self.entries[start..]
+            .iter()
+            .filter(|entry| !entry.is_lost());
+        let later = later.take_while(|entry| entry.distance < end || entry.offset == offset);
+        let later = later.map(Entry::end);
         let is_near = |end: &u32| *end <= limit && (*end - offset) as usize <= bytes_max;
         let first = later.clone().next().unwrap_or(offset);
         offset..later.take_while(is_near).last().unwrap_or(first)
@@ -506,6 +642,7 @@ impl Segment {
         let end = start + length(bytes);
         let end = self.entries.partition_point(|entry| entry.offset < end);
         self.iterate(first..end)
+            .filter(|(_, entry)| !entry.is_lost())
     }
 
     /// Whether `rest` begins with the record of a message, as it was written.
@@ -523,8 +660,13 @@ impl Segment {
 
     #[inline]
     fn sequence_of(&self, entry: &Entry) -> Sequence {
-        match entry.distance.checked_sub(FAR) {
-            None => self.base + u64::from(entry.distance),
+        self.sequence_at(entry.distance)
+    }
+
+    #[inline]
+    fn sequence_at(&self, distance: u32) -> Sequence {
+        match distance.checked_sub(FAR) {
+            None => self.base + u64::from(distance),
             Some(place) => self.far[place as usize],
         }
     }

@@ -4,7 +4,7 @@
 use super::Sequence;
 use super::head::Previous;
 use super::orders::FileNumber;
-use super::segment::{Entry, Segment, SegmentFile};
+use super::segment::{Segment, SegmentFile};
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
@@ -20,19 +20,6 @@ impl Segments {
     pub(super) fn first_from(&self, from: Sequence) -> Option<Sequence> {
         let mut segments = self.iter().skip(self.nearest(from));
         segments.find_map(|segment| segment.first_from(from))
-    }
-
-    /// The messages at or after `from`, ascending.
-    pub(super) fn after(&self, from: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
-        let segments = self.iter().skip(self.nearest(from));
-        segments.flat_map(move |segment| segment.from(from))
-    }
-
-    /// The messages before `before`, descending.
-    pub(super) fn before(&self, before: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
-        let end = self.partition_point(|segment| segment.base < before);
-        let segments = self.iter().take(end).rev();
-        segments.flat_map(move |segment| segment.before(before))
     }
 
     /// The index of the segment in which `sequence` is, or else of the first one.

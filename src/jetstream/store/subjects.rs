@@ -155,14 +155,7 @@ impl Subjects {
 
     /// Notes a message, which is the newest of the log.
     pub(super) fn add(&mut self, subject: Subject<'_>, sequence: Sequence) -> SubjectId {
-        let mut at = NONE;
-        for token in subject.tokens() {
-            let hash = self.hasher.hash_bytes(token);
-            at = match self.child(at, token, hash) {
-                Some(child) => child,
-                None => self.insert(at, token, hash),
-            };
-        }
+        let at = self.node_of(subject);
         let state = &mut self.nodes[at].state;
         let before = *state;
         state.count += 1;
@@ -189,6 +182,46 @@ impl Subjects {
         }
         self.emptied = NONE;
         id
+    }
+
+    /// Notes the messages of a summary, which are the newest of the log. `None` if the subject has
+    /// newer ones.
+    pub(super) fn add_many(
+        &mut self,
+        subject: Subject<'_>,
+        more: SubjectState,
+    ) -> Option<SubjectId> {
+        self.forget_emptied();
+        let at = self.node_of(subject);
+        self.between.remove(at);
+        let state = &mut self.nodes[at].state;
+        match state.count {
+            0 => (*state, self.len) = (more, self.len + 1),
+            _ if state.last >= more.first => return None,
+            _ => (state.count, state.last) = (state.count + more.count, more.last),
+        }
+        Some(SubjectId(at))
+    }
+
+    /// Makes these subjects dense: their lists would grow with the messages on the disk.
+    pub(super) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
+        for id in ids {
+            self.between.remove(id.0);
+        }
+    }
+
+    /// Finds the node of a subject, or makes it.
+    #[inline]
+    fn node_of(&mut self, subject: Subject<'_>) -> u32 {
+        let mut at = NONE;
+        for token in subject.tokens() {
+            let hash = self.hasher.hash_bytes(token);
+            at = match self.child(at, token, hash) {
+                Some(child) => child,
+                None => self.insert(at, token, hash),
+            };
+        }
+        at
     }
 
     /// Notes that a message is gone.

@@ -207,9 +207,13 @@ impl Log {
         let (Some(files), Some(segment)) = (&mut self.files, self.segments.back_mut()) else {
             return;
         };
-        let Some(start) = segment.file.as_ref().map(|file| file.submitted) else {
-            return;
-        };
+        let file = segment.file.as_ref().expect("a segment of a log in files");
+        let start = file.submitted;
+        assert_eq!(
+            start,
+            file.durable.max(HEAD_BYTES),
+            "the wave before is durable"
+        );
         let closed = segment.append_record(&Record::Commit(Commit {
             start,
             first,
@@ -266,6 +270,8 @@ impl Log {
             files.erasures.wave_is_durable(wave.file, wave.start);
             files.states.mark_durable(wave.changes);
             let waves = &mut files.waves;
+            assert!(waves.durable <= wave.changes, "positions ascend");
+            assert!(waves.durable_next <= wave.next, "sequences ascend");
             waves.durable = wave.changes;
             waves.durable_next = wave.next;
             waves.durable_last_time = wave.last_time;
@@ -278,9 +284,8 @@ impl Log {
 
     /// The file of a failed wave gets nothing more. All that is not durable goes to a new one.
     pub(super) fn wave_has_failed(&mut self, wave: Wave, error: FileError) {
-        let Some(index) = self.segments.with_file(wave.file) else {
-            return;
-        };
+        let index = self.segments.with_file(wave.file);
+        let index = index.expect("a segment stays while its wave is in flight");
         let mut later = self.segments.split_off(index);
         let Some(files) = &mut self.files else {
             return;
@@ -334,6 +339,7 @@ impl Log {
             }
             self.segments.extend(old);
             files.leftovers.add_tail(wave.file);
+            files.index.write_later(wave.file);
         } else {
             files.leftovers.add_stray(wave.file);
         }

@@ -183,7 +183,7 @@ impl Run {
         self.settle();
     }
 
-    fn message(&mut self, sequence: Sequence) -> Option<Message> {
+    pub(super) fn message(&mut self, sequence: Sequence) -> Option<Message> {
         for _ in 0..1000 {
             match self.log.get(sequence) {
                 Lookup::Ready(stored) => return Some(Message::of(stored)),
@@ -241,7 +241,8 @@ impl Run {
             states: opened.states,
             messages: Vec::new(),
         };
-        let sequences = self.log.segments.after(0).map(|(sequence, _)| sequence);
+        let first_from = |from| self.log.segments.first_from(from);
+        let sequences = std::iter::successors(first_from(0), |at| first_from(at + 1));
         for sequence in sequences.collect::<Vec<_>>() {
             model
                 .messages

@@ -24,6 +24,8 @@ const FAILS: Work = Work::Read {
 pub(super) struct Disk {
     pub(super) rng: Rng,
     files: BTreeMap<FileNumber, SimFile>,
+    /// Index files, by their segment.
+    pub(super) indexes: BTreeMap<FileNumber, Vec<u8>>,
     pub(super) quarantine: Vec<FileNumber>,
     /// Linked orders, one after the other.
     chains: Vec<VecDeque<FileOp>>,
@@ -50,6 +52,7 @@ impl Disk {
         Disk {
             rng: Rng::from_seed(seed),
             files: BTreeMap::new(),
+            indexes: BTreeMap::new(),
             quarantine: Vec::new(),
             chains: Vec::new(),
             failures: 0,
@@ -148,6 +151,9 @@ impl Disk {
     }
 
     fn execute(&mut self, order: &FileOp) -> FileResult {
+        if let Some(bytes) = self.work_on_index(order) {
+            return Ok(bytes.into());
+        }
         let is_lie = matches!(order.work, Work::Sync) && self.is_one_in(self.lies);
         if matches!(order.work, Work::SyncDirectory) {
             for file in self.files.values_mut() {
@@ -159,6 +165,7 @@ impl Disk {
         }
         if matches!(order.work, Work::RemoveStream) {
             self.files.clear();
+            self.indexes.clear();
             return Ok(Default::default());
         }
         if matches!(order.work, Work::List) {
@@ -205,8 +212,46 @@ impl Disk {
                 self.quarantine.push(order.file);
             }
             Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } | Work::List => {}
+            Work::WriteIndex { .. } | Work::ReadIndex { .. } | Work::RemoveIndex => {}
         }
         Ok(Default::default())
+    }
+
+    /// `None` if the order is not about an index file.
+    fn work_on_index(&mut self, order: &FileOp) -> Option<Vec<u8>> {
+        match order.work {
+            Work::WriteIndex { ref bytes } => self.indexes.insert(order.file, bytes.to_vec()),
+            Work::RemoveIndex => self.indexes.remove(&order.file),
+            Work::ReadIndex { offset, bytes } => {
+                let file = self.indexes.get(&order.file).into_iter().flatten();
+                return Some(
+                    file.skip(offset as usize)
+                        .take(bytes as usize)
+                        .copied()
+                        .collect(),
+                );
+            }
+            _ => return None,
+        };
+        Some(Vec::new())
+    }
+
+    /// Removes an index file, cuts it, changes a bit of it, or gives it the content of another one.
+    pub(super) fn spoil_index(&mut self) {
+        let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("few")) as usize;
+        if self.indexes.is_empty() {
+            return;
+        }
+        let count = self.indexes.len();
+        let other = self.indexes.values().nth(below(count)).cloned();
+        let file = self.indexes.values_mut().nth(below(count)).expect("a file");
+        let at = below(file.len().max(1));
+        match below(4) {
+            0 => file.clear(),
+            1 => file.truncate(at),
+            2 if at < file.len() => file[at] ^= 1 << below(8),
+            _ => *file = other.unwrap_or_default(),
+        }
     }
 
     fn replace(&mut self, file: FileNumber, by: FileNumber) -> FileResult {
@@ -237,6 +282,7 @@ impl Disk {
     /// The power goes.
     pub(super) fn crash(&mut self) {
         self.chains.clear();
+        self.spoil_index();
         let replaced = self
             .files
             .iter()

@@ -267,6 +267,7 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
             Some(number) => found.files.push((number, fs::metadata(path)?.len())),
+            None if FileNumber::parse_index(&name).is_some() => {}
             None => found.others.push(path),
         }
         progress::advance();

@@ -8,6 +8,7 @@
 //! | `accounts` | which directory each account has |
 //! | `removal` | removes the directory of a stream, or sets it aside |
 //! | `work` | does orders |
+//! | `index_files` | writes, reads and removes the indexes of segments |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `reserve` | the free space of the disk, and the part of it that is kept back |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
@@ -21,6 +22,7 @@ pub mod check;
 pub mod directory;
 pub mod faults;
 pub mod figures;
+mod index_files;
 pub mod measure;
 mod names;
 pub mod recovery;

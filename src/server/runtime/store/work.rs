@@ -1,6 +1,7 @@
 //! Does file orders, and waits for each. *On threads that may wait.*
 
 use super::directory::{StoreDirectory, segments_in};
+use super::index_files;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use bytes::Bytes;
@@ -109,9 +110,14 @@ impl Chain<'_> {
         self.stream.join(file.name())
     }
 
+    fn index_path(&self, segment: FileNumber) -> PathBuf {
+        self.stream.join(segment.index_name())
+    }
+
     fn perform(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
         let result = self.attempt(number, work);
         if let Some(reserve) = self.reserve
+            && !matches!(work, Work::WriteIndex { .. })
             && result.as_ref().is_err_and(is_lack_of_space)
         {
             reserve.release();
@@ -190,6 +196,11 @@ impl Chain<'_> {
                 self.sync_others()?;
                 self.quarantine(number)?;
             }
+            Work::WriteIndex { ref bytes } => index_files::write(&self.index_path(number), bytes)?,
+            Work::ReadIndex { offset, bytes } => {
+                return index_files::read(&self.index_path(number), offset, bytes);
+            }
+            Work::RemoveIndex => index_files::remove(&self.index_path(number))?,
             Work::RemoveStream => self.store.remove(&self.stream)?,
         }
         Ok(Bytes::new())

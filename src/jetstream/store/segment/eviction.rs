@@ -1,0 +1,246 @@
+//! Takes the entries of a closed segment out of memory, and puts them back. *Control path.*
+//!
+//! Invariant: entries come back only if they add up to the summary. So the counts of a log stay
+//! exact, whatever has happened to its files.
+
+use super::super::record::{MESSAGE_EXTRA_BYTES, length};
+use super::super::subjects::{SubjectId, SubjectState};
+use super::super::tally::tally;
+use super::super::{Sequence, Stored};
+use super::summary::SPAN_MAX;
+use super::{Entry, HAS_HEADERS, IndexFile, LOST, Segment, Summary};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+/// The subject of an entry of a single block. Such entries serve only to read messages.
+const UNKNOWN_SUBJECT: u32 = u32::MAX - 1;
+
+impl Segment {
+    /// The index file for its entries, unless a summary cannot describe them.
+    pub(in super::super) fn write_index(&self) -> Option<(IndexFile, Vec<u8>)> {
+        let entries = || self.from(0).map(|(_, entry)| entry);
+        let can_be_written = self.entries.last()?.distance < SPAN_MAX && !self.has_lost();
+        let file = self.file.as_ref().filter(|_| can_be_written)?;
+        Some(IndexFile::write(entries(), file))
+    }
+
+    /// Whether [`Segment::evict`] takes no time.
+    pub(in super::super) fn has_summary(&self) -> bool {
+        self.summary.is_some()
+    }
+
+    /// Frees the entries. The index file has them.
+    pub(in super::super) fn evict(&mut self) {
+        assert!(
+            self.index_file.is_some() || self.is_evicted,
+            "it has an index"
+        );
+        if self.summary.is_none() {
+            let (_, first_time) = self.first_message().expect("it has messages");
+            let distances = self.from(0).map(|(_, entry)| entry.distance);
+            let summary = Summary::new(self.base, first_time, distances, &self.subjects());
+            self.summary = Some(Box::new(summary));
+        }
+        self.set_entries(Vec::new());
+        self.is_evicted = true;
+    }
+
+    /// The memory of its entries.
+    pub(in super::super) fn entries_bytes(&self) -> u64 {
+        (self.entries.capacity() * size_of::<Entry>()) as u64
+    }
+
+    /// The memory that stays when its entries go.
+    pub(in super::super) fn summary_bytes(&self) -> u64 {
+        let summary = self.summary.as_ref().map_or(0, |summary| summary.bytes());
+        let blocks = self.index_file.as_ref().map(|file| &*file.blocks);
+        (size_of::<Segment>() + summary + blocks.map_or(0, size_of_val)) as u64
+    }
+
+    /// The block to read for a message. `None`: read all, because the block before it is in memory
+    /// and a consumer seems to go through the segment, or because there is no index file.
+    pub(in super::super) fn block_for(&self, sequence: Sequence) -> Option<usize> {
+        let file = self.index_file.as_ref()?;
+        let block = file.block_of(self.distance_to(sequence));
+        let before = self.entries[..self.lower_bound(sequence)].last();
+        let follows = before.is_some_and(|entry| file.block_of(entry.distance) + 1 == block);
+        (!follows && file.blocks.len() > 1).then_some(block)
+    }
+
+    /// Takes in one block of the index file. `None` if it does not fit.
+    pub(in super::super) fn load_block(&mut self, block: usize, bytes: &[u8]) -> Option<()> {
+        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let mut entries = file.read(block..block + 1, bytes, self.file.as_ref()?)?;
+        let range = file.distances_of(block);
+        entries.retain(|entry| range.contains(&entry.distance) && summary.contains(entry.distance));
+        if entries.len() != summary.count_from(range.start) - summary.count_from(range.end) {
+            return None;
+        }
+        let [start, end] = [range.start, range.end]
+            .map(|at| self.entries.partition_point(|entry| entry.distance < at));
+        let entries = entries.into_iter().map(|entry| Entry {
+            subject: UNKNOWN_SUBJECT,
+            ..entry
+        });
+        self.entries.splice(start..end, entries);
+        Some(())
+    }
+
+    /// Takes in all blocks of the index file. `None` if they do not fit.
+    pub(in super::super) fn load(&mut self, bytes: &[u8]) -> Option<()> {
+        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
+        entries.retain(|entry| summary.contains(entry.distance));
+        // A restart gives subjects new numbers. The first message of each tells its old one.
+        let old_and_new = |(id, state): (SubjectId, SubjectState)| {
+            let distance = self.distance_to(state.first);
+            let index = entries.binary_search_by_key(&distance, |entry| entry.distance);
+            Some((entries[index.ok()?].subject, id.0))
+        };
+        let mut numbers: Vec<_> = summary.subjects().map(old_and_new).collect::<Option<_>>()?;
+        if numbers.iter().any(|(old, new)| old != new) {
+            numbers.sort_unstable();
+            for entry in &mut entries {
+                let index = numbers.binary_search_by_key(&entry.subject, |(old, _)| *old);
+                entry.subject = numbers[index.ok()?].1;
+            }
+        }
+        self.add_up(&entries).then(|| self.take_back(entries))
+    }
+
+    /// Adds the entry of a record of its file to `found`, if the message is one of those left.
+    pub(in super::super) fn collect(
+        &self,
+        found: &mut Vec<Entry>,
+        message: &Stored<'_>,
+        id: SubjectId,
+        (offset, bytes): (u32, u32),
+    ) {
+        let distance = self.distance_to(message.sequence);
+        let is_next = found.last().is_none_or(|last| last.distance < distance);
+        if is_next && self.contains(message.sequence) {
+            found.push(Entry {
+                time: message.time,
+                distance,
+                offset,
+                size: bytes | (u32::from(!message.headers().is_empty()) * HAS_HEADERS),
+                subject: id.0,
+            });
+        }
+    }
+
+    /// Takes in what [`Segment::collect`] has found in the whole file. Messages that it lacks stay,
+    /// as damaged ones.
+    pub(in super::super) fn load_collected(&mut self, found: Vec<Entry>) {
+        if self.add_up(&found) {
+            return self.take_back(found);
+        }
+        let completed = self.complete(&found).filter(|all| self.add_up(all));
+        let completed = completed.or_else(|| self.complete(&[]));
+        self.take_back(completed.expect("a summary adds up"));
+    }
+
+    fn take_back(&mut self, entries: Vec<Entry>) {
+        self.set_entries(entries);
+        self.is_evicted = false;
+    }
+
+    /// Whether these are entries for just the messages of the summary.
+    fn add_up(&self, entries: &[Entry]) -> bool {
+        let bytes: usize = entries.iter().map(Entry::record_bytes).sum();
+        let with_headers = entries.iter().filter(|entry| entry.has_headers()).count();
+        let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
+        (entries.len(), bytes, with_headers)
+            == (self.alive, self.alive_bytes as usize, self.with_headers)
+            && tally(messages) == self.subjects()
+    }
+
+    /// Adds entries for the messages that `found` lacks. They share the bytes and the subjects that
+    /// are left over, so that their removal leaves all counts right.
+    fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
+        let summary = self.evicted()?;
+        let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects().collect();
+        let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
+        for entry in found {
+            let state = left.get_mut(&entry.subject())?;
+            state.count = state.count.checked_sub(1)?;
+            bytes = bytes.checked_sub(length(entry.record_bytes()))?;
+            with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
+        }
+        let mut missing = length(self.alive - found.len());
+        let mut subjects = LeftOver::new(left, |sequence| {
+            let distance = self.distance_to(sequence);
+            let index = found.binary_search_by_key(&distance, |entry| entry.distance);
+            index.is_err()
+        });
+        let mut found = found.iter().peekable();
+        let (mut all, mut time, mut offset) = (Vec::new(), summary.first_time, 0);
+        for distance in summary.from(0) {
+            if let Some(entry) = found.next_if(|entry| entry.distance == distance) {
+                (time, offset) = (entry.time, entry.end());
+                all.push(*entry);
+                continue;
+            }
+            let share = bytes.checked_div(missing)?;
+            if (share as usize) < MESSAGE_EXTRA_BYTES {
+                return None;
+            }
+            all.push(Entry {
+                time,
+                distance,
+                offset,
+                size: share | LOST | (u32::from(with_headers > 0) * HAS_HEADERS),
+                subject: subjects.take(self.base + u64::from(distance))?.0,
+            });
+            (bytes, missing) = (bytes - share, missing - 1);
+            with_headers = with_headers.saturating_sub(1);
+        }
+        Some(all)
+    }
+}
+
+/// Subjects for messages whose records are lost.
+struct LeftOver {
+    /// The first and the last message of a subject are known.
+    ends: BTreeMap<Sequence, SubjectId>,
+    /// Subjects with further messages, descending by their first one.
+    later: Vec<(SubjectId, SubjectState)>,
+    /// Those that have begun, with their last message and their count. The one that ends first gets
+    /// the next message, so each finds its messages between its ends.
+    begun: BinaryHeap<Reverse<(Sequence, SubjectId, u64)>>,
+}
+
+impl LeftOver {
+    fn new(
+        mut left: BTreeMap<SubjectId, SubjectState>,
+        is_missing: impl Fn(Sequence) -> bool,
+    ) -> LeftOver {
+        let mut ends = BTreeMap::new();
+        for (id, state) in &mut left {
+            for end in [state.first, state.last] {
+                if state.count > 0 && is_missing(end) && ends.insert(end, *id).is_none() {
+                    state.count -= 1;
+                }
+            }
+        }
+        let mut later = Vec::from_iter(left.into_iter().filter(|(_, state)| state.count > 0));
+        later.sort_unstable_by_key(|(_, state)| Reverse(state.first));
+        let begun = BinaryHeap::new();
+        LeftOver { ends, later, begun }
+    }
+
+    /// The subject of the next lost message.
+    fn take(&mut self, sequence: Sequence) -> Option<SubjectId> {
+        if let Some(id) = self.ends.get(&sequence) {
+            return Some(*id);
+        }
+        while let Some((id, state)) = self.later.pop_if(|(_, state)| state.first < sequence) {
+            self.begun.push(Reverse((state.last, id, state.count)));
+        }
+        let Reverse((last, id, count)) = self.begun.pop()?;
+        if count > 1 {
+            self.begun.push(Reverse((last, id, count - 1)));
+        }
+        Some(id)
+    }
+}
