@@ -89,7 +89,7 @@ impl Disk {
             }
             Work::Sync | Work::SyncDirectory | Work::Quarantine | Work::List => {}
             // Without index files, the entries come from the segments.
-            Work::WriteIndex { .. } | Work::ReadIndex { .. } | Work::RemoveIndex => {}
+            Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
         }
         Bytes::new()
     }

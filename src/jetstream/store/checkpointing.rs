@@ -12,6 +12,7 @@ use super::checkpoint::Checkpoint;
 use super::files::Purpose;
 use super::orders::{FileError, FileNumber, Work};
 use super::record::{Record, length};
+use super::saving::NamesWritten;
 use super::segment::Segment;
 use super::{Log, SavedState, Sequence};
 use bytes::Bytes;
@@ -235,6 +236,7 @@ impl Log {
                 out.extend(manifest.to_bytes());
             }
         });
+        let mut names = NamesWritten::default();
         for (index, segment) in self.segments.iter().enumerate() {
             let file = segment.file.as_ref().expect("the log is in files");
             add_part(out, |out| {
@@ -243,7 +245,7 @@ impl Log {
                 out.extend(file.other_bytes.to_le_bytes());
                 out.extend(file.removed_in.iter().flat_map(|file| file.0.to_le_bytes()));
             });
-            add_part(out, |out| self.save_messages(index, out));
+            add_part(out, |out| self.save_messages(index, &mut names, out));
         }
     }
 

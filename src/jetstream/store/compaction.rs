@@ -258,7 +258,7 @@ impl Files {
         if !is_followed {
             return;
         }
-        let oldest = segments.iter().position(|segment| segment.alive() > 0);
+        let oldest = segments.oldest();
         let mut are_dense = Vec::new();
         let mut sparse = self.compactor.sparse.range(..segments[newest].number());
         let index = sparse.find_map(|number| {
@@ -356,9 +356,7 @@ impl Files {
         changes: u64,
         first: Sequence,
     ) {
-        let Some(present) = &mut self.compactor.present else {
-            return;
-        };
+        let present = self.compactor.present.as_mut().expect("its work was out");
         let Some(index) = segments.with_file(present.old) else {
             return self.give_up(false);
         };
@@ -396,6 +394,7 @@ impl Files {
                 self.cache.forget(|number| number == present.old);
                 segments[index].replace_file(&copied, present.to);
                 self.index.write_later(present.old);
+                self.index.recount(&mut segments[index]);
             }
             (Copying::SyncNames, Ok(_)) => {
                 if let Some(file) = &mut segments[index].file {

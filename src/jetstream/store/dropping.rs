@@ -4,7 +4,9 @@
 //! commit record names the first sequence that is left.
 
 use super::search::VISITS_A_STEP;
-use super::subjects::Unknown;
+use super::segment::Segment;
+use super::segments::Segments;
+use super::subjects::{Subjects, Unknown};
 use super::{Log, Sequence};
 use std::ops::RangeInclusive;
 use trunkline_configuration::base::budget::price;
@@ -30,6 +32,23 @@ pub enum Forgotten {
     More,
     /// Call again when the index has been read.
     Waiting,
+}
+
+/// What [`Log::drop_all`] has taken out of a log. To free it at once may take long.
+#[derive(Debug)]
+pub struct Dropped {
+    pub messages: u64,
+    subjects: Subjects,
+    /// Those of a log in memory.
+    segments: Option<Segments>,
+}
+
+impl Dropped {
+    /// Frees a part. Returns whether it was the last one.
+    pub fn free_some(&mut self) -> bool {
+        let segment = self.segments.as_mut().and_then(|all| all.pop_front());
+        self.subjects.free_some() && segment.is_none()
+    }
 }
 
 /// A segment with more subjects would hold up a shard for milliseconds.
@@ -61,6 +80,27 @@ impl Log {
         is_dropped
     }
 
+    /// Removes all messages, however many subjects they have. The numbers of the subjects are void.
+    pub fn drop_all(&mut self) -> Dropped {
+        let segments = self.files.is_none().then(|| {
+            let empty = Segments::new(Segment::new(self.next, None));
+            std::mem::replace(&mut self.segments, empty)
+        });
+        for index in 0..self.segments.len() {
+            if self.segments[index].alive() > 0 {
+                self.segments[index].clear();
+                self.look_at(index);
+            }
+        }
+        self.meter.count(self.segments.len() * price::LOOK_UP);
+        (self.bytes, self.changes) = (0, self.changes + 1);
+        Dropped {
+            messages: std::mem::take(&mut self.messages),
+            subjects: self.subjects.take(),
+            segments,
+        }
+    }
+
     /// Removes some messages of `range` from memory, and moves its start past them. The files know
     /// of the removal already.
     pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
@@ -87,8 +127,8 @@ impl Log {
     }
 
     pub(super) fn leading_index(&self) -> Option<usize> {
-        let mut closed = self.segments.range(..self.segments.len() - 1);
-        closed.position(|segment| segment.alive() > 0)
+        let oldest = self.segments.oldest();
+        oldest.filter(|index| index + 1 < self.segments.len())
     }
 
     /// Removes the messages of a closed segment from memory, unless it has too many subjects.
@@ -113,19 +153,14 @@ impl Log {
             self.subjects.name(id, &mut name);
             each(&name, gone.count);
             self.meter.count(price::LOOK_UP);
-            let Some(left) = self.subjects.remove_many(id, gone.count) else {
-                continue;
-            };
-            if left.first == gone.first {
-                self.find_end(id, Unknown::First, end - 1);
-            }
-            if left.last == gone.last {
-                self.find_end(id, Unknown::Last, base);
+            match self.subjects.remove_many(id, gone) {
+                Some(Unknown::First) => self.find_end(id, Unknown::First, end - 1),
+                Some(Unknown::Last) => self.find_end(id, Unknown::Last, base),
+                None => {}
             }
         }
         self.meter.count(self.subjects.take_steps());
         self.look_at(index);
-        self.recount_index();
         true
     }
 }

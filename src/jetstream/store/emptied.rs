@@ -147,6 +147,11 @@ impl Log {
                     files.emptied.due.insert(number, due);
                 }
             }
+            // The removal takes the index file along, so it must not overtake its write.
+            let is_indexed = |files: &Files| files.index.writing == Some(number);
+            if self.files.as_deref().is_some_and(is_indexed) {
+                break;
+            }
             if due.is_some_and(|due| due <= durable) {
                 removed.push(number);
                 if !is_oldest {

@@ -77,6 +77,7 @@ pub(super) struct Orders {
 /// Orders that are out and belong together.
 #[derive(Debug)]
 struct Job {
+    /// Those without a result.
     tickets: RangeInclusive<Ticket>,
     purpose: Purpose,
     /// The first error.
@@ -156,6 +157,7 @@ impl Files {
 impl Orders {
     /// Earlier tickets are those of a recovery.
     pub(super) fn set_next_ticket(&mut self, ticket: u64) {
+        assert!(self.next_ticket <= ticket, "tickets ascend");
         self.next_ticket = ticket;
     }
 
@@ -188,6 +190,10 @@ impl Orders {
         });
     }
 
+    pub(super) fn take_due(&mut self, orders: &mut Vec<FileOp>) {
+        orders.append(&mut self.due);
+    }
+
     /// What the work that is out is for.
     pub(super) fn purposes(&self) -> impl Iterator<Item = &Purpose> {
         self.jobs.iter().map(|job| &job.purpose)
@@ -201,10 +207,12 @@ impl Orders {
         result: &FileResult,
     ) -> Option<(Purpose, Option<FileError>)> {
         let mut jobs = self.jobs.iter();
-        let index = jobs.position(|job| job.tickets.contains(&ticket))?;
+        let index = jobs.position(|job| *job.tickets.start() == ticket);
+        let index = index.expect("each order has one result, and linked ones come in turn");
         let job = &mut self.jobs[index];
         job.error = job.error.or_else(|| result.as_ref().err().copied());
         if ticket != *job.tickets.end() {
+            job.tickets = Ticket(ticket.0 + 1)..=*job.tickets.end();
             return None;
         }
         let Job { purpose, error, .. } = self.jobs.swap_remove(index);
@@ -232,15 +240,13 @@ impl Log {
             self.order_index_work();
         }
         if let Some(files) = &mut self.files {
-            orders.append(&mut files.orders.due);
+            files.orders.take_due(orders);
         }
     }
 
     /// An order is done. Those that were linked to a failed one must be reported too, as failed.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
-        let Some(files) = &mut self.files else {
-            return;
-        };
+        let files = self.files.as_mut().expect("it has given the order");
         let Some((purpose, error)) = files.orders.completed(ticket, &result) else {
             return;
         };
@@ -358,13 +364,7 @@ impl Log {
         files.report = (*report != Report::default()).then(|| Box::new(report.clone()));
         files.orders.set_next_ticket(next_ticket);
         files.waves.begin_after(self.next, self.last_time);
-        let closed = self.segments.len() - 1;
-        for segment in self.segments.range_mut(..closed) {
-            segment.may_have_index_file = true;
-            if segment.alive() == 0 {
-                files.index.forget(segment);
-            }
-        }
+        files.index.pin_all();
         for segment in self.segments.iter() {
             if segment.has_tail() {
                 files.leftovers.add_tail(segment.number());
@@ -375,5 +375,6 @@ impl Log {
             }
         }
         self.review_index();
+        self.audit();
     }
 }

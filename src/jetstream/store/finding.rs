@@ -55,8 +55,9 @@ impl Log {
     /// The segments with messages from the one of `from` on.
     fn segments_from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
         self.begin_search();
-        let segments = self.segments.range(self.segments.nearest(from)..);
-        segments.filter(|segment| segment.alive() > 0)
+        self.segments
+            .from(from)
+            .filter(|segment| segment.alive() > 0)
     }
 
     /// The first message at or after `from` whose subject matches.

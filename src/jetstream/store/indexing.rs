@@ -15,7 +15,7 @@ use super::files::{Files, Purpose};
 use super::orders::{FileNumber, FileResult, Work};
 use super::reading::READ_ATTEMPTS;
 use super::rebuilding::Rebuild;
-use super::segment::{IndexFile, Segment};
+use super::segment::{InFiles, IndexFile, Segment};
 use super::{Log, Sequence, Shortage};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,10 +39,8 @@ pub(super) struct Index {
     pub(super) is_disk_full: bool,
     /// Closed segments that are to get an index file.
     unwritten: BTreeSet<FileNumber>,
-    /// Segments without messages, whose index files are to go.
-    stale: Vec<FileNumber>,
-    /// A write or a removal is out.
-    is_writing: bool,
+    /// The segment whose index file is being written.
+    pub(super) writing: Option<FileNumber>,
     /// Writes that have failed one after the other, and calls of [`Log::retry`] before the next.
     failures: u32,
     rests: u32,
@@ -54,9 +52,8 @@ pub(super) struct Index {
     /// Segments with entries that can go, and their memory.
     cached: BTreeMap<FileNumber, u64>,
     cached_bytes: u64,
-    /// Messages whose entries are in files, and the memory of their summaries.
-    pub(super) messages: u64,
-    pub(super) summaries_bytes: u64,
+    /// The sum of all segments.
+    pub(super) in_files: InFiles,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +67,6 @@ pub(super) enum Part {
 pub(super) enum Indexing {
     /// With the length of the segment that it describes.
     Write(IndexFile, u32),
-    Remove,
     /// With the stamp of the index file.
     Read(Part, u32),
     Rebuild,
@@ -84,6 +80,10 @@ const WHOLE_READS_MAX: usize = 4;
 
 /// Summaries that one lap makes. Each takes some 100 µs.
 const SUMMARIES_A_LAP: usize = 2;
+
+/// When a segment is closed or loaded, so many before it come nearer to their eviction. So writers
+/// and readers that go through the log leave no entries behind.
+const SEGMENTS_AGED: usize = 3;
 
 /// The rest after a failure is doubled with each further one, so many times at most.
 const REST_DOUBLINGS_MAX: u32 = 8;
@@ -113,9 +113,34 @@ impl Index {
         let number = segment.number();
         self.uncache(number);
         segment.index_file = None;
-        if std::mem::take(&mut segment.may_have_index_file) {
-            self.stale.push(number);
-        }
+        self.recount(segment);
+    }
+
+    /// An opening has ended. The owner of the log chooses what is pinned.
+    pub(super) fn pin_all(&mut self) {
+        self.pinned = Pinned::All;
+    }
+
+    /// Whether a summary stands for the entries of a segment, or may do so at any time.
+    pub(super) fn is_in_files(&self, segment: &Segment) -> bool {
+        segment.is_evicted() || segment.index_file.is_some() && self.pinned != Pinned::All
+    }
+
+    /// A segment has changed.
+    pub(super) fn recount(&mut self, segment: &mut Segment) {
+        let new = match self.is_in_files(segment) {
+            true => InFiles {
+                messages: segment.alive() as u64,
+                bytes: segment.summary_bytes(),
+            },
+            false => InFiles::default(),
+        };
+        let (old, sum) = (
+            std::mem::replace(&mut segment.in_files, new),
+            &mut self.in_files,
+        );
+        sum.messages = sum.messages + new.messages - old.messages;
+        sum.bytes = sum.bytes + new.bytes - old.bytes;
     }
 
     /// Whether the entries of this segment cannot be read before the next [`Log::retry`].
@@ -264,26 +289,25 @@ impl Log {
             return;
         };
         files.index.unwritten.clear();
-        for segment in self.segments.range(..self.segments.len() - 1) {
+        let closed = self.segments.len() - 1;
+        for segment in self.segments.range_mut(..closed) {
+            files.index.recount(segment);
             match &segment.index_file {
                 Some(_) if segment.entries_bytes() > 0 => files.index.cache(segment),
                 None if !segment.is_evicted() => files.index.write_later(segment.number()),
                 _ => {}
             }
         }
-        self.recount_index();
     }
 
-    pub(super) fn recount_index(&mut self) {
-        let Some(index) = self.files.as_mut().map(|files| &mut files.index) else {
-            return;
-        };
-        (index.messages, index.summaries_bytes) = (0, 0);
-        for segment in self.segments.iter() {
-            if segment.is_evicted() || segment.index_file.is_some() && index.pinned != Pinned::All {
-                index.messages += segment.alive() as u64;
-                index.summaries_bytes += segment.summary_bytes();
-            }
+    /// Lets an opening evict a closed segment, as soon as its index file is written.
+    pub(super) fn evict_soon(&mut self, index: usize) {
+        let (files, segment) = (self.files.as_mut(), &self.segments[index]);
+        let files = files.expect("the log is in files");
+        files.index.pinned = Pinned::Nothing;
+        if segment.index_file.is_none() && !segment.is_evicted() {
+            segment.need.set(Need::Unused);
+            files.index.write_later(segment.number());
         }
     }
 
@@ -294,15 +318,14 @@ impl Log {
         };
         let index = &files.index;
         if index.pinned == Pinned::Oldest
-            && index.messages > 0
+            && index.in_files.messages > 0
             && let Some(oldest) = self.leading_index().map(|at| &self.segments[at])
             && oldest.is_evicted()
         {
             index.want(oldest.number(), Part::Whole);
         }
         let has_reads = !index.wanted.borrow().is_empty();
-        let has_writes =
-            !(index.is_writing || index.unwritten.is_empty() && index.stale.is_empty());
+        let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
         if index.is_eager {
             self.free_index(Shortage::Bytes(u64::MAX));
         }
@@ -363,15 +386,11 @@ impl Log {
         files.index.wanted.replace(wanted);
     }
 
-    /// One at a time, so that the removal of an index file never overtakes its write.
+    /// One at a time: each takes memory, and a part of a turn.
     fn order_index_write(&mut self) {
         let Some(files) = &mut self.files else {
             return;
         };
-        if let Some(number) = files.index.stale.pop() {
-            files.index.is_writing = true;
-            return files.order_index(number, Indexing::Remove, Work::RemoveIndex);
-        }
         let least = if files.index.is_eager {
             1
         } else {
@@ -395,7 +414,7 @@ impl Log {
             files.index.unwritten.remove(&number);
             if let Some((file, bytes)) = segment.write_index() {
                 self.meter.count(segment.alive());
-                (files.index.is_writing, segment.may_have_index_file) = (true, true);
+                files.index.writing = Some(number);
                 let bytes = bytes.into();
                 let work = Work::WriteIndex { bytes };
                 return files.order_index(number, Indexing::Write(file, end), work);
@@ -408,15 +427,14 @@ impl Log {
             return;
         };
         match done {
-            Indexing::Remove => index.is_writing = false,
             Indexing::Write(..) if result.is_err() => {
-                index.is_writing = false;
+                index.writing = None;
                 index.rests = 1 << index.failures.min(REST_DOUBLINGS_MAX);
                 index.failures += 1;
                 index.write_later(file);
             }
             Indexing::Write(written, end) => {
-                (index.is_writing, index.failures) = (false, 0);
+                (index.writing, index.failures) = (None, 0);
                 self.finish_index_write(file, written, end);
             }
             Indexing::Read(part, stamp) => self.finish_index_read(file, part, stamp, &result),
@@ -435,10 +453,13 @@ impl Log {
         }
         segment.index_file = Some(written);
         files.index.cache(segment);
+        files.index.recount(segment);
+        // Only a checkpoint tells the next start of the file.
+        files.checkpoints.last = None;
         if segment.need.get() == Need::Unused {
             self.evict(index);
         }
-        self.recount_index();
+        self.age_before(number);
     }
 
     fn finish_index_read(&mut self, file: FileNumber, part: Part, stamp: u32, read: &FileResult) {
@@ -464,7 +485,12 @@ impl Log {
             });
             if loaded.is_some() {
                 segment.need.set(Need::Awaited);
-                return index.cache(segment);
+                index.cache(segment);
+                index.recount(segment);
+                if part == Part::Whole {
+                    self.age_before(file);
+                }
+                return;
             }
             segment.index_file = None;
         }
@@ -489,7 +515,7 @@ impl Log {
                 segment.load_collected(rebuild.found);
                 segment.need.set(Need::Awaited);
                 index.write_later(file);
-                return self.recount_index();
+                return index.recount(segment);
             }
             Ok(_) => rebuild.failures = 0,
             Err(_) => rebuild.failures += 1,
@@ -532,6 +558,23 @@ impl Log {
         }
     }
 
+    /// A small lap over the segments before this one.
+    fn age_before(&mut self, file: FileNumber) {
+        let end = self.segments.with_file(file).expect("it has messages");
+        for index in end.saturating_sub(SEGMENTS_AGED)..end {
+            let (files, segment) = (self.files.as_ref(), &self.segments[index]);
+            // Where messages are removed, entries are soon needed again.
+            let is_unchanged = !segment.has_new_removals;
+            let is_cached = |files: &Files| files.index.cached.contains_key(&segment.number());
+            match segment.need.get() {
+                _ if !is_unchanged || !files.is_some_and(|files| is_cached(files)) => {}
+                Need::Awaited => {}
+                Need::Used => segment.need.set(Need::Unused),
+                Need::Unused => self.evict(index),
+            }
+        }
+    }
+
     /// Evicts a segment, unless it is needed. Pinned entries are no part of the cache.
     fn evict(&mut self, index: usize) {
         let is_oldest = self.leading_index() == Some(index);
@@ -553,10 +596,11 @@ impl Log {
         }
         let is_new = !segment.has_summary();
         segment.evict();
+        files.index.recount(segment);
         if let Some(summary) = segment.evicted().filter(|_| is_new) {
             self.meter.count(segment.alive());
             self.subjects
-                .drop_lists(summary.subjects().map(|(id, _)| id));
+                .drop_lists(summary.subjects.iter().map(|(id, _)| id));
         }
     }
 }

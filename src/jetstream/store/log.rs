@@ -6,8 +6,8 @@
 use super::content::Need;
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
-use super::search::{Matches, VISITS_A_STEP};
-use super::segment::{self, Entry, Segment};
+use super::search::{self, Matches, VISITS_A_STEP};
+use super::segment::{self, Entry, InFiles, Segment};
 use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
 use super::{
@@ -140,19 +140,20 @@ impl Log {
     pub fn memory(&self) -> LogMemory {
         let each = size_of::<Entry>() + size_of::<Sequence>();
         let files = self.files.as_ref();
-        let (in_files, summaries) = files.map_or((0, 0), |files| {
-            (files.index.messages, files.index.summaries_bytes)
-        });
+        let in_files = files.map_or_else(InFiles::default, |files| files.index.in_files);
         LogMemory {
-            index: self.messages.saturating_sub(in_files) * each as u64
-                + summaries
+            index: (self.messages - in_files.messages) * each as u64
+                + in_files.bytes
                 + self.subjects.bytes() as u64,
             removed_states: files.map_or(0, |files| files.states.removals_bytes()),
         }
     }
 
     pub fn state(&self) -> LogState {
-        let first = self.segments.iter().find_map(Segment::first_message);
+        let oldest = (self.messages > 0).then(|| self.segments.oldest());
+        let first = oldest
+            .flatten()
+            .and_then(|at| self.segments[at].first_message());
         LogState {
             first: first.map_or(self.next, |(sequence, _)| sequence),
             first_time: first.map_or(0, |(_, time)| time),
@@ -249,7 +250,7 @@ impl Log {
             }
             (Some(message), _) => Lookup::Ready(message),
             (None, Some(files)) => files.read(segment, sequence, entry.offset),
-            (None, None) => Lookup::Gone,
+            (None, None) => unreachable!("a log in memory has all its records"),
         }
     }
 
@@ -316,17 +317,11 @@ impl Log {
             found.extend(self.subjects.find(subject));
             return true;
         }
-        let before = found.len();
         // Enough for any number of patterns without wildcards.
         let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
         let mut visits = visits_max;
-        let everything = filter.is_all().then_some(&b">"[..]);
-        let mut patterns = filter.patterns().chain(everything);
-        let are_all = patterns.all(|pattern| self.subjects.matching(pattern, &mut visits, found));
+        let are_all = search::matching(&self.subjects, filter, &mut visits, found);
         self.meter.count((visits_max - visits) * price::NODE);
-        // Patterns may overlap.
-        found[before..].sort_unstable();
-        found.dedup();
         are_all
     }
 
@@ -433,6 +428,9 @@ impl Log {
             }
             Some(files) if is_closed => {
                 files.compactor.look_at(segment, self.segment_bytes_max);
+                if segment.in_files.messages > 0 {
+                    files.index.recount(&mut self.segments[index]);
+                }
             }
             None if is_empty && is_closed => {
                 self.segments.remove(index);

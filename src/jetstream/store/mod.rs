@@ -35,6 +35,7 @@
 //! - No sequence is used twice, and the sequences of messages ascend.
 //! - Counts, first and last messages are exact at any time, in all and by subject.
 
+mod audit;
 mod cache;
 mod checkpoint;
 mod checkpointing;
@@ -74,7 +75,7 @@ pub use cache::Shortage;
 pub use checkpoint::Checkpoint;
 pub use checkpointing::{Memo, SMALL_LOG_BYTES};
 pub use doubts::{Doubt, Place};
-pub use dropping::{Forgotten, Leading};
+pub use dropping::{Dropped, Forgotten, Leading};
 pub use filter::Filter;
 pub use indexing::Pinned;
 pub use log::Log;

@@ -18,6 +18,7 @@
 //!   records.
 //! - No length from a file is used before it has been compared with what is left.
 
+mod indexing;
 mod resuming;
 
 use super::checkpointing::CHECKPOINT_BYTES_MAX;
@@ -32,6 +33,7 @@ use super::scan::{Scan, salt_at_end};
 use super::segment::{Segment, SegmentFile};
 use super::{Forgotten, Log, Sequence, ranges};
 use bytes::Bytes;
+use indexing::Indexer;
 use resuming::Resuming;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -92,6 +94,7 @@ pub struct Opening {
     /// Bytes of segments that were read.
     read_bytes: u64,
     has_changed_files: bool,
+    indexer: Indexer,
 }
 
 #[derive(Debug)]
@@ -254,6 +257,7 @@ impl Opening {
             resumed_bytes: None,
             read_bytes: 0,
             has_changed_files: false,
+            indexer: Indexer::default(),
         };
         for (number, _) in &files {
             let (offset, bytes) = (0, HEAD_BYTES);
@@ -290,6 +294,7 @@ impl Opening {
 
     /// An order is done.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
+        self.index_work_completed(ticket, &result);
         if let Some(place) = self.out.remove(&ticket)
             && let Some(slot) = self.results.get_mut(place)
         {
@@ -302,6 +307,9 @@ impl Opening {
         if !self.out.is_empty() || !self.orders.is_empty() {
             return Step::Waiting;
         }
+        if let Some(step) = self.work_on_index() {
+            return step;
+        }
         let results = std::mem::take(&mut self.results);
         match std::mem::replace(&mut self.phase, Phase::Sync) {
             Phase::Listing => match results.last() {
@@ -309,6 +317,7 @@ impl Opening {
                     let (directory, files) = (&self.directory, FileNumber::listed(listing));
                     *self = Opening {
                         may_use_checkpoint: self.may_use_checkpoint,
+                        indexer: self.indexer.renewed(),
                         ..Opening::new(Arc::clone(directory), files, self.first, self.seed)
                     };
                     Step::More
@@ -600,8 +609,7 @@ impl Opening {
                 };
                 match log.forget_some(range) {
                     Forgotten::All => drop(records.removed.pop_front()),
-                    Forgotten::More => break,
-                    Forgotten::Waiting => return self.begin_again(),
+                    Forgotten::More | Forgotten::Waiting => break,
                 }
             } else if let Some(range) = records.found.front_mut() {
                 if range.start == range.end {
@@ -647,6 +655,7 @@ impl Opening {
                     self.report.damaged.push((segment.number(), bytes));
                 }
                 self.end_segment(&records.scan);
+                self.evict_older();
                 return self.read_next();
             }
         }
@@ -795,11 +804,10 @@ impl Opening {
         let first = self.first_alive;
         match log.forget_some(&mut (0..=first.saturating_sub(1))) {
             Forgotten::All => {}
-            Forgotten::More => {
+            Forgotten::More | Forgotten::Waiting => {
                 self.log = Some(log);
                 return Step::More;
             }
-            Forgotten::Waiting => return self.begin_again(),
         }
         self.reach_end_mark(&mut log);
         self.compare_with_manifest(&mut log);

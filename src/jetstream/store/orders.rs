@@ -62,7 +62,7 @@ pub enum Work {
     /// Find the files of the log. [`FileNumber::listing`] makes the result. The file does not
     /// matter.
     List,
-    /// Remove the file, if it is there.
+    /// Remove the file, if it is there. This and the next two remove a segment's index file first.
     Remove,
     /// Make the content of the file `by` durable, and give it the name of this one, whose content
     /// goes.
@@ -73,8 +73,6 @@ pub enum Work {
     WriteIndex { bytes: Bytes },
     /// Read a range of the index file. If there is none, the result is empty.
     ReadIndex { offset: u32, bytes: u32 },
-    /// Remove the index file, if it is there.
-    RemoveIndex,
     /// Remove the directory with all files. It is done when no crash can bring the stream back. The
     /// file does not matter.
     RemoveStream,

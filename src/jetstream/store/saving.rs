@@ -1,92 +1,161 @@
 //! What memory holds about the messages of one segment, as a checkpoint keeps it. *Control path.*
 //!
 //! ```text
-//! subjects u32, each with name length u16, name | entries u32, each with
-//! distance from the sequence before (7 bits a byte), time u64, offset u32, size u32, subject u32
+//! new subjects, each with the length of its name and the name | 0 | then one of
+//!     0 | entries, each with the distance from the sequence before, and the rest: `entry.rs`
+//!     1 | summary
+//!     2   it has lost records: the next start must read the segments
 //! ```
 //!
-//! An evicted segment has `u32::MAX` for the number of entries, and then its summary. An entry names
-//! its subject by the place in the list. The checkpoint has the checksum.
+//! Lengths and distances have 7 bits a byte. The segments of a checkpoint number their subjects
+//! together, in the order in which the names come. The checkpoint has the checksum.
 
 use super::ranges::{read_number, write_number};
-use super::record::{MESSAGE_EXTRA_BYTES, length};
+use super::record::length;
 use super::segment::Entry;
+use super::subjects::{SubjectId, Subjects};
 use super::{Log, SEQUENCE_MAX, Storage};
+use std::collections::BTreeMap;
 use trunkline_configuration::subject::Subject;
 
-const SUMMARY: u32 = u32::MAX;
+const ENTRIES: u8 = 0;
+const SUMMARY: u8 = 1;
+const DAMAGED: u8 = 2;
+
+/// The subjects that earlier segments of a checkpoint have named.
+///
+/// The log may change between two segments, as long as these get no new messages: the number of a
+/// subject is then not used again among them.
+#[derive(Debug, Default)]
+pub(super) struct NamesWritten {
+    /// By the number in the log, the one in the checkpoint.
+    numbers: Vec<SubjectId>,
+    count: u32,
+}
+
+/// The same while a checkpoint is read.
+#[derive(Debug, Default)]
+pub(super) struct NamesRead {
+    /// By the number in the checkpoint, the one in the log.
+    numbers: Vec<SubjectId>,
+    /// Subjects of segments that are gone. They have no number in the log yet.
+    passed: BTreeMap<u32, Box<[u8]>>,
+}
+
+impl NamesWritten {
+    /// Appends the names that are new.
+    fn write(&mut self, ids: impl Iterator<Item = SubjectId>, all: &Subjects, out: &mut Vec<u8>) {
+        let mut name = Vec::new();
+        for id in ids {
+            let index = id.0 as usize;
+            if index >= self.numbers.len() {
+                self.numbers.resize(index + 1, SubjectId::NONE);
+            }
+            if self.numbers[index] == SubjectId::NONE {
+                self.numbers[index] = SubjectId(self.count);
+                self.count += 1;
+                all.name(id, &mut name);
+                write_number(name.len() as u64, out);
+                out.extend_from_slice(&name);
+            }
+        }
+        out.push(0);
+    }
+
+    fn number(&self, id: SubjectId) -> SubjectId {
+        self.numbers[id.0 as usize]
+    }
+}
+
+impl NamesRead {
+    /// Takes only the names from what [`Log::save_messages`] has written: the segment is gone.
+    pub(super) fn pass(&mut self, mut saved: &[u8]) -> Option<()> {
+        while let name @ [_, ..] = next_name(&mut saved)? {
+            self.passed.insert(length(self.numbers.len()), name.into());
+            self.numbers.push(SubjectId::NONE);
+        }
+        Some(())
+    }
+
+    fn read(&mut self, rest: &mut &[u8], all: &mut Subjects) -> Option<()> {
+        while let name @ [_, ..] = next_name(rest)? {
+            self.numbers.push(all.number(Subject::new(name)?));
+        }
+        Some(())
+    }
+
+    #[inline]
+    fn number(&mut self, saved: SubjectId, all: &mut Subjects) -> Option<SubjectId> {
+        let id = self.numbers.get_mut(saved.0 as usize)?;
+        if *id == SubjectId::NONE {
+            *id = all.number(Subject::new(&self.passed.remove(&saved.0)?)?);
+        }
+        Some(*id)
+    }
+}
+
+fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let bytes = usize::try_from(read_number(rest)?).ok()?;
+    rest.split_off(..bytes)
+}
 
 impl Log {
     /// Appends what is known of the messages of the segment at `index`.
-    pub fn save_messages(&self, index: usize, out: &mut Vec<u8>) {
-        let segment = &self.segments[index];
-        let subjects = segment.subjects();
-        out.extend(length(subjects.len()).to_le_bytes());
-        let mut name = Vec::new();
-        for (id, _) in &subjects {
-            self.subjects.name(*id, &mut name);
-            out.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_le_bytes());
-            out.extend_from_slice(&name);
-        }
-        if segment.is_evicted() {
-            out.extend(SUMMARY.to_le_bytes());
-            return segment.save_summary(out);
-        }
-        out.extend(length(segment.alive()).to_le_bytes());
-        let mut before = segment.base;
-        for (sequence, entry) in segment.from(0) {
-            write_number(sequence - before, out);
-            before = sequence;
-            let place = subjects.partition_point(|(id, _)| *id < entry.subject());
-            out.extend(entry.time.to_le_bytes());
-            for number in [entry.offset, entry.size_and_flags(), length(place)] {
-                out.extend(number.to_le_bytes());
+    pub(super) fn save_messages(&self, index: usize, names: &mut NamesWritten, out: &mut Vec<u8>) {
+        let (segment, files) = (&self.segments[index], self.files.as_ref());
+        if files.is_some_and(|files| files.index.is_in_files(segment)) {
+            let mut subjects = segment.subjects();
+            names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
+            for (id, _) in &mut subjects {
+                *id = names.number(*id);
             }
+            subjects.sort_unstable_by_key(|(id, _)| *id);
+            out.push(SUMMARY);
+            return segment.save_summary(&subjects, out);
+        }
+        let ids = segment.from(0).map(|(_, entry)| entry.subject());
+        names.write(ids, &self.subjects, out);
+        if segment.has_lost() {
+            return out.push(DAMAGED);
+        }
+        out.push(ENTRIES);
+        let mut before = (segment.base, &Entry::ORIGIN);
+        for (sequence, entry) in segment.from(0) {
+            write_number(sequence - before.0, out);
+            entry.write(before.1, names.number(entry.subject()), out);
+            before = (sequence, entry);
         }
     }
 
     /// Puts what [`Log::save_messages`] has written into the last segment, which is empty. `None`:
     /// it does not fit, and the log is of no use any more.
-    pub fn restore_messages(&mut self, mut saved: &[u8]) -> Option<()> {
-        let rest = &mut saved;
-        let mut subjects = Vec::new();
-        for _ in 0..u32::from_le_bytes(take(rest)?) {
-            let bytes = u16::from_le_bytes(take(rest)?);
-            subjects.push(Subject::new(rest.split_off(..usize::from(bytes))?)?);
-        }
-        let segment = self.segments.back_mut()?;
-        let entries = u32::from_le_bytes(take(rest)?);
-        if entries == SUMMARY {
-            segment.restore_summary(rest, subjects.len(), |place, state| {
+    pub(super) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
+        let (mut rest, segment) = (saved, self.segments.back_mut()?);
+        names.read(&mut rest, &mut self.subjects)?;
+        match *rest.split_off_first()? {
+            SUMMARY => segment.restore_summary(rest, |saved, state| {
                 self.next = self.next.max(state.last + 1);
-                self.subjects.add_many(subjects[place], state)
-            })?;
-            self.messages += segment.alive() as u64;
-            self.bytes += segment.counted_bytes(Storage::File);
-            return rest.is_empty().then_some(());
-        }
-        let (mut sequence, mut end) = (segment.base, 0);
-        for _ in 0..entries {
-            sequence = sequence.checked_add(read_number(rest)?)?;
-            let time = u64::from_le_bytes(take(rest)?);
-            let mut number = || take(rest).map(u32::from_le_bytes);
-            let (offset, size, place) = (number()?, number()?, number()?);
-            let subject = subjects.get(place as usize)?;
-            let entry = Entry::saved(time, offset, size);
-            let content = entry.record_bytes().checked_sub(MESSAGE_EXTRA_BYTES)?;
-            if !(self.next..=SEQUENCE_MAX).contains(&sequence) || offset < end || entry.is_lost() {
-                return None;
+                let id = names.number(saved, &mut self.subjects)?;
+                self.subjects.add_many(id, state).then_some(id)
+            })?,
+            ENTRIES => {
+                let (mut sequence, mut entry) = (segment.base, Entry::ORIGIN);
+                while !rest.is_empty() {
+                    sequence = sequence.checked_add(read_number(&mut rest)?)?;
+                    entry = Entry::read(&mut rest, &entry)?;
+                    if !(self.next..=SEQUENCE_MAX).contains(&sequence) {
+                        return None;
+                    }
+                    let id = names.number(entry.subject(), &mut self.subjects)?;
+                    self.subjects.add_to(id, sequence);
+                    segment.push(sequence, id, entry);
+                    self.next = sequence + 1;
+                }
             }
-            end = offset.checked_add(length(entry.record_bytes()))?;
-            segment.push(sequence, self.subjects.add(*subject, sequence), entry);
-            self.next = sequence + 1;
-            self.messages += 1;
-            self.bytes += Storage::File.counted_bytes(content, entry.has_headers());
+            _ => return None,
         }
-        rest.is_empty().then_some(())
+        self.messages += segment.alive() as u64;
+        self.bytes += segment.counted_bytes(Storage::File);
+        Some(())
     }
-}
-
-fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
-    rest.split_off(..BYTES)?.try_into().ok()
 }

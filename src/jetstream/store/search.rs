@@ -93,12 +93,22 @@ pub(super) struct Matches<'a> {
     name: Vec<u8>,
     /// Subjects with their answers.
     known: [(SubjectId, bool); KNOWN],
+    /// Names that were compared.
+    compared: usize,
+    /// All subjects that match, ascending, once a long search has found that they are few.
+    few: Option<Vec<SubjectId>>,
     /// In visits of a message.
     work: usize,
     meter: &'a Meter,
 }
 
 const KNOWN: usize = 16;
+
+/// After so many names, a search visits as many nodes of the trie to find all matching subjects.
+const NAMES_BEFORE_TRIE: usize = 256;
+
+/// To look a subject up in a summary takes as long as to pass so many of its subjects.
+const LOOK_UP_WORK: usize = 16;
 
 /// Messages that a search passes in one step of a budget.
 pub(super) const VISITS_A_STEP: usize = 4;
@@ -119,6 +129,8 @@ impl<'a> Matches<'a> {
             literal: literal.map(|name| subjects.find(name).unwrap_or(SubjectId::NONE)),
             name: Vec::new(),
             known: [(SubjectId::NONE, false); KNOWN],
+            compared: 0,
+            few: None,
             work: literal.map_or(0, <[u8]>::len),
             meter,
         }
@@ -136,11 +148,24 @@ impl<'a> Matches<'a> {
         summary: &Summary,
         mut each: impl FnMut(SubjectState) -> Option<()>,
     ) -> Option<()> {
-        self.work += NAME_WORK;
-        if let Some(literal) = self.literal {
-            return summary.subject(literal).map_or(Some(()), each);
+        if self.is_over() {
+            return None;
         }
-        for (id, state) in summary.subjects() {
+        let rows = &summary.subjects;
+        self.work += LOOK_UP_WORK;
+        if let Some(literal) = self.literal {
+            return rows.get(literal).map_or(Some(()), each);
+        }
+        if rows.len() > NAMES_BEFORE_TRIE && self.compared < NAMES_BEFORE_TRIE {
+            self.ask_trie();
+        }
+        if let Some(few) = &self.few
+            && few.len() * LOOK_UP_WORK < rows.len()
+        {
+            self.work += few.len() * LOOK_UP_WORK;
+            return few.iter().filter_map(|id| rows.get(*id)).try_for_each(each);
+        }
+        for (id, state) in rows.iter() {
             if self.is_over() {
                 return None;
             }
@@ -159,14 +184,47 @@ impl<'a> Matches<'a> {
         if self.filter.is_all() {
             return true;
         }
-        let known = &mut self.known[id.0 as usize % KNOWN];
-        if known.0 != id {
-            self.subjects.name(id, &mut self.name);
-            *known = (id, self.filter.matches(&self.name));
-            self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
+        if let Some(few) = &self.few {
+            return few.binary_search(&id).is_ok();
         }
-        known.1
+        let place = id.0 as usize % KNOWN;
+        if self.known[place].0 != id {
+            self.subjects.name(id, &mut self.name);
+            self.known[place] = (id, self.filter.matches(&self.name));
+            self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
+            self.compared += 1;
+            if self.compared == NAMES_BEFORE_TRIE {
+                self.ask_trie();
+            }
+        }
+        self.known[place].1
     }
+
+    #[cold]
+    fn ask_trie(&mut self) {
+        let (mut visits, mut found) = (NAMES_BEFORE_TRIE, Vec::new());
+        self.few = matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
+        self.compared = NAMES_BEFORE_TRIE;
+        self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_A_STEP;
+    }
+}
+
+/// Adds the subjects that match to `found`, ascending. Returns `false` if `visits` of nodes do not
+/// suffice.
+pub(super) fn matching(
+    subjects: &Subjects,
+    filter: &Filter,
+    visits: &mut usize,
+    found: &mut Vec<SubjectId>,
+) -> bool {
+    let before = found.len();
+    let everything = filter.is_all().then_some(&b">"[..]);
+    let mut patterns = filter.patterns().chain(everything);
+    let are_all = patterns.all(|pattern| subjects.matching(pattern, visits, found));
+    // Patterns may overlap.
+    found[before..].sort_unstable();
+    found.dedup();
+    are_all
 }
 
 impl Drop for Matches<'_> {

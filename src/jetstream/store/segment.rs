@@ -8,11 +8,15 @@
 //! - An *evicted* segment has a summary, and at most some blocks of its entries.
 
 mod by_subject;
+mod entry;
 mod eviction;
 mod index_file;
+mod rows;
 mod saved;
 mod summary;
 
+pub(super) use entry::Entry;
+pub(super) use eviction::InFiles;
 pub(super) use index_file::IndexFile;
 pub(super) use summary::Summary;
 
@@ -24,6 +28,7 @@ use super::subjects::SubjectId;
 use super::tally::tally;
 use super::{NewMessage, Sequence, Storage, Stored, SubjectState};
 use by_subject::BySubject;
+use entry::{FAR, REMOVED};
 use std::cell::Cell;
 use std::ops::{Range, RangeInclusive};
 
@@ -56,11 +61,13 @@ pub(super) struct Segment {
     /// From an eviction until the next removal.
     summary: Option<Box<Summary>>,
     is_evicted: bool,
+    /// A message was removed since it was closed or evicted.
+    pub(super) has_new_removals: bool,
     by_subject: Option<Box<BySubject>>,
     /// The file that has its entries.
     pub(super) index_file: Option<IndexFile>,
-    /// There may be such a file, also a stale one.
-    pub(super) may_have_index_file: bool,
+    /// Its part of the log's sum.
+    pub(super) in_files: InFiles,
     /// What has happened to its entries since the cache last looked.
     pub(super) need: Cell<Need>,
     pub(super) content: Content,
@@ -93,19 +100,6 @@ pub(super) struct SegmentFile {
     pub(super) missing_previous: Option<Previous>,
 }
 
-/// Where a message is, and what is asked about it without reading it. 24 bytes.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Entry {
-    pub(super) time: u64,
-    /// Of its sequence from the segment's base. From [`FAR`] on, it counts the far sequences.
-    distance: u32,
-    pub(super) offset: u32,
-    /// The length of the record. The highest bit says that it has headers.
-    size: u32,
-    /// `REMOVED`, or the subject.
-    subject: u32,
-}
-
 /// Where messages were in a file, and where they are in its copy.
 #[derive(Debug, Default)]
 pub(super) struct Copied {
@@ -125,59 +119,6 @@ impl Copied {
     pub(super) fn place_of(&self, old: u32) -> Option<u32> {
         let index = self.places.binary_search_by_key(&old, |(old, _)| *old);
         index.ok().map(|index| self.places[index].1)
-    }
-}
-
-const REMOVED: u32 = u32::MAX;
-const HAS_HEADERS: u32 = 1 << 31;
-/// In the size of an entry whose record a rebuild has not found. Its place means nothing.
-const LOST: u32 = 1 << 30;
-const FAR: u32 = 1 << 31;
-
-impl Entry {
-    /// An entry from a file, for [`Segment::push`].
-    pub(super) fn saved(time: u64, offset: u32, size_and_flags: u32) -> Entry {
-        Entry {
-            time,
-            distance: 0,
-            offset,
-            size: size_and_flags,
-            subject: REMOVED,
-        }
-    }
-
-    pub(super) fn size_and_flags(&self) -> u32 {
-        self.size
-    }
-
-    pub(super) fn subject(&self) -> SubjectId {
-        SubjectId(self.subject)
-    }
-
-    pub(super) fn has_headers(&self) -> bool {
-        self.size & HAS_HEADERS != 0
-    }
-
-    pub(super) fn record_bytes(&self) -> usize {
-        (self.size & (LOST - 1)) as usize
-    }
-
-    /// The size of the message, as limits count it.
-    pub(super) fn counted_bytes(&self, storage: Storage) -> u64 {
-        let content = self.record_bytes() - record::MESSAGE_EXTRA_BYTES;
-        storage.counted_bytes(content, self.has_headers())
-    }
-
-    pub(super) fn is_lost(&self) -> bool {
-        self.size & LOST != 0
-    }
-
-    fn end(&self) -> u32 {
-        self.offset + length(self.record_bytes())
-    }
-
-    fn is_alive(&self) -> bool {
-        self.subject != REMOVED
     }
 }
 
@@ -213,9 +154,10 @@ impl Segment {
             newest_time: None,
             summary: None,
             is_evicted: false,
+            has_new_removals: false,
             by_subject: None,
             index_file: None,
-            may_have_index_file: false,
+            in_files: InFiles::default(),
             need: Cell::new(Need::Unused),
             content: Content::new(place),
             file,
@@ -225,6 +167,7 @@ impl Segment {
     /// All records up to `end` are in the file, and durable. New ones follow there.
     pub(super) fn ends_at(&mut self, end: u32) {
         self.content = Content::new(end);
+        self.entries.shrink_to_fit();
         if let Some(file) = &mut self.file {
             (file.durable, file.submitted, file.allocated) = (end, end, end);
         }
@@ -389,8 +332,11 @@ impl Segment {
         bytes: usize,
         has_headers: bool,
     ) {
-        let size = length(bytes) | if has_headers { HAS_HEADERS } else { 0 };
-        self.push(sequence, id, Entry::saved(time, offset, size));
+        self.push(
+            sequence,
+            id,
+            Entry::new(time, offset, length(bytes), has_headers),
+        );
     }
 
     /// Adds the entry of the newest message.
@@ -424,7 +370,7 @@ impl Segment {
     /// The subjects of the messages that are left, ascending.
     pub(super) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
         match &self.summary {
-            Some(summary) => summary.subjects().collect(),
+            Some(summary) => summary.subjects.iter().collect(),
             None => tally(self.from(0)),
         }
     }
@@ -484,7 +430,18 @@ impl Segment {
     /// No message follows. Only what happens from now on counts as a use of its entries.
     pub(super) fn close(&mut self) {
         self.entries.shrink_to_fit();
+        self.has_new_removals = false;
         self.need.set(Need::Unused);
+    }
+
+    /// Checks that its entries ascend and add up to its counts.
+    pub(super) fn audit(&self) {
+        let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
+        assert!(self.entries.is_sorted_by(ascend), "entries ascend");
+        if !self.is_evicted {
+            let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
+            assert!(self.add_up(&alive), "entries add up");
+        }
     }
 
     /// Removes all messages.
@@ -531,7 +488,7 @@ impl Segment {
     /// Removes a message. In a log in memory, its record goes too.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
         let index = self.indexed(sequence)?;
-        self.summary = None;
+        (self.summary, self.has_new_removals) = (None, true);
         self.need.set(Need::Used);
         let entry = &mut self.entries[index];
         let removed = *entry;

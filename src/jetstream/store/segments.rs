@@ -5,21 +5,46 @@ use super::Sequence;
 use super::head::Previous;
 use super::orders::FileNumber;
 use super::segment::{Segment, SegmentFile};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
 #[derive(Debug)]
-pub(super) struct Segments(VecDeque<Segment>);
+pub(super) struct Segments {
+    all: VecDeque<Segment>,
+    /// No message is before this sequence. After a purge, many segments wait for their removal.
+    empty_before: Cell<Sequence>,
+}
 
 impl Segments {
     pub(super) fn new(open: Segment) -> Segments {
-        Segments(VecDeque::from([open]))
+        Segments {
+            all: VecDeque::from([open]),
+            empty_before: Cell::new(0),
+        }
+    }
+
+    /// The index of the first segment that has messages.
+    #[inline]
+    pub(super) fn oldest(&self) -> Option<usize> {
+        if self.front()?.alive() > 0 {
+            return Some(0);
+        }
+        let start = self.nearest(self.empty_before.get());
+        let index = (start..self.len()).find(|index| self[*index].alive() > 0)?;
+        self.empty_before.set(self[index].base);
+        Some(index)
+    }
+
+    /// The segments that may have messages at or after `from`.
+    #[inline]
+    pub(super) fn from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
+        self.range(self.nearest(from.max(self.empty_before.get()))..)
     }
 
     /// The first message at or after `from`.
     pub(super) fn first_from(&self, from: Sequence) -> Option<Sequence> {
-        let mut segments = self.iter().skip(self.nearest(from));
-        segments.find_map(|segment| segment.first_from(from))
+        self.from(from).find_map(|segment| segment.first_from(from))
     }
 
     /// The index of the segment in which `sequence` is, or else of the first one.
@@ -86,12 +111,12 @@ impl Deref for Segments {
     type Target = VecDeque<Segment>;
 
     fn deref(&self) -> &VecDeque<Segment> {
-        &self.0
+        &self.all
     }
 }
 
 impl DerefMut for Segments {
     fn deref_mut(&mut self) -> &mut VecDeque<Segment> {
-        &mut self.0
+        &mut self.all
     }
 }

@@ -2,7 +2,7 @@
 //! path.*
 //!
 //! A trie of tokens, so that a pattern visits the matching part only. All edges are in one hash
-//! table with (parent, token) as its key, and a node is one cache line. Siblings are linked,
+//! table with (parent, token) as its key, and a node is half a cache line. Siblings are linked,
 //! because `*` and `>` need all children.
 //!
 //! Invariants
@@ -14,16 +14,19 @@
 //! - A subject without messages is forgotten with the next change. So its name can still be read
 //!   after the removal of its last message.
 
+mod node;
+mod tokens;
+
 use super::Sequence;
 use crate::buffers::is_oversized;
+use node::{Details, Holds, Node};
 use std::collections::VecDeque;
+use tokens::Tokens;
 use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::key_map::KeyMap;
 use trunkline_configuration::base::key_table::KeyTable;
 use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
-use trunkline_configuration::subject::{Subject, tokens};
+use trunkline_configuration::subject::{self, Subject};
 
 /// Stands for a subject as long as the log has messages of it. Then the number may be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,6 +45,16 @@ pub struct SubjectState {
     pub last: Sequence,
 }
 
+impl SubjectState {
+    pub(super) fn of_one(sequence: Sequence) -> SubjectState {
+        SubjectState {
+            count: 1,
+            first: sequence,
+            last: sequence,
+        }
+    }
+}
+
 /// The end of a dense subject that a removal has left unknown: the log searches for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unknown {
@@ -52,12 +65,12 @@ pub(super) enum Unknown {
 #[derive(Debug)]
 pub(super) struct Subjects {
     nodes: Slab<Node>,
+    details: Slab<Details>,
+    tokens: Tokens,
     edges: KeyTable,
     hasher: Keyed,
     /// The first node without a parent.
     top: u32,
-    /// By subject with three messages or more, those between the first and the last one.
-    between: KeyMap<u32, VecDeque<Sequence>>,
     len: usize,
     /// A subject that has lost its last message, or `NONE`.
     emptied: u32,
@@ -67,17 +80,13 @@ pub(super) struct Subjects {
     changes: usize,
 }
 
-#[derive(Debug)]
-struct Node {
-    token: SmallBytes<22>,
-    parent: u32,
-    child: u32,
-    next: u32,
-    previous: u32,
-    state: SubjectState,
-}
-
 const NONE: u32 = u32::MAX;
+
+const NO_MESSAGES: SubjectState = SubjectState {
+    count: 0,
+    first: 0,
+    last: 0,
+};
 
 /// Bytes that take as long to hash as a node takes to visit.
 const TOKEN_BYTES_A_VISIT: usize = 128;
@@ -88,12 +97,17 @@ const LISTED_MAX: usize = 1024;
 
 impl Subjects {
     pub(super) fn new(seed: u64) -> Subjects {
+        Subjects::with_hasher(Keyed::with_seed(seed))
+    }
+
+    fn with_hasher(hasher: Keyed) -> Subjects {
         Subjects {
             nodes: Slab::new(),
+            details: Slab::new(),
+            tokens: Tokens::default(),
             edges: KeyTable::new(),
-            hasher: Keyed::with_seed(seed),
+            hasher,
             top: NONE,
-            between: KeyMap::new(),
             len: 0,
             emptied: NONE,
             bytes: 0,
@@ -101,9 +115,15 @@ impl Subjects {
         }
     }
 
-    /// Frees a part of the subjects of a log that has ended. Returns whether it was the last one.
+    /// Leaves no subject, and returns them all.
+    pub(super) fn take(&mut self) -> Subjects {
+        let empty = Subjects::with_hasher(self.hasher.clone());
+        std::mem::replace(self, empty)
+    }
+
+    /// Frees a part of subjects that are not used any more. Returns whether it was the last one.
     pub(super) fn free_some(&mut self) -> bool {
-        self.nodes.drop_some()
+        self.nodes.drop_some() && self.details.drop_some() && self.tokens.free_some()
     }
 
     /// The number of subjects with messages.
@@ -120,22 +140,27 @@ impl Subjects {
 
     /// About their memory, without the lists of messages. Few nodes may keep that of many.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
-            .max(self.nodes.further_capacity() * size_of::<Node>())
+        let nodes = self.nodes.further_capacity() * size_of::<Node>();
+        let details = self.details.len().max(self.details.further_capacity());
+        self.bytes.max(nodes) + details * size_of::<Details>()
     }
 
-    pub(super) fn find(&self, subject: &[u8]) -> Option<SubjectId> {
+    pub(super) fn find(&self, name: &[u8]) -> Option<SubjectId> {
         let mut at = NONE;
-        for token in tokens(subject) {
+        for token in subject::tokens(name) {
             at = self.child(at, token, self.hasher.hash_bytes(token))?;
         }
         self.state(SubjectId(at)).map(|_| SubjectId(at))
     }
 
     /// `None` if the log has no message of it.
+    #[inline]
     pub(super) fn state(&self, id: SubjectId) -> Option<SubjectState> {
-        let node = self.nodes.get(id.0)?;
-        (node.state.count > 0).then_some(node.state)
+        match self.nodes.get(id.0)?.holds() {
+            Holds::Nothing | Holds::Children(_) => None,
+            Holds::Message(sequence) => Some(SubjectState::of_one(sequence)),
+            Holds::Details(key) => Some(self.details[key].state),
+        }
     }
 
     /// Writes the name of a subject to `name`.
@@ -147,72 +172,23 @@ impl Subjects {
             if !name.is_empty() {
                 name.push(b'.');
             }
-            name.extend(node.token.as_slice().iter().rev());
+            name.extend(self.tokens.bytes(&node.token).iter().rev());
             at = node.parent;
         }
         name.reverse();
     }
 
     /// Notes a message, which is the newest of the log.
+    #[inline]
     pub(super) fn add(&mut self, subject: Subject<'_>, sequence: Sequence) -> SubjectId {
-        let at = self.node_of(subject);
-        let state = &mut self.nodes[at].state;
-        let before = *state;
-        state.count += 1;
-        state.last = sequence;
-        match before.count {
-            0 => {
-                state.first = sequence;
-                self.len += 1;
-            }
-            1 => {}
-            2 => self.between.get_or_default(at).push_back(before.last),
-            _ => {
-                if let Some(between) = self.between.get_mut(at) {
-                    between.push_back(before.last);
-                    if between.len() > LISTED_MAX {
-                        self.between.remove(at);
-                    }
-                }
-            }
-        }
-        let id = SubjectId(at);
-        if self.emptied != at {
-            self.forget_emptied();
-        }
-        self.emptied = NONE;
+        let id = self.number(subject);
+        self.add_to(id, sequence);
         id
     }
 
-    /// Notes the messages of a summary, which are the newest of the log. `None` if the subject has
-    /// newer ones.
-    pub(super) fn add_many(
-        &mut self,
-        subject: Subject<'_>,
-        more: SubjectState,
-    ) -> Option<SubjectId> {
-        self.forget_emptied();
-        let at = self.node_of(subject);
-        self.between.remove(at);
-        let state = &mut self.nodes[at].state;
-        match state.count {
-            0 => (*state, self.len) = (more, self.len + 1),
-            _ if state.last >= more.first => return None,
-            _ => (state.count, state.last) = (state.count + more.count, more.last),
-        }
-        Some(SubjectId(at))
-    }
-
-    /// Makes these subjects dense: their lists would grow with the messages on the disk.
-    pub(super) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
-        for id in ids {
-            self.between.remove(id.0);
-        }
-    }
-
-    /// Finds the node of a subject, or makes it.
+    /// Finds the number of a subject, or gives it one. A message of it must be added next.
     #[inline]
-    fn node_of(&mut self, subject: Subject<'_>) -> u32 {
+    pub(super) fn number(&mut self, subject: Subject<'_>) -> SubjectId {
         let mut at = NONE;
         for token in subject.tokens() {
             let hash = self.hasher.hash_bytes(token);
@@ -221,79 +197,163 @@ impl Subjects {
                 None => self.insert(at, token, hash),
             };
         }
-        at
+        SubjectId(at)
+    }
+
+    #[inline]
+    pub(super) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
+        let node = &mut self.nodes[id.0];
+        if node.holds() == Holds::Nothing {
+            node.hold(Holds::Message(sequence));
+            self.len += 1;
+        } else {
+            let Details { state, between, .. } = self.details_of(id.0);
+            assert!(state.last < sequence, "sequences ascend");
+            if state.count == 2 || !between.is_empty() {
+                between.push_back(state.last);
+                if between.len() > LISTED_MAX {
+                    *between = VecDeque::new();
+                }
+            }
+            (state.count, state.last) = (state.count + 1, sequence);
+            if state.count == 1 {
+                state.first = sequence;
+                self.len += 1;
+            }
+        }
+        if self.emptied != NONE {
+            self.forget_emptied();
+        }
+    }
+
+    /// Notes the messages of a summary, which are the newest of the log. Returns `false` if the
+    /// subject has newer ones.
+    pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
+        let Details { state, between, .. } = self.details_of(id.0);
+        *between = VecDeque::new();
+        match state.count {
+            0 => {
+                *state = more;
+                self.len += 1;
+            }
+            _ if state.last >= more.first => return false,
+            _ => (state.count, state.last) = (state.count + more.count, more.last),
+        }
+        self.shrink(id.0);
+        true
+    }
+
+    /// Makes these subjects dense: their lists would grow with the messages on the disk.
+    pub(super) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
+        for id in ids {
+            if let Holds::Details(key) = self.nodes[id.0].holds() {
+                self.details[key].between = VecDeque::new();
+            }
+        }
     }
 
     /// Notes that a message is gone.
     pub(super) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<Unknown> {
         self.forget_emptied();
-        let node = self.nodes.get_mut(id.0)?;
-        let state = &mut node.state;
+        let node = &mut self.nodes[id.0];
+        let Holds::Details(key) = node.holds() else {
+            assert!(node.holds() == Holds::Message(sequence), "it has it");
+            node.hold(Holds::Nothing);
+            (self.len, self.emptied) = (self.len - 1, id.0);
+            return None;
+        };
+        let Details { state, between, .. } = &mut self.details[key];
+        assert!((state.first..=state.last).contains(&sequence), "it has it");
         state.count -= 1;
+        let (is_first, is_last) = (sequence == state.first, sequence == state.last);
         match state.count {
-            0 => {
-                self.len -= 1;
-                self.emptied = id.0;
-                return None;
-            }
-            1 => {
-                if sequence == state.first {
-                    state.first = state.last;
+            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            1 if is_first => state.first = state.last,
+            1 => state.last = state.first,
+            _ if between.is_empty() && is_first => return Some(Unknown::First),
+            _ if between.is_empty() => return is_last.then_some(Unknown::Last),
+            _ => {
+                if is_first {
+                    state.first = between.pop_front().expect("it is not empty");
+                } else if is_last {
+                    state.last = between.pop_back().expect("it is not empty");
                 } else {
-                    state.last = state.first;
-                }
-                return None;
-            }
-            _ => {}
-        }
-        let between = self.between.get_mut(id.0);
-        let unknown = match between {
-            Some(between) => {
-                if sequence == state.first {
-                    state.first = between.pop_front()?;
-                } else if sequence == state.last {
-                    state.last = between.pop_back()?;
-                } else if let Ok(index) = between.binary_search(&sequence) {
-                    between.remove(index);
+                    between.remove(between.binary_search(&sequence).expect("it is listed"));
                 }
                 if is_oversized(between.len(), between.capacity()) {
                     between.shrink_to(between.len() * 2);
                 }
-                None
+                return None;
             }
-            None if sequence == state.first => Some(Unknown::First),
-            None if sequence == state.last => Some(Unknown::Last),
-            None => None,
-        };
-        if state.count == 2 {
-            self.between.remove(id.0);
         }
-        unknown
+        self.shrink(id.0);
+        None
     }
 
-    /// Notes that `count` messages of a subject are gone. Returns its state if others are left.
-    /// The log must then search for the ends that are gone.
-    pub(super) fn remove_many(&mut self, id: SubjectId, count: u64) -> Option<SubjectState> {
+    /// Notes that the messages `gone` of a subject are gone, and that it has none between them.
+    /// Returns the end that the log must search for.
+    pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
         self.forget_emptied();
-        self.between.remove(id.0);
-        let state = &mut self.nodes[id.0].state;
-        assert!(state.count >= count, "a subject loses only what it has");
-        state.count -= count;
-        if state.count == 0 {
-            self.len -= 1;
-            self.emptied = id.0;
+        let Details { state, between, .. } = self.details_of(id.0);
+        *between = VecDeque::new();
+        let left = state.count.checked_sub(gone.count);
+        state.count = left.expect("a subject loses only what it has");
+        let is_first = gone.first == state.first;
+        match state.count {
+            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            1 if is_first => state.first = state.last,
+            1 => state.last = state.first,
+            _ if is_first => return Some(Unknown::First),
+            _ => return (gone.last == state.last).then_some(Unknown::Last),
         }
-        self.state(id)
+        self.shrink(id.0);
+        None
     }
 
-    /// What the search after [`Subjects::remove`] has found.
+    /// What the search for an unknown end has found.
     pub(super) fn found(&mut self, id: SubjectId, end: Unknown, sequence: Sequence) {
-        if let Some(node) = self.nodes.get_mut(id.0) {
-            match end {
-                Unknown::First => node.state.first = sequence,
-                Unknown::Last => node.state.last = sequence,
-            }
+        let state = &mut self.details_of(id.0).state;
+        match end {
+            Unknown::First => state.first = sequence,
+            Unknown::Last => state.last = sequence,
         }
+        assert!(state.first < state.last, "it has several messages");
+    }
+
+    /// Gives a node details if it has none. [`Subjects::shrink`] takes them back.
+    #[inline]
+    fn details_of(&mut self, at: u32) -> &mut Details {
+        let node = &mut self.nodes[at];
+        let (state, child) = match node.holds() {
+            Holds::Details(key) => return &mut self.details[key],
+            Holds::Nothing => (NO_MESSAGES, NONE),
+            Holds::Message(sequence) => (SubjectState::of_one(sequence), NONE),
+            Holds::Children(first) => (NO_MESSAGES, first),
+        };
+        let key = self.details.insert(Details {
+            state,
+            between: VecDeque::new(),
+            child,
+        });
+        node.hold(Holds::Details(key));
+        &mut self.details[key]
+    }
+
+    /// Frees the details of a node, if the node itself can say the same.
+    #[inline]
+    fn shrink(&mut self, at: u32) {
+        let node = &mut self.nodes[at];
+        let Holds::Details(key) = node.holds() else {
+            return;
+        };
+        let Details { state, child, .. } = &self.details[key];
+        node.hold(match (state.count, *child) {
+            (0, NONE) => Holds::Nothing,
+            (0, first) => Holds::Children(first),
+            (1, NONE) => Holds::Message(state.last),
+            _ => return,
+        });
+        self.details.remove(key);
     }
 
     /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
@@ -304,7 +364,7 @@ impl Subjects {
         visits: &mut usize,
         found: &mut Vec<SubjectId>,
     ) -> bool {
-        let wanted: Vec<&[u8]> = tokens(pattern).collect();
+        let wanted: Vec<&[u8]> = subject::tokens(pattern).collect();
         // Nodes whose children are looked at, each with the place of their token.
         let mut waiting = vec![(NONE, 0)];
         while let Some((parent, depth)) = waiting.pop() {
@@ -327,10 +387,10 @@ impl Subjects {
                     return false;
                 };
                 *visits = left;
-                if is_last && node.state.count > 0 {
+                if is_last && self.state(SubjectId(id)).is_some() {
                     found.push(SubjectId(id));
                 }
-                if (is_rest || !is_last) && node.child != NONE {
+                if (is_rest || !is_last) && self.first_child(id) != NONE {
                     waiting.push((id, depth + 1));
                 }
                 at = (!is_literal).then_some(node.next);
@@ -353,14 +413,19 @@ impl Subjects {
     }
 
     fn first_child(&self, parent: u32) -> u32 {
-        self.nodes.get(parent).map_or(self.top, |node| node.child)
+        match self.nodes.get(parent).map(Node::holds) {
+            None => self.top,
+            Some(Holds::Nothing | Holds::Message(_)) => NONE,
+            Some(Holds::Children(first)) => first,
+            Some(Holds::Details(key)) => self.details[key].child,
+        }
     }
 
     #[inline]
     fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> Option<u32> {
         let is_it = |key: u32| {
             let node = &self.nodes[key];
-            node.parent == parent && node.token.as_slice() == token
+            node.parent == parent && self.tokens.is(&node.token, token)
         };
         self.edges.find(edge_hash(parent, token_hash), is_it)
     }
@@ -369,18 +434,9 @@ impl Subjects {
         self.changes += 1;
         self.bytes += node_bytes(token);
         let next = self.first_child(parent);
-        let key = self.nodes.insert(Node {
-            token: SmallBytes::new(token),
-            parent,
-            child: NONE,
-            next,
-            previous: NONE,
-            state: SubjectState {
-                count: 0,
-                first: 0,
-                last: 0,
-            },
-        });
+        let key = self
+            .nodes
+            .insert(Node::new(self.tokens.add(token), parent, next));
         if let Some(next) = self.nodes.get_mut(next) {
             next.previous = key;
         }
@@ -391,23 +447,31 @@ impl Subjects {
 
     fn set_first_child(&mut self, parent: u32, child: u32) {
         match self.nodes.get_mut(parent) {
-            Some(parent) => parent.child = child,
             None => self.top = child,
+            Some(node) if matches!(node.holds(), Holds::Nothing | Holds::Children(_)) => {
+                node.hold(match child {
+                    NONE => Holds::Nothing,
+                    first => Holds::Children(first),
+                });
+            }
+            Some(_) => {
+                self.details_of(parent).child = child;
+                self.shrink(parent);
+            }
         }
     }
 
     /// Removes the nodes of a subject without messages that no other subject needs.
     fn forget_emptied(&mut self) {
         let mut at = std::mem::replace(&mut self.emptied, NONE);
-        let is_needed = |node: &Node| node.state.count > 0 || node.child != NONE;
-        while self.nodes.get(at).is_some_and(|node| !is_needed(node)) {
-            let Some(node) = self.nodes.remove(at) else {
-                return;
-            };
+        while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) {
+            let node = self.nodes.remove(at).expect("it is there");
+            let token = self.tokens.bytes(&node.token);
             self.changes += 1;
-            self.bytes -= node_bytes(node.token.as_slice());
-            let token_hash = self.hasher.hash_bytes(node.token.as_slice());
-            self.edges.remove(edge_hash(node.parent, token_hash), at);
+            self.bytes -= node_bytes(token);
+            let hash = edge_hash(node.parent, self.hasher.hash_bytes(token));
+            assert!(self.edges.remove(hash, at), "each node has an edge");
+            self.tokens.remove(&node.token);
             if let Some(next) = self.nodes.get_mut(node.next) {
                 next.previous = node.previous;
             }
@@ -420,9 +484,9 @@ impl Subjects {
     }
 }
 
-/// A node with its edge. A short token is in the node, but counts too.
+/// A node with its edge and its token.
 fn node_bytes(token: &[u8]) -> usize {
-    size_of::<Node>() + 16 + token.len()
+    size_of::<Node>() + 16 + tokens::extra_bytes(token)
 }
 
 /// The hash of an edge. The token's hash is keyed, so a client cannot make edges collide.
@@ -445,8 +509,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_one_cache_line() {
-        assert_eq!(size_of::<Node>(), 64);
+    fn a_key_with_one_message_takes_half_a_cache_line() {
+        assert_eq!(size_of::<Option<Node>>(), 32);
+        let mut subjects = Subjects::new(1);
+        let key = Subject::new(b"bucket.key").expect("a subject");
+        let id = subjects.add(key, 1);
+        subjects.add(key, 2);
+        subjects.remove(id, 1);
+        assert_eq!(subjects.state(id), Some(SubjectState::of_one(2)));
+        assert!(subjects.details.is_empty());
     }
 
     #[test]
@@ -464,7 +535,7 @@ mod tests {
         /// Against a map of lists. Names share tokens, and some are the beginning of others.
         #[test]
         fn behaves_like_a_map_of_lists(
-            operations in proptest::collection::vec((0u8..3, "[ab](\\.[abc]){0,2}", any::<prop::sample::Index>()), 1..200),
+            operations in proptest::collection::vec((0u8..3, "[ab](\\.([abc]|c{12}|c{23})){0,2}", any::<prop::sample::Index>()), 1..200),
             pattern in "([ab*](\\.[abc*]){0,2}(\\.>)?|>)",
         ) {
             let mut subjects = Subjects::new(7);

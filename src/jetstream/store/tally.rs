@@ -5,17 +5,12 @@ use super::segment::Entry;
 use super::{Sequence, SubjectId, SubjectState};
 
 /// Subjects with numbers below this one are counted in a table. Others are sorted.
-const TABLE_SUBJECTS: u32 = 4096;
+const TABLE_SUBJECTS: u32 = 16_384;
 
 /// Counts `messages`, which ascend. The result ascends by subject.
 pub(super) fn tally<'a>(
     messages: impl Iterator<Item = (Sequence, &'a Entry)>,
 ) -> Vec<(SubjectId, SubjectState)> {
-    let one = |sequence| SubjectState {
-        count: 1,
-        first: sequence,
-        last: sequence,
-    };
     let mut table: Vec<Option<SubjectState>> = Vec::new();
     let mut others = Vec::new();
     for (sequence, entry) in messages {
@@ -30,7 +25,7 @@ pub(super) fn tally<'a>(
         }
         match &mut table[index] {
             Some(state) => (state.count, state.last) = (state.count + 1, sequence),
-            none => *none = Some(one(sequence)),
+            none => *none = Some(SubjectState::of_one(sequence)),
         }
     }
     let in_table = (0..).map(SubjectId).zip(table);
@@ -41,7 +36,7 @@ pub(super) fn tally<'a>(
     for (id, sequence) in others {
         match all.last_mut().filter(|(last, _)| *last == id) {
             Some((_, state)) => (state.count, state.last) = (state.count + 1, sequence),
-            None => all.push((id, one(sequence))),
+            None => all.push((id, SubjectState::of_one(sequence))),
         }
     }
     all

@@ -10,6 +10,7 @@ mod reading;
 
 use super::*;
 use model::{Message, Model};
+use saving::{NamesRead, NamesWritten};
 use std::rc::Rc;
 use trunkline_configuration::base::rng::Rng;
 
@@ -32,7 +33,12 @@ fn change(
             assert_eq!(log.skip(), model.last);
         }
         2 if rng.below(8) == 0 && log.leading_segment().is_some() => drop_leading(log, model),
-        kind if kind <= removals && !model.messages.is_empty() => {
+        2 if rng.below(64) == 0 => {
+            let mut dropped = log.drop_all();
+            assert_eq!(dropped.messages, model.messages.drain(..).count() as u64);
+            while !dropped.free_some() {}
+        }
+        kind if kind <= removals && removals > 0 && !model.messages.is_empty() => {
             let oldest = rng.below(2) == 0;
             let index = rng.below(u32::try_from(model.messages.len()).expect("few"));
             let message = model
@@ -102,9 +108,10 @@ fn saved_messages_come_back() {
             change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 1000);
         }
         let mut saved = Vec::new();
-        log.save_messages(0, &mut saved);
-        assert_eq!(new().restore_messages(&saved[..saved.len() - 1]), None);
-        assert_eq!(restored.restore_messages(&saved), Some(()));
+        log.save_messages(0, &mut NamesWritten::default(), &mut saved);
+        let restore = |log: &mut Log, saved| log.restore_messages(saved, &mut NamesRead::default());
+        assert_eq!(restore(&mut new(), &saved[..saved.len() - 1]), None);
+        assert_eq!(restore(&mut restored, &saved), Some(()));
         (restored.next, restored.last_time) = (log.next, log.last_time);
         model.compare(&restored, &mut rng);
         let mut range = 20..=80;
@@ -208,4 +215,21 @@ fn a_count_of_very_many_subjects_is_exact() {
     }
     let (found, _) = count_to_the_end(&log, &mut Count::new(2), &filter);
     assert_eq!(found, 134_999);
+}
+
+/// With few matching subjects among many, a search asks the trie and compares no more names.
+#[test]
+fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
+    let mut log = Log::in_memory(1, 1);
+    for number in 0..100_000 {
+        store_at(&mut log, &format!("a.{number}.x"));
+    }
+    let (filter, mut next) = (model::filter("a.99999.*"), 0);
+    for _ in 0..3 {
+        match log.next(next, &filter) {
+            Found::More(more) => next = more,
+            found => return assert_eq!(found, Found::Message(100_000)),
+        }
+    }
+    panic!("the search is still at {next}");
 }

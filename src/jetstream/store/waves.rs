@@ -190,8 +190,10 @@ impl Log {
         if waves.submitted == changes {
             return;
         }
+        assert!(waves.submitted < changes, "positions ascend");
         waves.submitted = changes;
         let removed = files.removed.take(first);
+        self.audit();
         let is_done = |last: &Segment| {
             last.content.end() as usize > self.closing_bytes()
                 || last.is_worn(self.segment_bytes_max)
@@ -204,9 +206,8 @@ impl Log {
         self.append_manifest();
         let (next, last_time) = (self.next, self.last_time);
         let previous = self.segments.previous_of(self.segments.len() - 1);
-        let (Some(files), Some(segment)) = (&mut self.files, self.segments.back_mut()) else {
-            return;
-        };
+        let files = self.files.as_mut().expect("the log is in files");
+        let segment = self.segments.back_mut().expect("one segment is open");
         let file = segment.file.as_ref().expect("a segment of a log in files");
         let start = file.submitted;
         assert_eq!(
@@ -223,9 +224,9 @@ impl Log {
         let end = segment.content.end();
         let mut pieces = segment.content.from(start);
         let base = segment.base;
-        let Some(file) = &mut segment.file else {
-            return;
-        };
+        let file = segment.file.as_mut().expect("a segment of a log in files");
+        let bytes: usize = pieces.iter().map(Bytes::len).sum();
+        assert_eq!(bytes, (end - start) as usize, "a wave is whole in memory");
         let number = file.number;
         if let Some(closed) = closed {
             files.cache.add(number, closed);
@@ -277,9 +278,14 @@ impl Log {
             waves.durable_last_time = wave.last_time;
             waves.failures = 0;
         }
-        if let Some(file) = self.segments.file_mut(wave.file) {
-            file.durable = wave.end;
-        }
+        let file = self.segments.file_mut(wave.file);
+        let file = file.expect("a segment stays while its wave is in flight");
+        assert_eq!(
+            file.durable.max(HEAD_BYTES),
+            wave.start,
+            "waves leave no gap"
+        );
+        file.durable = wave.end;
     }
 
     /// The file of a failed wave gets nothing more. All that is not durable goes to a new one.
@@ -287,9 +293,7 @@ impl Log {
         let index = self.segments.with_file(wave.file);
         let index = index.expect("a segment stays while its wave is in flight");
         let mut later = self.segments.split_off(index);
-        let Some(files) = &mut self.files else {
-            return;
-        };
+        let files = self.files.as_mut().expect("the log is in files");
         let waves = &mut files.waves;
         waves.failures += 1;
         // The first failure may be that of one file.

@@ -367,7 +367,7 @@ fn an_account_with_deep_subjects_leaves_others_room_for_their_index() {
         world
     });
     let deep = |number| (format!("a.{number}{}", ".x".repeat(250)), String::new());
-    assert_eq!(greedy.fill(deep), 35);
+    assert_eq!(greedy.fill(deep), 58);
     let plain = |_| ("a.1".to_owned(), String::new());
     assert!(other.fill(plain) > 2000);
     assert!((INDEX_MAX..INDEX_MAX + 100).contains(&capacity.index.used()));

@@ -18,6 +18,7 @@ use super::super::checkpointing::{Memo, next_part};
 use super::super::manifest::Manifest;
 use super::super::orders::FileNumber;
 use super::super::record::{self, COMMIT_BYTES, Salt, sequence_at, u32_at};
+use super::super::saving::NamesRead;
 use super::super::segment::{Segment, SegmentFile};
 use super::super::states::States;
 use super::{HEAD_BYTES, Opening, Phase, Step};
@@ -34,6 +35,7 @@ pub(super) struct Resuming {
     rest: Bytes,
     /// The memo, the places of the states, and the manifest.
     parts: [Bytes; 3],
+    names: NamesRead,
 }
 
 impl Opening {
@@ -50,6 +52,7 @@ impl Opening {
                 head,
                 rest: file.slice_ref(rest),
                 parts,
+                names: NamesRead::default(),
             }))
         };
         match read() {
@@ -86,7 +89,7 @@ impl Opening {
         resuming.rest = whole.slice_ref(rest);
         let file = self.files.front_mut()?;
         if file.number > number && !is_last {
-            return Some(());
+            return resuming.names.pass(messages);
         }
         let (head, salt) = (file.head?, Salt(u32_at(fields, 8)?));
         let fits = match is_last {
@@ -116,7 +119,7 @@ impl Opening {
         }
         let log = self.log.as_mut()?;
         log.next = base;
-        log.restore_messages(messages)?;
+        log.restore_messages(messages, &mut resuming.names)?;
         log.segments.back_mut()?.ends_at(length);
         self.starts.push((number, base));
         self.last_written = number;
@@ -157,6 +160,7 @@ impl Opening {
         *self = Opening {
             first: self.first,
             is_durable,
+            indexer: self.indexer.renewed(),
             ..again.without_checkpoint()
         };
         Step::More

@@ -34,7 +34,7 @@ impl Segment {
     ) -> Option<Sequence> {
         *visits += SORT_VISITS;
         if let Some(summary) = &self.summary {
-            let state = summary.subject(id)?;
+            let state = summary.subjects.get(id)?;
             assert!(gone < state.first || gone > state.last, "a removal ends it");
             return Some(match end {
                 Unknown::First => state.first,

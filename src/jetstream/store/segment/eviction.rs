@@ -7,13 +7,21 @@ use super::super::record::{MESSAGE_EXTRA_BYTES, length};
 use super::super::subjects::{SubjectId, SubjectState};
 use super::super::tally::tally;
 use super::super::{Sequence, Stored};
+use super::entry::LOST;
 use super::summary::SPAN_MAX;
-use super::{Entry, HAS_HEADERS, IndexFile, LOST, Segment, Summary};
+use super::{Entry, IndexFile, Segment, Summary};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 /// The subject of an entry of a single block. Such entries serve only to read messages.
 const UNKNOWN_SUBJECT: u32 = u32::MAX - 1;
+
+/// Messages whose entries are in index files, and the memory that they take all the same.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in super::super) struct InFiles {
+    pub(in super::super) messages: u64,
+    pub(in super::super) bytes: u64,
+}
 
 impl Segment {
     /// The index file for its entries, unless a summary cannot describe them.
@@ -36,13 +44,16 @@ impl Segment {
             "it has an index"
         );
         if self.summary.is_none() {
-            let (_, first_time) = self.first_message().expect("it has messages");
-            let distances = self.from(0).map(|(_, entry)| entry.distance);
-            let summary = Summary::new(self.base, first_time, distances, &self.subjects());
-            self.summary = Some(Box::new(summary));
+            self.summary = Some(Box::new(self.summarise(&self.subjects())));
         }
         self.set_entries(Vec::new());
-        self.is_evicted = true;
+        (self.is_evicted, self.has_new_removals) = (true, false);
+    }
+
+    pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
+        let (_, first_time) = self.first_message().expect("it has messages");
+        let distances = self.from(0).map(|(_, entry)| entry.distance);
+        Summary::new(self.base, first_time, distances, subjects)
     }
 
     /// The memory of its entries.
@@ -97,7 +108,11 @@ impl Segment {
             let index = entries.binary_search_by_key(&distance, |entry| entry.distance);
             Some((entries[index.ok()?].subject, id.0))
         };
-        let mut numbers: Vec<_> = summary.subjects().map(old_and_new).collect::<Option<_>>()?;
+        let mut numbers: Vec<_> = summary
+            .subjects
+            .iter()
+            .map(old_and_new)
+            .collect::<Option<_>>()?;
         if numbers.iter().any(|(old, new)| old != new) {
             numbers.sort_unstable();
             for entry in &mut entries {
@@ -120,11 +135,9 @@ impl Segment {
         let is_next = found.last().is_none_or(|last| last.distance < distance);
         if is_next && self.contains(message.sequence) {
             found.push(Entry {
-                time: message.time,
                 distance,
-                offset,
-                size: bytes | (u32::from(!message.headers().is_empty()) * HAS_HEADERS),
                 subject: id.0,
+                ..Entry::new(message.time, offset, bytes, !message.headers().is_empty())
             });
         }
     }
@@ -146,7 +159,7 @@ impl Segment {
     }
 
     /// Whether these are entries for just the messages of the summary.
-    fn add_up(&self, entries: &[Entry]) -> bool {
+    pub(super) fn add_up(&self, entries: &[Entry]) -> bool {
         let bytes: usize = entries.iter().map(Entry::record_bytes).sum();
         let with_headers = entries.iter().filter(|entry| entry.has_headers()).count();
         let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
@@ -159,7 +172,7 @@ impl Segment {
     /// are left over, so that their removal leaves all counts right.
     fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
         let summary = self.evicted()?;
-        let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects().collect();
+        let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects.iter().collect();
         let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
         for entry in found {
             let state = left.get_mut(&entry.subject())?;
@@ -186,11 +199,9 @@ impl Segment {
                 return None;
             }
             all.push(Entry {
-                time,
                 distance,
-                offset,
-                size: share | LOST | (u32::from(with_headers > 0) * HAS_HEADERS),
                 subject: subjects.take(self.base + u64::from(distance))?.0,
+                ..Entry::new(time, offset, share | LOST, with_headers > 0)
             });
             (bytes, missing) = (bytes - share, missing - 1);
             with_headers = with_headers.saturating_sub(1);

@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! magic and version [8] | blocks, each with up to 512 entries and a crc u32
-//! entry: distance, time and gap between the records, each from the entry before | size, and
-//!        whether it has headers | a number for the subject. All with 7 bits a byte
+//! entry: distance from the sequence before, with 7 bits a byte | the rest: `entry.rs`
 //! ```
 //!
 //! Where the blocks are is in memory and in the checkpoint: [`IndexFile`]. A checksum begins with a
@@ -11,8 +10,8 @@
 //! block of another segment, or of an earlier index of the same one, never fits.
 
 use super::super::ranges::{read_number, write_number};
-use super::super::record::{MESSAGE_EXTRA_BYTES, length};
-use super::{Entry, HAS_HEADERS, LOST, SegmentFile};
+use super::super::record::length;
+use super::{Entry, SegmentFile};
 use std::ops::Range;
 
 /// The last byte is the version of the format.
@@ -36,15 +35,6 @@ pub(super) struct Block {
     pub(super) end: u32,
 }
 
-/// What the first entry of a block counts from.
-const ORIGIN: Entry = Entry {
-    time: 0,
-    distance: 0,
-    offset: 0,
-    size: 0,
-    subject: 0,
-};
-
 impl IndexFile {
     /// Makes the file for `entries` of `segment`.
     pub(super) fn write<'a>(
@@ -54,19 +44,10 @@ impl IndexFile {
         let (mut out, mut blocks) = (MAGIC.to_vec(), Vec::new());
         let mut entries = entries.peekable();
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
-            let mut before = &ORIGIN;
+            let mut before = &Entry::ORIGIN;
             for entry in entries.by_ref().take(BLOCK_ENTRIES) {
-                let gap = entry.offset.checked_sub(before.end());
-                let numbers = [
-                    u64::from(entry.distance - before.distance),
-                    entry.time.wrapping_sub(before.time),
-                    u64::from(gap.expect("records ascend by their place")),
-                    (entry.record_bytes() as u64) << 1 | u64::from(entry.has_headers()),
-                    u64::from(entry.subject),
-                ];
-                for number in numbers {
-                    write_number(number, &mut out);
-                }
+                write_number((entry.distance - before.distance).into(), &mut out);
+                entry.write(before, entry.subject(), &mut out);
                 before = entry;
             }
             out.extend([0; 4]);
@@ -101,15 +82,20 @@ impl IndexFile {
             if u32::from_le_bytes(*crc) != self.checksum(rest, place.start, segment) {
                 return None;
             }
-            let mut before = ORIGIN;
+            let mut before = Entry::ORIGIN;
             while !rest.is_empty() {
-                before = read_entry(&mut rest, &before, segment.durable)?;
+                let step = u32::try_from(read_number(&mut rest)?).ok()?;
+                before = Entry {
+                    distance: before.distance.checked_add(step)?,
+                    ..Entry::read(&mut rest, &before)?
+                };
                 entries.push(before);
             }
         }
         let ascend =
             |one: &Entry, next: &Entry| one.distance < next.distance && one.end() <= next.offset;
-        entries.is_sorted_by(ascend).then_some(entries)
+        let is_inside = entries.last()?.end() <= segment.durable;
+        (is_inside && entries.is_sorted_by(ascend)).then_some(entries)
     }
 
     /// Where some blocks are in the file.
@@ -150,23 +136,4 @@ impl IndexFile {
         let start = crc32c::crc32c(numbers.map(u32::to_le_bytes).as_flattened());
         crc32c::crc32c_append(start, content)
     }
-}
-
-fn read_entry(rest: &mut &[u8], before: &Entry, segment_bytes: u32) -> Option<Entry> {
-    let short = |rest: &mut &[u8]| u32::try_from(read_number(rest)?).ok();
-    let distance = before.distance.checked_add(short(rest)?)?;
-    let time = before.time.wrapping_add(read_number(rest)?);
-    let offset = before.end().checked_add(short(rest)?)?;
-    let size = short(rest)?;
-    let (bytes, flag) = (size >> 1, (size & 1) * HAS_HEADERS);
-    let is_possible = (length(MESSAGE_EXTRA_BYTES)..LOST).contains(&bytes)
-        && offset.checked_add(bytes)? <= segment_bytes;
-    let entry = Entry {
-        time,
-        distance,
-        offset,
-        size: bytes | flag,
-        subject: short(rest)?,
-    };
-    is_possible.then_some(entry)
 }

@@ -1,7 +1,7 @@
-//! An evicted segment as a checkpoint keeps it. *Control path.*
+//! The summary of a segment as a checkpoint keeps it. *Control path.*
 //!
 //! ```text
-//! first time, newest time, bytes, messages with headers | for each subject: count, first, last |
+//! first time, newest time, bytes, messages with headers | bytes of the subjects: `rows.rs` |
 //! runs of messages, each with gap and length | stamp | blocks, each with first entry and length
 //! ```
 //!
@@ -11,20 +11,38 @@
 use super::super::ranges::{read_number, write_number};
 use super::super::record::MESSAGE_EXTRA_BYTES;
 use super::super::subjects::{SubjectId, SubjectState};
+use super::entry::LOST;
 use super::index_file::Block;
+use super::rows::{self, Rows};
 use super::summary::SPAN_MAX;
-use super::{IndexFile, LOST, Segment, Summary};
+use super::{IndexFile, Segment, Summary};
 
 impl Segment {
-    /// Appends its summary. The subjects have the order of [`Segment::subjects`].
-    pub(in super::super) fn save_summary(&self, out: &mut Vec<u8>) {
-        let summary = self.summary.as_ref().expect("it has a summary");
-        let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| write_number(*one, out));
-        write(&[summary.first_time, self.newest_time.unwrap_or(0)]);
-        write(&[self.alive_bytes.into(), self.with_headers as u64]);
-        for (_, state) in summary.subjects() {
-            write(&[state.count, state.first - self.base, state.last - self.base]);
+    /// Appends its summary. `subjects` are its own, with the numbers that the file has for them.
+    pub(in super::super) fn save_summary(
+        &self,
+        subjects: &[(SubjectId, SubjectState)],
+        out: &mut Vec<u8>,
+    ) {
+        let made = self.summary.is_none().then(|| self.summarise(subjects));
+        let summary = self.summary.as_deref().or(made.as_ref());
+        let (summary, rows) = (
+            summary.expect("it was made"),
+            Rows::new(self.base, subjects),
+        );
+        let rows = rows.as_bytes();
+        let numbers = [
+            summary.first_time,
+            self.newest_time.unwrap_or(0),
+            self.alive_bytes.into(),
+            self.with_headers as u64,
+            rows.len() as u64,
+        ];
+        for number in numbers {
+            write_number(number, out);
         }
+        out.extend_from_slice(rows);
+        let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| write_number(*one, out));
         let (runs, mut before) = (summary.runs(), 0);
         write(&[runs.len() as u64]);
         for run in runs {
@@ -41,36 +59,31 @@ impl Segment {
         }
     }
 
-    /// Makes an empty segment an evicted one, with so many `subjects`. `add` gets the place and the
-    /// state of each, and returns its number.
+    /// Makes an empty segment an evicted one. `add` gets each subject with the number that it had,
+    /// and returns the one that it has now.
     pub(in super::super) fn restore_summary(
         &mut self,
-        rest: &mut &[u8],
-        subjects: usize,
-        mut add: impl FnMut(usize, SubjectState) -> Option<SubjectId>,
+        mut saved: &[u8],
+        mut add: impl FnMut(SubjectId, SubjectState) -> Option<SubjectId>,
     ) -> Option<()> {
+        let rest = &mut saved;
         let (first_time, newest_time) = (read_number(rest)?, read_number(rest)?);
-        let mut below = |end: u32| u32::try_from(read_number(rest)?).ok().filter(|n| *n < end);
-        let (bytes, with_headers) = (below(LOST)?, below(SPAN_MAX)? as usize);
+        let (bytes, with_headers) = (below(rest, LOST)?, below(rest, SPAN_MAX + 1)? as usize);
+        let rows_bytes = below(rest, LOST)? as usize;
         let mut rows = Vec::new();
-        for place in 0..subjects {
-            let (count, first, last) = (below(SPAN_MAX + 1)?, below(SPAN_MAX)?, below(SPAN_MAX)?);
-            let most = last.checked_sub(first)? + 1;
-            if !(most.min(2)..=most).contains(&count) {
+        for (old, state) in rows::read(rest.split_off(..rows_bytes)?, self.base, SubjectId(0)) {
+            let most = state.last - state.first + 1;
+            let is_near = state.last - self.base < u64::from(SPAN_MAX);
+            if !is_near || !(most.min(2)..=most).contains(&state.count) {
                 return None;
             }
-            let state = SubjectState {
-                count: count.into(),
-                first: self.base + u64::from(first),
-                last: self.base + u64::from(last),
-            };
-            rows.push((add(place, state)?, state));
+            rows.push((add(old, state)?, state));
         }
         rows.sort_unstable_by_key(|(id, _)| *id);
         let (mut runs, mut end) = (Vec::new(), 0);
-        for _ in 0..below(SPAN_MAX)? {
-            let start = end + below(SPAN_MAX - end)?;
-            end = start + below(SPAN_MAX + 1 - start)?;
+        for _ in 0..below(rest, SPAN_MAX)? {
+            let start = end + below(rest, SPAN_MAX - end)?;
+            end = start + below(rest, SPAN_MAX + 1 - start)?;
             runs.push(start..end);
         }
         let states = || rows.iter().map(|(_, state)| state);
@@ -79,18 +92,24 @@ impl Segment {
             && states().map(|state| state.first).min()? - self.base
                 == u64::from(runs.first()?.start)
             && states().map(|state| state.last).max()? - self.base + 1 == u64::from(end)
+            && rows.is_sorted_by(|one, next| one.0 < next.0)
             && with_headers <= alive
             && alive * MESSAGE_EXTRA_BYTES <= bytes as usize;
         if !adds_up {
             return None;
         }
-        self.index_file = read_index_file(rest)?;
+        self.index_file = read_index_file(rest).filter(|_| rest.is_empty())?;
         let summary = Summary::new(self.base, first_time, runs.into_iter().flatten(), &rows);
         (self.summary, self.is_evicted) = (Some(Box::new(summary)), true);
         (self.alive, self.alive_bytes, self.with_headers) = (alive, bytes, with_headers);
         self.newest_time = Some(newest_time);
         Some(())
     }
+}
+
+fn below(rest: &mut &[u8], end: u32) -> Option<u32> {
+    let number = u32::try_from(read_number(rest)?).ok();
+    number.filter(|number| *number < end)
 }
 
 fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {

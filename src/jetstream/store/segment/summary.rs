@@ -6,11 +6,11 @@
 
 use super::super::Sequence;
 use super::super::subjects::{SubjectId, SubjectState};
+use super::rows::Rows;
 use std::ops::Range;
 
-/// Distances and counts have so many bits. A segment that spans more keeps its entries.
-const BITS: u32 = 21;
-pub(super) const SPAN_MAX: u32 = (1 << BITS) - 1;
+/// A segment that spans more sequences keeps its entries.
+pub(super) const SPAN_MAX: u32 = 1 << 21;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(in super::super) struct Summary {
@@ -20,17 +20,7 @@ pub(in super::super) struct Summary {
     pub(super) first_time: u64,
     /// One bit for each distance. Empty if the span has no hole.
     bits: Box<[u64]>,
-    /// Ascending by subject.
-    rows: Box<[Row]>,
-}
-
-/// One subject, in 12 bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(C, packed(4))]
-struct Row {
-    subject: u32,
-    /// Count, first and last.
-    numbers: u64,
+    pub(in super::super) subjects: Rows,
 }
 
 impl Summary {
@@ -45,7 +35,7 @@ impl Summary {
         let first = states().map(|state| state.first).min();
         let last = states().map(|state| state.last).max();
         let (first, last) = first.zip(last).expect("a summary has a message");
-        assert!(last - base < u64::from(SPAN_MAX), "its numbers fit a row");
+        assert!(last - base < u64::from(SPAN_MAX), "its bits are few");
         let distance = |sequence: Sequence| u32::try_from(sequence - base).unwrap_or(SPAN_MAX);
         let span = distance(first)..distance(last) + 1;
         let mut bits = Vec::new();
@@ -53,21 +43,17 @@ impl Summary {
             bits.resize(span.end.div_ceil(64) as usize, 0);
             distances.for_each(|at| bits[at as usize / 64] |= 1 << (at % 64));
         }
-        let row = |(id, state): &(SubjectId, SubjectState)| Row {
-            subject: id.0,
-            numbers: state.count | (state.first - base) << BITS | (state.last - base) << (2 * BITS),
-        };
         Summary {
             base,
             span,
             first_time,
             bits: bits.into(),
-            rows: subjects.iter().map(row).collect(),
+            subjects: Rows::new(base, subjects),
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Summary>() + size_of_val(&*self.bits) + size_of_val(&*self.rows)
+        size_of::<Summary>() + size_of_val(&*self.bits) + self.subjects.memory()
     }
 
     pub(super) fn first(&self) -> Sequence {
@@ -125,26 +111,5 @@ impl Summary {
             }
         }
         runs
-    }
-
-    pub(in super::super) fn subjects(
-        &self,
-    ) -> impl ExactSizeIterator<Item = (SubjectId, SubjectState)> {
-        let rows = self.rows.iter();
-        rows.map(|row| (SubjectId(row.subject), self.state(*row)))
-    }
-
-    pub(in super::super) fn subject(&self, id: SubjectId) -> Option<SubjectState> {
-        let index = self.rows.binary_search_by_key(&id.0, |row| row.subject);
-        Some(self.state(self.rows[index.ok()?]))
-    }
-
-    fn state(&self, row: Row) -> SubjectState {
-        let part = |place: u32| row.numbers >> (place * BITS) & u64::from(SPAN_MAX);
-        SubjectState {
-            count: part(0),
-            first: self.base + part(1),
-            last: self.base + part(2),
-        }
     }
 }

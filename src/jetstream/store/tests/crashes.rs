@@ -24,9 +24,11 @@ pub(super) struct Run {
     /// How messages are removed.
     pub(super) how: Removal,
     pub(super) cache_bytes_max: u64,
-    takes_checkpoints: bool,
+    pub(super) takes_checkpoints: bool,
+    /// Openings evict each segment that they have read.
+    pub(super) evicts: bool,
     /// How often the log was opened from a checkpoint.
-    resumed: u32,
+    pub(super) resumed: u32,
     /// Every message that was ever stored.
     pub(super) stored: BTreeMap<Sequence, Vec<Rc<Message>>>,
 }
@@ -43,6 +45,7 @@ impl Run {
             how: [Removal::Plain, Removal::Erase][(seed % 2) as usize],
             cache_bytes_max: 0,
             takes_checkpoints: false,
+            evicts: false,
             resumed: 0,
             stored: BTreeMap::new(),
         };
@@ -203,7 +206,12 @@ impl Run {
     /// Opens the log from what is on the disk.
     pub(super) fn open(&mut self) -> Opened {
         let seed = self.rng.next_u64();
-        let mut opening = Opening::new(directory(), self.disk.list(), 1, seed);
+        let evicts = self.evicts;
+        let begin = |disk: &Disk| match Opening::new(directory(), disk.list(), 1, seed) {
+            opening if evicts => opening.evicting_eagerly(),
+            opening => opening,
+        };
+        let mut opening = begin(&self.disk);
         for _ in 0..1_000_000 {
             let mut orders = Vec::new();
             opening.take_orders(&mut orders);
@@ -217,7 +225,7 @@ impl Run {
                 Step::Failed(_) => {
                     assert!(self.disk.failures > 0);
                     self.disk.kill();
-                    opening = Opening::new(directory(), self.disk.list(), 1, seed);
+                    opening = begin(&self.disk);
                 }
             }
         }
@@ -247,6 +255,9 @@ impl Run {
             model
                 .messages
                 .extend(self.message(sequence).map(Into::into));
+        }
+        for message in &model.messages {
+            self.wait(|log| log.is_indexed(message.sequence).then_some(()));
         }
         model
     }

@@ -212,7 +212,7 @@ impl Disk {
                 self.quarantine.push(order.file);
             }
             Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } | Work::List => {}
-            Work::WriteIndex { .. } | Work::ReadIndex { .. } | Work::RemoveIndex => {}
+            Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
         }
         Ok(Default::default())
     }
@@ -221,7 +221,10 @@ impl Disk {
     fn work_on_index(&mut self, order: &FileOp) -> Option<Vec<u8>> {
         match order.work {
             Work::WriteIndex { ref bytes } => self.indexes.insert(order.file, bytes.to_vec()),
-            Work::RemoveIndex => self.indexes.remove(&order.file),
+            Work::Remove | Work::Quarantine | Work::Replace { .. } => {
+                self.indexes.remove(&order.file);
+                return None;
+            }
             Work::ReadIndex { offset, bytes } => {
                 let file = self.indexes.get(&order.file).into_iter().flatten();
                 return Some(

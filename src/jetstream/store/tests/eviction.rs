@@ -14,12 +14,12 @@ impl Run {
         run.log.set_segment_bytes_max(segment_bytes);
         run.log.evict_eagerly();
         run.log.pin_index(Pinned::Nothing);
-        run.cache_bytes_max = 0;
+        (run.cache_bytes_max, run.evicts) = (0, true);
         run
     }
 
     /// Asks until there is an answer. In between, the log must say that it waits.
-    fn wait<T>(&mut self, mut ask: impl FnMut(&Log) -> Option<T>) -> T {
+    pub(super) fn wait<T>(&mut self, mut ask: impl FnMut(&Log) -> Option<T>) -> T {
         for _ in 0..1000 {
             if let Some(answer) = ask(&self.log) {
                 return answer;
@@ -46,6 +46,18 @@ impl Run {
         }
         self.remember();
         self.write_wave(&mut [0; 3]);
+    }
+
+    fn crash_and_go_on(&mut self) {
+        // An opening begins again with each order that fails, and has many.
+        let failures = std::mem::take(&mut self.disk.failures);
+        let segment_bytes = self.log.segment_bytes_max;
+        self.disk.crash();
+        self.recover_and_compare();
+        (self.disk.failures, self.cache_bytes_max) = (failures, 0);
+        self.log.set_segment_bytes_max(segment_bytes);
+        self.log.evict_eagerly();
+        self.log.pin_index(Pinned::Nothing);
     }
 
     fn any_message(&mut self) -> Option<Message> {
@@ -105,11 +117,12 @@ impl Run {
 
 #[test]
 fn a_log_with_evicted_entries_behaves_like_a_list() {
-    let mut evicted = 0;
-    for seed in seeds(100) {
+    let (mut evicted, mut resumed) = (0, 0);
+    for seed in seeds(36) {
         eprintln!("seed {seed}");
         let mut run = Run::evicting(seed, [1000, 5000, 100_000][(seed % 3) as usize]);
         run.disk.failures = [0, 0, 40][run.rng.below(3) as usize];
+        run.takes_checkpoints = seed % 4 > 0;
         for _ in 0..120 {
             match run.rng.below(12) {
                 0..3 => run.fill([3, 20, 150][(seed % 3) as usize], 20),
@@ -130,6 +143,7 @@ fn a_log_with_evicted_entries_behaves_like_a_list() {
                     change(&mut run.log, &mut run.model, &mut run.rng, 0, run.how, 500);
                     run.remember();
                 }
+                9 if run.rng.below(4) == 0 => run.crash_and_go_on(),
                 _ => run.compare_searches(),
             }
             evicted += run
@@ -139,10 +153,10 @@ fn a_log_with_evicted_entries_behaves_like_a_list() {
                 .filter(|one| one.is_evicted())
                 .count();
         }
-        run.disk.crash();
-        run.recover_and_compare();
+        run.crash_and_go_on();
+        resumed += run.resumed;
     }
-    assert!(evicted > 0);
+    assert!(evicted > 0 && resumed > 0);
 }
 
 #[test]
@@ -201,4 +215,58 @@ fn summaries_come_back_from_a_checkpoint() {
         run.log.pin_index(Pinned::Nothing);
         (0..30).for_each(|_| run.compare_searches());
     }
+}
+
+#[test]
+fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
+    let mut run = Run::evicting(2, 100_000);
+    (0..40).for_each(|_| run.fill(150, 20));
+    run.log.checkpoint_eagerly();
+    run.log.take_checkpoint(b"memo");
+    run.settle();
+    run.remove_when_indexed(7);
+    run.write_wave(&mut [0; 3]);
+    run.disk.kill();
+    run.evicts = false;
+    let mut log = run.open().log;
+    assert!(log.take_memo().is_some(), "it is from the checkpoint");
+    assert_eq!(log.state(), run.model.state(Storage::File));
+    assert!(!log.segments[0].is_evicted() && log.segments[1].is_evicted());
+}
+
+#[test]
+fn index_files_go_with_their_segments() {
+    let mut run = Run::evicting(4, 5000);
+    (0..20).for_each(|_| run.fill(20, 20));
+    assert!(run.disk.indexes.len() > 3);
+    run.log.drop_all();
+    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    assert_eq!(run.disk.indexes.len(), 0);
+    assert_eq!(run.log.memory().index, 0);
+}
+
+/// Neither eagerly nor with a cache that is full.
+#[test]
+fn writing_opening_and_reading_leave_few_entries_in_memory() {
+    let mut run = Run::new(6);
+    run.log.set_segment_bytes_max(10_000);
+    run.log.pin_index(Pinned::Nothing);
+    run.cache_bytes_max = u64::MAX;
+    let in_memory = |log: &Log| log.segments.iter().filter(|one| !one.is_evicted()).count();
+    for _ in 0..30 {
+        run.fill(300, 1);
+        // A reader is a little behind.
+        let behind = run.model.last.saturating_sub(400);
+        run.wait(|log| log.is_indexed(behind).then_some(()));
+    }
+    assert!(run.log.segments.len() >= 30 && in_memory(&run.log) <= 4);
+    run.disk.indexes.clear();
+    run.log = run.open().log;
+    assert!(in_memory(&run.log) <= 8);
+    run.log.pin_index(Pinned::Nothing);
+    run.settle();
+    for sequence in 1..=run.model.last {
+        assert!(run.message(sequence).is_some());
+    }
+    assert!(in_memory(&run.log) <= 4);
 }

@@ -148,8 +148,8 @@ impl Model {
         let time = random_up_to(rng, self.last_time + 2);
         let at_time = self.messages.iter().find(|m| m.time >= time);
         assert_eq!(
-            log.at_time(time),
-            at_time.map_or(self.last + 1, |m| m.sequence)
+            log.find_time(time),
+            Some(at_time.map_or(self.last + 1, |m| m.sequence))
         );
     }
 }

@@ -264,15 +264,24 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
         files: Vec::new(),
         others: Vec::new(),
     };
+    let mut indexes = Vec::new();
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
             Some(number) => found.files.push((number, fs::metadata(path)?.len())),
-            None if FileNumber::parse_index(&name).is_some() => {}
+            None if FileNumber::parse_index(&name).is_some() => indexes.push((name, path)),
             None => found.others.push(path),
         }
         progress::advance();
     }
     found.files.sort_unstable();
+    for (name, path) in indexes {
+        // An index file goes before its segment, unless another program has removed the segment.
+        let segment = FileNumber::parse_index(&name);
+        let place = found
+            .files
+            .binary_search_by_key(&segment, |file| Some(file.0));
+        found.others.extend(place.is_err().then_some(path));
+    }
     Ok(found)
 }
 

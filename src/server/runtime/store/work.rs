@@ -65,6 +65,9 @@ pub(super) fn perform_with_reserve(
             if let Some(report) = report.take() {
                 match order.work {
                     Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                    Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
+                        report(&chain.index_path(order.file), error);
+                    }
                     _ => report(&chain.path(order.file), error),
                 }
             }
@@ -140,6 +143,11 @@ impl Chain<'_> {
             }
             _ => None,
         };
+        if number.is_segment()
+            && matches!(work, Work::Remove | Work::Replace { .. } | Work::Quarantine)
+        {
+            index_files::remove(&self.index_path(number))?;
+        }
         match *work {
             Work::Make => self.make(number)?,
             Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
@@ -200,7 +208,6 @@ impl Chain<'_> {
             Work::ReadIndex { offset, bytes } => {
                 return index_files::read(&self.index_path(number), offset, bytes);
             }
-            Work::RemoveIndex => index_files::remove(&self.index_path(number))?,
             Work::RemoveStream => self.store.remove(&self.stream)?,
         }
         Ok(Bytes::new())

@@ -1,0 +1,107 @@
+//! The tokens of a log's subjects. A short one is in its node. *Hot path.*
+
+use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::small_bytes::SmallBytes;
+
+/// A token, or its key in [`Tokens`]. 12 bytes.
+#[derive(Debug)]
+pub(super) enum Token {
+    /// Filled up with [`FILLER`].
+    Short([u8; SHORT_MAX]),
+    Medium(u32),
+    Long(u32),
+}
+
+/// The tokens that are too long for a node.
+#[derive(Debug, Default)]
+pub(super) struct Tokens {
+    medium: Slab<SmallBytes<MEDIUM_MAX>>,
+    long: Slab<SmallBytes<LONG_INLINE_MAX>>,
+}
+
+const SHORT_MAX: usize = 11;
+const MEDIUM_MAX: usize = 22;
+/// Enough for a UUID with a prefix. Longer tokens get an allocation.
+const LONG_INLINE_MAX: usize = 46;
+
+/// No token has this byte.
+const FILLER: u8 = b'.';
+
+impl Tokens {
+    pub(super) fn add(&mut self, token: &[u8]) -> Token {
+        match token.len() {
+            ..=SHORT_MAX => {
+                let mut bytes = [FILLER; SHORT_MAX];
+                bytes[..token.len()].copy_from_slice(token);
+                Token::Short(bytes)
+            }
+            length if length <= MEDIUM_MAX => {
+                Token::Medium(self.medium.insert(SmallBytes::new(token)))
+            }
+            _ => Token::Long(self.long.insert(SmallBytes::new(token))),
+        }
+    }
+
+    pub(super) fn remove(&mut self, token: &Token) {
+        match *token {
+            Token::Short(_) => {}
+            Token::Medium(key) => drop(self.medium.remove(key)),
+            Token::Long(key) => drop(self.long.remove(key)),
+        }
+    }
+
+    pub(super) fn bytes<'a>(&'a self, token: &'a Token) -> &'a [u8] {
+        match token {
+            Token::Short(bytes) => {
+                let length = bytes.iter().position(|byte| *byte == FILLER);
+                &bytes[..length.unwrap_or(SHORT_MAX)]
+            }
+            Token::Medium(key) => self.medium[*key].as_slice(),
+            Token::Long(key) => self.long[*key].as_slice(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is(&self, token: &Token, wanted: &[u8]) -> bool {
+        match token {
+            Token::Short(bytes) => {
+                let rest = bytes.strip_prefix(wanted);
+                rest.is_some_and(|rest| rest.first().is_none_or(|next| *next == FILLER))
+            }
+            Token::Medium(_) | Token::Long(_) => self.bytes(token) == wanted,
+        }
+    }
+
+    /// Frees a part of tokens that are not used any more. Returns whether it was the last one.
+    pub(super) fn free_some(&mut self) -> bool {
+        self.medium.drop_some() && self.long.drop_some()
+    }
+}
+
+/// About the memory that a token takes beside its node.
+pub(super) fn extra_bytes(token: &[u8]) -> usize {
+    match token.len() {
+        ..=SHORT_MAX => 0,
+        length => size_of::<SmallBytes<MEDIUM_MAX>>() + length,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_of_any_length_equals_only_itself() {
+        let mut tokens = Tokens::default();
+        let text: Vec<u8> = (b'0'..=b'z').collect();
+        for length in 1..60 {
+            let token = tokens.add(&text[..length]);
+            assert_eq!(tokens.bytes(&token), &text[..length]);
+            for other in 0..62 {
+                assert_eq!(tokens.is(&token, &text[..other]), other == length);
+            }
+            tokens.remove(&token);
+        }
+        assert!(tokens.medium.is_empty() && tokens.long.is_empty());
+    }
+}
