@@ -1,19 +1,19 @@
 //! The bytes that the streams of all accounts may hold together. *Hot path*, but seldom touched.
 //!
-//! Accounts live on different shards, so this is shared. A home takes a lease before it stores
-//! messages, and gives back at the end of its turn what it has not used. So a turn touches the
-//! shared number twice, however many messages it stores.
+//! Streams live on different shards, so this is shared, and so is what one account may hold. A host
+//! takes a lease before it stores messages, and gives back at the end of its turn what it has not
+//! used. So a turn touches each shared number twice, however many messages it stores.
 //!
 //! Invariant: leases and stored bytes never exceed the limit, unless the limit was lowered.
 //!
-//! All other memory is counted the other way round: a home says afterwards what it holds, and
+//! All other memory is counted the other way round: a host says afterwards what it holds, and
 //! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
-use super::store::DiskSpace;
+use super::store::{DiskSpace, Log};
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 /// What the server may store in memory and in files.
 #[derive(Debug)]
@@ -30,6 +30,58 @@ pub struct Capacity {
     pub assets: Arc<FairPool>,
     pub atomic_batches: OpenBatches,
     pub fast_batches: OpenBatches,
+    pub tuning: OnceLock<Tuning>,
+}
+
+/// Makes small logs behave as large ones do. For simulations.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    pub segment_bytes_max: usize,
+    pub prepare: fn(&mut Log),
+}
+
+/// What the streams of one account hold, on all shards.
+#[derive(Debug)]
+pub struct AccountCapacity {
+    pub memory: Pool,
+    pub storage: Pool,
+    /// Bytes of open batches.
+    pub in_batches: Holding,
+    /// Its parts of the pools of [`Capacity`].
+    pub cache: Holding,
+    pub index: Holding,
+    pub assets: Holding,
+}
+
+impl Default for AccountCapacity {
+    fn default() -> AccountCapacity {
+        AccountCapacity {
+            memory: Pool::new(u64::MAX),
+            storage: Pool::new(u64::MAX),
+            in_batches: Holding::default(),
+            cache: Holding::default(),
+            index: Holding::default(),
+            assets: Holding::default(),
+        }
+    }
+}
+
+/// The sum of some bytes over the hosts of an account.
+#[derive(Clone, Debug, Default)]
+pub struct Holding(Arc<AtomicU64>);
+
+impl Holding {
+    pub fn bytes(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+
+    /// One host goes from `before` to `now` bytes. Returns the sum before and after that.
+    pub fn recount(&self, before: u64, now: u64) -> (u64, u64) {
+        // The sum wraps around, so that adding can subtract.
+        let change = now.wrapping_sub(before);
+        let sum = self.0.fetch_add(change, Relaxed);
+        (sum, sum.wrapping_add(change))
+    }
 }
 
 /// Counts the open batches of all streams.
@@ -60,14 +112,15 @@ impl Drop for BatchPermit {
 pub struct FairPool {
     max: AtomicU64,
     used: AtomicU64,
-    /// Homes that hold some of it.
+    /// Accounts that hold some of it.
     holders: AtomicU64,
 }
 
-/// What one home holds of a [`FairPool`].
+/// What one host holds of a [`FairPool`]. The hosts of an account count as one holder.
 #[derive(Debug)]
 pub struct Share {
     pool: Arc<FairPool>,
+    account: Holding,
     bytes: u64,
 }
 
@@ -75,7 +128,7 @@ pub struct Share {
 #[derive(Debug)]
 pub struct Pool {
     max: AtomicU64,
-    /// Stored, or leased to a home.
+    /// Stored, or leased to a host.
     taken: AtomicU64,
     /// The sum of all `max_bytes`.
     reserved: AtomicU64,
@@ -92,12 +145,12 @@ pub enum Shortage {
     Assets,
 }
 
-/// The refusals of one stream for lack of room, until its home logs and counts them.
+/// The refusals of one stream for lack of room, until its host logs and counts them.
 #[derive(Debug, Default)]
 pub struct Shortages(Cell<Option<(Shortage, u64)>>);
 
 impl Shortages {
-    /// Notes one refusal. The home looks after each request, so all have the same reason.
+    /// Notes one refusal. The host looks after each request, so all have the same reason.
     pub fn note(&self, shortage: Shortage) {
         let count = self.0.get().map_or(0, |(_, count)| count);
         self.0.set(Some((shortage, count + 1)));
@@ -110,12 +163,12 @@ impl Shortages {
     }
 }
 
-/// What a home gets at once while there is plenty.
+/// What a host gets at once while there is plenty.
 const LEASE: u64 = 64 << 10;
-/// Below this, a home gets only what it needs: another one may need the rest.
+/// Below this, a host gets only what it needs: another one may need the rest.
 const PLENTY: u64 = 64 << 20;
 
-/// This part of a [`FairPool`] is for homes that hold less than the others.
+/// This part of a [`FairPool`] is for accounts that hold less than the others.
 const RESERVE_PART: u64 = 8;
 
 impl Capacity {
@@ -129,6 +182,15 @@ impl Capacity {
             assets: FairPool::unlimited(),
             atomic_batches: OpenBatches::default(),
             fast_batches: OpenBatches::default(),
+            tuning: OnceLock::new(),
+        }
+    }
+
+    /// Prepares a log in files that a host has made or opened.
+    pub(crate) fn tune(&self, log: &mut Log) {
+        if let Some(tuning) = self.tuning.get() {
+            log.set_segment_bytes_max(tuning.segment_bytes_max);
+            (tuning.prepare)(log);
         }
     }
 
@@ -180,7 +242,7 @@ impl Pool {
         self.max.load(Relaxed).saturating_sub(taken)
     }
 
-    /// Changes what a home has taken from `before` to `now`, whatever the limit.
+    /// Changes what a host has taken from `before` to `now`, whatever the limit.
     pub fn settle(&self, before: u64, now: u64) {
         if now >= before {
             self.taken.fetch_add(now - before, Relaxed);
@@ -227,16 +289,17 @@ impl FairPool {
         self.max.store(max, Relaxed);
     }
 
-    /// What all homes hold.
+    /// What all hosts hold.
     pub fn used(&self) -> u64 {
         self.used.load(Relaxed)
     }
 }
 
 impl Share {
-    pub fn new(pool: &Arc<FairPool>) -> Share {
+    pub fn new(pool: &Arc<FairPool>, account: &Holding) -> Share {
         Share {
             pool: Arc::clone(pool),
+            account: account.clone(),
             bytes: 0,
         }
     }
@@ -245,42 +308,46 @@ impl Share {
         self.bytes
     }
 
-    /// Says what the home holds now.
+    /// Says what the host holds now.
     pub fn set_bytes(&mut self, bytes: u64) {
         let pool = &self.pool;
         let before = std::mem::replace(&mut self.bytes, bytes);
-        // The sums wrap around, so that adding can subtract.
-        if bytes != before {
-            pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
+        if bytes == before {
+            return;
         }
-        let holders = u64::from(bytes > 0).wrapping_sub(u64::from(before > 0));
+        // The sums wrap around, so that adding can subtract.
+        pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
+        let (before, now) = self.account.recount(before, bytes);
+        let holders = u64::from(now > 0).wrapping_sub(u64::from(before > 0));
         if holders != 0 {
             pool.holders.fetch_add(holders, Relaxed);
         }
     }
 
-    /// What no home holds.
+    /// What no host holds.
     pub fn room(&self) -> u64 {
         let pool = &self.pool;
         pool.max.load(Relaxed).saturating_sub(pool.used())
     }
 
-    /// What the home must free. Above the limit, every home frees. When only the reserve is left,
-    /// those homes free that hold more than an equal part. So one account can use nearly all of the
-    /// pool, but it cannot keep another account from its part.
+    /// What the host must free. Above the limit, every host frees. When only the reserve is left,
+    /// those accounts free that hold more than an equal part. So one account can use nearly all of
+    /// the pool, but it cannot keep another account from its part.
     pub fn excess(&self) -> u64 {
         let pool = &self.pool;
         let (max, used) = (pool.max.load(Relaxed), pool.used());
         let (for_all, equal_part) = self.parts();
-        let unfair = self.bytes.saturating_sub(equal_part);
+        let unfair = self.account.bytes().saturating_sub(equal_part);
         let in_reserve = used.saturating_sub(for_all).min(unfair);
         used.saturating_sub(max).max(in_reserve).min(self.bytes)
     }
 
-    /// What the home may take in addition.
+    /// What the host may take in addition.
     pub fn allowance(&self) -> u64 {
         let (for_all, equal_part) = self.parts();
-        let of_reserve = equal_part.saturating_sub(self.bytes).min(self.room());
+        let of_reserve = equal_part
+            .saturating_sub(self.account.bytes())
+            .min(self.room());
         for_all.saturating_sub(self.pool.used()).max(of_reserve)
     }
 
@@ -288,7 +355,7 @@ impl Share {
     fn parts(&self) -> (u64, u64) {
         let max = self.pool.max.load(Relaxed);
         let for_all = max - max / RESERVE_PART;
-        let holders = self.pool.holders.load(Relaxed) + u64::from(self.bytes == 0);
+        let holders = self.pool.holders.load(Relaxed) + u64::from(self.account.bytes() == 0);
         (for_all, for_all / holders.max(1))
     }
 }
@@ -324,7 +391,8 @@ mod tests {
     fn the_home_with_more_than_its_part_frees_its_cache_first() {
         let capacity = Capacity::default();
         capacity.cache.set_max(800);
-        let [mut large, mut small] = [1, 2].map(|_| Share::new(&capacity.cache));
+        let [mut large, mut small] =
+            [1, 2].map(|_| Share::new(&capacity.cache, &Holding::default()));
         large.set_bytes(700);
         assert_eq!((large.excess(), large.room()), (0, 100));
         large.set_bytes(701);
@@ -339,6 +407,18 @@ mod tests {
         drop(large);
         small.set_bytes(700);
         assert_eq!((small.excess(), capacity.cache.used()), (0, 700));
+    }
+
+    #[test]
+    fn the_hosts_of_an_account_have_one_part() {
+        let capacity = Capacity::default();
+        capacity.index.set_max(800);
+        let (spread, other) = (Holding::default(), Holding::default());
+        let [mut one, mut two] = [1, 2].map(|_| Share::new(&capacity.index, &spread));
+        one.set_bytes(690);
+        two.set_bytes(10);
+        assert_eq!((one.allowance(), two.allowance()), (0, 0));
+        assert_eq!(Share::new(&capacity.index, &other).allowance(), 100);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! | folder | what is in it |
 //! |---|---|
-//! | `home` | all streams of an account, on one shard |
-//! | `catalog` | the names and subjects of an account's streams |
+//! | `home` | what an account has on a shard: its front, and a host of streams |
+//! | `catalog` | the names, subjects and shards of an account's streams |
 //! | `stream` | one stream: publishes, and requests about its messages |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `store` | the log of a stream |
@@ -41,5 +41,3 @@ pub mod stream;
 
 #[cfg(test)]
 mod tests;
-
-pub use catalog as registrar;

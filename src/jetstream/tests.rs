@@ -7,7 +7,7 @@ use super::api::Server;
 use super::capacity::Capacity;
 use super::config::{AccountLimits, ServerLimits};
 use super::consumer::{Interest, Moment};
-use super::home::{Home, InterestChange, InterestId};
+use super::home::{Home, InterestChange, InterestId, Location};
 use super::json::UnknownFields;
 use super::stream::Publication;
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::subject::{Subject, matches};
+use trunkline_protocols::protocol::reply::no_responders_headers;
 
 /// One account with its subscriptions and clients.
 struct Account {
@@ -53,7 +54,7 @@ impl Account {
             capacity: Arc::new(Capacity::new(1 << 40, 1 << 40)),
         });
         let mut account = Account {
-            home: Home::new("A", server, AccountLimits::default(), 1),
+            home: Home::new("A", server, AccountLimits::default(), Location::ALONE, 1),
             subscriptions: BTreeMap::new(),
             last: String::new(),
             time: Moment {
@@ -81,10 +82,16 @@ impl Account {
             headers: &step.headers,
             payload: step.payload.as_bytes(),
         };
+        let mut is_heard = false;
         for (id, pattern) in &self.subscriptions {
             if matches(pattern.as_bytes(), subject.as_bytes()) {
+                is_heard = true;
                 self.home.take(*id, &message, self.time, &mut Everybody);
             }
+        }
+        if !is_heard && subject.starts_with("$JS.") && !step.reply.is_empty() {
+            // The router says this.
+            answers.push(shown(&no_responders_headers(subject.as_bytes()), b""));
         }
         self.collect(&mut answers);
         if answers.len() < step.answers.len() {

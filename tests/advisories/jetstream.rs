@@ -293,7 +293,7 @@ fn a_pull_that_no_client_can_get_ends(launch: Launch) {
         "svc",
         "$JS.API.INFO",
         "a.INFO",
-        "$JS.FC.x",
+        "$JS.FC.S.x",
         "$SYS.REQ.USER.INFO",
     ];
     for (reply, deliveries) in replies.into_iter().zip(1..) {

@@ -79,8 +79,8 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     Catalog,
-    /// The home of the stream. If there is none, the catalog says so.
-    Home,
+    /// The host of the stream. If there is none, the catalog says so.
+    Host,
 }
 
 /// A request as its subject describes it.
@@ -252,7 +252,7 @@ impl<'a> Call<'a> {
             | Kind::OfCluster
             | Kind::Snapshot
             | Kind::Restore => Place::Catalog,
-            _ => Place::Home,
+            _ => Place::Host,
         }
     }
 }

@@ -2,11 +2,12 @@
 //! *Control path.*
 //!
 //! One shard has the catalog, so two requests for one name or subject meet there. It answers what
-//! needs no log, and hands the rest to the home of the stream as an [`Order`].
+//! needs no log, and hands the rest to the host of the stream as an [`Order`].
 //!
 //! Invariant: no request makes a message one for two streams. A crash can ([`Claimed::Shared`]).
 
 mod claims;
+mod placement;
 
 use super::api::{
     self, AccountInfo, AccountStats, ApiCounts, Call, Kind, List, NamesRequest, Page, Server,
@@ -24,6 +25,8 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::base::budget::{Meter, price};
+
+pub(crate) use placement::{Placed, Placement};
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;
@@ -83,9 +86,9 @@ pub struct Reserved {
 pub enum Decision {
     Answer(Vec<u8>),
     Refuse(ApiError),
-    /// The home of the stream does it, and answers.
+    /// The host of the stream does it, and answers.
     Order(Order),
-    /// The answer needs what the homes of these streams know: [`Catalog::list`] makes it.
+    /// The answer needs what the hosts of these streams know: [`Catalog::list`] makes it.
     List {
         page: Page,
         names: Vec<String>,
@@ -94,7 +97,7 @@ pub enum Decision {
     AccountInfo,
 }
 
-/// What the home of a stream does before it answers.
+/// What the host of a stream does before it answers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
     Create(Box<Entry>),
@@ -173,7 +176,7 @@ impl Catalog {
             Kind::OfCluster => Err(errors::CLUSTER_REQUIRED),
             Kind::Snapshot => Err(errors::STREAM_SNAPSHOT.with(NOT_SUPPORTED)),
             Kind::Restore => Err(errors::STREAM_RESTORE.with(NOT_SUPPORTED)),
-            // The stream's home would have answered.
+            // The stream's host would have answered.
             _ => Err(errors::STREAM_NOT_FOUND),
         };
         result.unwrap_or_else(Decision::Refuse)
@@ -261,7 +264,7 @@ impl Catalog {
         Ok(Decision::Order(Order::Update(Box::new(config))))
     }
 
-    /// Goes back to the configuration before an update: the stream's home has refused the new one.
+    /// Goes back to the configuration before an update: the stream's host has refused the new one.
     pub fn take_back(&mut self, old: StreamConfig) {
         if let Some(entry) = self.streams.get_mut(&old.name) {
             self.claims.remove(&entry.config.subjects);
@@ -285,7 +288,7 @@ impl Catalog {
         }
     }
 
-    /// Forgets a stream: it is deleted, or its home could not create it. Returns whether there was
+    /// Forgets a stream: it is deleted, or its host could not create it. Returns whether there was
     /// one.
     pub fn remove(&mut self, name: &str) -> bool {
         self.offline.remove(name);
@@ -297,7 +300,7 @@ impl Catalog {
         removed.is_some()
     }
 
-    /// The answer to the request that has deleted a stream, as soon as its home has no trace of it.
+    /// The answer to the request that has deleted a stream, as soon as its host has no trace of it.
     pub fn deleted(call: &Call<'_>) -> Vec<u8> {
         api::answer(call.answer, Ok(Success::DONE))
     }
@@ -322,7 +325,7 @@ impl Catalog {
         Ok(Decision::List { page, names })
     }
 
-    /// The answer to a list request, from what the homes of its streams know.
+    /// The answer to a list request, from what the hosts of its streams know.
     pub fn list(&self, call: &Call<'_>, page: Page, streams: Vec<StreamInfo>) -> Vec<u8> {
         let offline = self.offline.iter().take(NAMES_SHOWN);
         let offline: BTreeMap<_, _> = offline.map(|(name, why)| (name.clone(), *why)).collect();
@@ -377,7 +380,7 @@ impl Catalog {
         self.reserved
     }
 
-    /// The answer to an account's request for its limits, from what the homes of its streams know.
+    /// The answer to an account's request for its limits, from what the hosts of its streams know.
     pub fn account_info(
         &self,
         call: &Call<'_>,

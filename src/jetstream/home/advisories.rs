@@ -1,33 +1,14 @@
-//! Tells those who listen what happens to streams and consumers. *Control path, but for acks with
+//! Tells those who listen what happens to consumers and batches. *Control path, but for acks with
 //! advisories.*
 
-use super::Home;
-use crate::advisory::{Advisory, Origin};
+use super::host::Host;
+use crate::advisory::Advisory;
 use crate::consumer::Interest;
-use crate::json::Time;
 
-impl Home {
-    /// Publishes an advisory if it has a subscriber.
-    pub(super) fn tell(&mut self, advisory: &Advisory<'_>, clients: &mut dyn Interest) {
-        let subject = advisory.subject();
-        if clients.exists(subject.as_bytes()) {
-            self.send_advisory(advisory);
-        }
-    }
-
-    pub(super) fn send_advisory(&mut self, advisory: &Advisory<'_>) {
-        let id = self.names.name();
-        let payload = advisory.payload(&Origin {
-            id: &id,
-            time: Time::since_epoch(self.time.wall),
-            domain: &self.server.domain,
-        });
-        self.answer(advisory.subject().as_bytes(), b"", &payload);
-    }
-
+impl Host {
     /// Tells of the atomic batches that a stream has given up.
     fn tell_of_batches(&mut self, key: u32, clients: &mut dyn Interest) {
-        while let Some(held) = self.streams.get_mut(key)
+        while let Some(held) = self.streams[key].held_mut()
             && let Some((batch, reason)) = held.stream.next_abandoned_batch()
         {
             let stream = held.stream.config().name.clone();
@@ -36,14 +17,14 @@ impl Home {
                 batch: &batch,
                 reason,
             };
-            self.tell(&advisory, clients);
+            self.responder.tell(&advisory, clients);
         }
     }
 
     /// Tells what has happened to the consumers of a stream, and to its batches.
     pub(super) fn tell_of_consumers(&mut self, key: u32, clients: &mut dyn Interest) {
         self.tell_of_batches(key, clients);
-        while let Some(held) = self.streams.get_mut(key)
+        while let Some(held) = self.streams[key].held_mut()
             && let Some((name, event)) = held.stream.next_event()
         {
             let stream = held.stream.config().name.clone();
@@ -55,7 +36,7 @@ impl Home {
                 event: &event,
                 pause_until: pause_until.unwrap_or_default(),
             };
-            self.tell(&advisory, clients);
+            self.responder.tell(&advisory, clients);
         }
     }
 }

@@ -2,14 +2,15 @@
 //! path.*
 //!
 //! An answer may take a while: it waits for the disk, or for long work. Until then, a ticket stands
-//! in place of the reply subject, and the home recognises the answer by it. The ticket has the
+//! in place of the reply subject, and the host recognises the answer by it. The ticket has the
 //! reply subject in it, so an answer is never lost, even if its report is.
 
-use super::Home;
+use super::responder::Responder;
 use crate::advisory::{AUDIT_SUBJECT, Advisory};
 use crate::api::Call;
 use crate::consumer::Interest;
 use crate::stream::Publication;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
@@ -82,26 +83,34 @@ pub(super) fn is_ticket(to: &[u8]) -> bool {
     to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
 }
 
-impl Home {
-    /// Returns the ticket that stands for the reply subject of a request, if it is reported.
-    pub(super) fn begin_audit(
-        &mut self,
+impl Responder {
+    /// The client of a request, if the request is to be reported.
+    pub(super) fn audited_client(
+        &self,
         call: &Call<'_>,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
-    ) -> Option<Vec<u8>> {
-        if !call.is_counted() || !clients.exists(AUDIT_SUBJECT.as_bytes()) {
-            return None;
-        }
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let subject = message.subject.as_bytes();
-        let without_domain = self.without_domain(subject);
-        let audited = Audited {
-            subject: text(without_domain.as_deref().unwrap_or(subject)),
-            request: text(message.payload),
-            client: self.client_of(message.headers),
+    ) -> Option<Box<ClientInfo>> {
+        let is_audited = call.is_counted() && clients.exists(AUDIT_SUBJECT.as_bytes());
+        is_audited.then(|| Box::new(self.client_of(message.headers)))
+    }
+
+    /// Where the answer to a request goes: to its reply subject, or to a ticket if it is reported.
+    pub(super) fn reply_to<'a>(
+        &mut self,
+        message: &Publication<'a>,
+        audited: Option<&ClientInfo>,
+    ) -> Cow<'a, [u8]> {
+        let Some(client) = audited else {
+            return message.reply.into();
         };
-        Some(self.audits.add(audited, message.reply))
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let audited = Audited {
+            subject: text(&self.without_domain(message.subject.as_bytes())),
+            request: text(message.payload),
+            client: client.clone(),
+        };
+        self.audits.add(audited, message.reply).into()
     }
 
     /// The client that asks, as the server's header tells.
@@ -116,16 +125,6 @@ impl Home {
             client.server.clone_from(&self.server.name);
         }
         client
-    }
-
-    /// Takes the next message of a stream, if it answers a request that is reported.
-    pub(super) fn pass_on_answer(&mut self, key: u32) -> bool {
-        let held = self.streams.get_mut(key);
-        let answer = held.and_then(|held| held.stream.next_answer(is_ticket));
-        answer.is_some_and(|(ticket, payload)| {
-            self.end_audit(&ticket, &payload);
-            true
-        })
     }
 
     /// Sends an answer to the client that has asked, and reports it.

@@ -7,7 +7,8 @@
 //!   within some rounds, and then the home has no timer.
 
 use super::held::Held;
-use super::line::Line;
+use super::ready_queue::ReadyQueue;
+use super::slot::StreamSlot;
 use crate::capacity::Share;
 use crate::store::Shortage;
 use std::time::Duration;
@@ -20,7 +21,7 @@ pub(super) struct HomeCache {
     /// What the streams hold. The share hears of it once in a slice.
     bytes: u64,
     hits: u64,
-    holders: Line,
+    holders: ReadyQueue,
     /// What the home must free.
     excess: u64,
     /// What the cache had left at the last look.
@@ -53,7 +54,7 @@ impl HomeCache {
             share,
             bytes: 0,
             hits: 0,
-            holders: Line::default(),
+            holders: ReadyQueue::default(),
             excess: 0,
             vain_laps: 0,
             round_laps: 0,
@@ -97,7 +98,7 @@ impl HomeCache {
     }
 
     /// Does a slice of the freeing that is due.
-    pub(super) fn run(&mut self, streams: &mut Slab<Held>, now: Now) {
+    pub(super) fn run(&mut self, streams: &mut Slab<StreamSlot>, now: Now) {
         self.settle();
         if self.round_laps == 0 && self.next_round() <= now {
             (self.round_laps, self.round_at) = (self.holders.len(), now);
@@ -120,9 +121,9 @@ impl HomeCache {
     }
 
     /// Lets the first stream go on with its lap. Returns whether the lap is over.
-    fn visit_first(&mut self, streams: &mut Slab<Held>, shortage: Shortage) -> bool {
+    fn visit_first(&mut self, streams: &mut Slab<StreamSlot>, shortage: Shortage) -> bool {
         let first = self.holders.first();
-        let Some((key, held)) = first.and_then(|key| Some((key, streams.get_mut(key)?))) else {
+        let Some((key, held)) = first.and_then(|key| Some((key, streams[key].held_mut()?))) else {
             self.round_laps = 0;
             return false;
         };

@@ -1,8 +1,12 @@
 //! Logs and counts what an account's streams refuse because a limit is reached. *Control path.*
 
-use super::Home;
+use super::failed::refuse_message;
+use super::host::Host;
+use super::interests::{InterestId, Role};
 use crate::capacity::Shortage;
 use crate::config::Storage;
+use crate::errors::STREAM_TOO_MANY_REQUESTS;
+use crate::stream::Publication;
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,27 +17,30 @@ pub enum Limit {
     ServerFiles,
     Index,
     Assets,
+    /// What may wait for a stream: for its disk, or while it loads.
+    Backlog,
 }
 
 /// The refusals of an account, in the order of [`Limit::ALL`].
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     pub(super) counts: [u64; Limit::ALL.len()],
-    /// The limits that the log has not heard of since their last refusal.
-    unreported: Vec<Limit>,
+    /// Lines for the log, each once.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Limit {
-    pub const ALL: [Limit; 6] = [
+    pub const ALL: [Limit; 7] = [
         Limit::AccountMemory,
         Limit::AccountFiles,
         Limit::ServerMemory,
         Limit::ServerFiles,
         Limit::Index,
         Limit::Assets,
+        Limit::Backlog,
     ];
 
-    /// Its key in the configuration file.
+    /// Its key in the configuration file, if it has one.
     pub fn name(self) -> &'static str {
         match self {
             Limit::AccountMemory => "max_memory",
@@ -42,11 +49,12 @@ impl Limit {
             Limit::ServerFiles => "max_file_store",
             Limit::Index => "max_index",
             Limit::Assets => "max_asset_memory",
+            Limit::Backlog => "backlog",
         }
     }
 
     /// A line for the log about a refusal in an account. It begins as nats-server's.
-    pub fn line(self, account: &str) -> String {
+    fn line(self, account: &str) -> String {
         let (whose, what) = match self {
             Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),
             Limit::Assets => ("server", "streams and consumers"),
@@ -60,7 +68,19 @@ impl Limit {
     }
 }
 
-impl Home {
+impl Refusals {
+    fn note(&mut self, limit: Limit, count: u64, line: String) {
+        self.counts[limit as usize] += count;
+        if !self.warnings.contains(&line) {
+            self.warnings.push(line);
+        }
+    }
+}
+
+/// The answer to a pull or a direct get for which there is no room.
+const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
+
+impl Host {
     /// Notes `count` refusals of a stream with this storage.
     #[cold]
     pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
@@ -72,25 +92,50 @@ impl Home {
             (Shortage::Server, Storage::Memory) => Limit::ServerMemory,
             (Shortage::Server, Storage::File) => Limit::ServerFiles,
         };
-        self.refusals.counts[limit as usize] += count;
-        if !self.refusals.unreported.contains(&limit) {
-            self.refusals.unreported.push(limit);
+        let line = limit.line(&self.responder.account);
+        self.refusals.note(limit, count, line);
+    }
+
+    /// Notes `count` refusals of a stream for which too much waits.
+    #[cold]
+    pub(super) fn note_backlog_refusals(&mut self, key: u32, count: u64) {
+        let (stream, account) = (&self.streams[key].name, &self.responder.account);
+        let line = format!(
+            "JetStream stream {stream:?} of account {account:?} refuses messages: its backlog is \
+             full"
+        );
+        self.refusals.note(Limit::Backlog, count, line);
+    }
+
+    /// Refuses a message for which there is no room.
+    #[cold]
+    pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
+        let Some((key, role)) = self.interests.get(id) else {
+            return;
+        };
+        self.note_backlog_refusals(key, 1);
+        let slot = &self.streams[key];
+        let known = slot.closed().map(|closed| &closed.entry.config);
+        match slot.held().map(|held| held.stream.config()).or(known) {
+            Some(config) if role == Role::Messages => {
+                let error = STREAM_TOO_MANY_REQUESTS;
+                refuse_message(&mut self.responder, config, message, error);
+            }
+            _ if matches!(role, Role::Acks | Role::FlowControl) => {
+                // Any other answer would confirm the ack.
+                self.responder.no_responders(message);
+            }
+            _ => self.responder.answer(message.reply, TOO_MANY_REQUESTS, b""),
         }
     }
 
-    /// Takes over the refusals that a stream has noted.
-    #[inline]
-    pub(super) fn collect_shortages(&mut self, key: u32) {
-        if let Some(held) = self.streams.get(key)
-            && let Some((shortage, count)) = held.stream.shortages.take()
-        {
-            self.note_shortage(shortage, held.stream.config().storage, count);
-        }
-    }
-
-    /// A limit at which something was refused since the last call.
-    #[inline]
-    pub fn next_reached_limit(&mut self) -> Option<Limit> {
-        self.refusals.unreported.pop()
+    /// The bytes that wait for the stream of a subscription to its subjects.
+    pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
+        let Some((key, Role::Messages)) = self.interests.get(id) else {
+            return 0;
+        };
+        let slot = &self.streams[key];
+        let held = slot.held();
+        slot.backlog.bytes() as u64 + held.map_or(0, |held| held.stream.log().waiting_bytes())
     }
 }

@@ -1,4 +1,9 @@
-//! The subscriptions of a home in its account.
+//! The subscriptions of a front or a host in its account.
+//!
+//! A host takes the traffic of its streams directly: messages, pulls, direct gets and acks. The
+//! front takes all other requests.
+//!
+//! Invariant: of the subscriptions for requests and acks, at most one gets a message to act on.
 
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,98 +20,76 @@ pub enum InterestChange {
     Remove { id: InterestId },
 }
 
-/// What a subscription is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
-    Requests,
+/// What a stream's subscription is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Messages,
+    Pulls,
+    DirectGets,
     Acks,
     FlowControl,
-    /// Messages for this stream.
-    Messages(u32),
 }
 
+/// Subscriptions, each with what it is for.
 #[derive(Debug)]
-pub(super) struct Interests {
-    wanted: HashMap<InterestId, Wanted, Keyed>,
-    /// By stream and subject.
-    of_streams: BTreeMap<(u32, Box<str>), InterestId>,
+pub(super) struct Interests<T> {
+    wanted: HashMap<InterestId, T, Keyed>,
+    /// By purpose and pattern.
+    ids: BTreeMap<(T, Box<str>), InterestId>,
     next: InterestId,
     changes: VecDeque<InterestChange>,
 }
 
-impl Interests {
-    /// `domain` is the server's; empty: none.
-    pub(super) fn new(domain: &str, seed: u64) -> Interests {
-        let mut interests = Interests {
+/// The subjects of the API that end in `endings`. `domain` is the server's; empty: none.
+pub(super) fn api_patterns(domain: &str, endings: &[&str]) -> Vec<String> {
+    let usual = endings.iter().map(|ending| format!("$JS.API.{ending}"));
+    let endings = endings.iter().filter(|_| !domain.is_empty());
+    let with_domain = endings.map(|ending| format!("$JS.{domain}.API.{ending}"));
+    usual.chain(with_domain).collect()
+}
+
+impl<T: Copy + Ord> Interests<T> {
+    pub(super) fn new(first: InterestId, seed: u64) -> Interests<T> {
+        Interests {
             wanted: HashMap::with_hasher(Keyed::with_seed(seed)),
-            of_streams: BTreeMap::new(),
-            next: InterestId(1),
+            ids: BTreeMap::new(),
+            next: first,
             changes: VecDeque::new(),
-        };
-        for (pattern, wanted) in [
-            ("$JS.API.>", Wanted::Requests),
-            ("$JS.ACK.>", Wanted::Acks),
-            ("$JS.FC.>", Wanted::FlowControl),
-        ] {
-            interests.add(pattern, wanted);
         }
-        if !domain.is_empty() {
-            interests.add(&format!("$JS.{domain}.API.>"), Wanted::Requests);
-        }
-        interests
     }
 
     #[inline]
-    pub(super) fn get(&self, id: InterestId) -> Option<Wanted> {
+    pub(super) fn get(&self, id: InterestId) -> Option<T> {
         self.wanted.get(&id).copied()
     }
 
+    #[inline]
     pub(super) fn next_change(&mut self) -> Option<InterestChange> {
         self.changes.pop_front()
     }
 
-    /// Replaces the subjects of a stream.
-    pub(super) fn set_subjects(&mut self, stream: u32, subjects: &[String]) {
-        let all = (stream, Box::default())..(stream + 1, Box::default());
-        let known = self.of_streams.range(all);
-        let known: Vec<_> = known
-            .map(|((_, subject), id)| (subject.clone(), *id))
-            .collect();
-        for (subject, id) in known {
-            if !subjects.iter().any(|new| **new == *subject) {
-                self.of_streams.remove(&(stream, subject));
+    /// Replaces the patterns for one purpose.
+    pub(super) fn set(&mut self, purpose: T, patterns: &[String]) {
+        let known = self.ids.range((purpose, Box::default())..);
+        let known = known.take_while(|((other, _), _)| *other == purpose);
+        let known: Vec<_> = known.map(|(place, id)| (place.clone(), *id)).collect();
+        for (place, id) in known {
+            if !patterns.iter().any(|new| **new == *place.1) {
+                self.ids.remove(&place);
                 self.wanted.remove(&id);
                 self.changes.push_back(InterestChange::Remove { id });
             }
         }
-        for subject in subjects {
-            let place = (stream, Box::from(&**subject));
-            if !self.of_streams.contains_key(&place) {
-                let id = self.add(subject, Wanted::Messages(stream));
-                self.of_streams.insert(place, id);
+        for pattern in patterns {
+            let place = (purpose, Box::from(&**pattern));
+            if !self.ids.contains_key(&place) {
+                let (id, pattern) = (self.next, place.1.clone());
+                self.next.0 += 1;
+                self.wanted.insert(id, purpose);
+                self.ids.insert(place, id);
+                self.changes.push_back(InterestChange::Add { id, pattern });
             }
         }
-    }
-
-    /// A stream gets the subscriptions of another one.
-    pub(super) fn hand_over(&mut self, from: u32, to: u32) {
-        let all = (from, Box::default())..(from + 1, Box::default());
-        let known = self.of_streams.range(all);
-        let known: Vec<_> = known.map(|(place, id)| (place.clone(), *id)).collect();
-        for (place, id) in known {
-            self.of_streams.remove(&place);
-            self.of_streams.insert((to, place.1), id);
-            self.wanted.insert(id, Wanted::Messages(to));
-        }
-    }
-
-    fn add(&mut self, pattern: &str, wanted: Wanted) -> InterestId {
-        let id = self.next;
-        self.next.0 += 1;
-        self.wanted.insert(id, wanted);
-        let pattern = pattern.into();
-        self.changes.push_back(InterestChange::Add { id, pattern });
-        id
     }
 }
 
@@ -116,15 +99,14 @@ mod tests {
 
     #[test]
     fn an_update_changes_only_what_differs() {
-        let mut interests = Interests::new("", 1);
-        while interests.next_change().is_some() {}
+        let mut interests = Interests::new(InterestId(1), 1);
         let subjects = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let (before, after): (Vec<_>, Vec<_>) = (subjects(&["a", "b"]), subjects(&["b", "c"]));
-        interests.set_subjects(7, &before);
-        interests.set_subjects(8, &before);
+        interests.set((7, Role::Messages), &before);
+        interests.set((8, Role::Messages), &before);
         let ids: Vec<_> = std::iter::from_fn(|| interests.next_change()).collect();
         assert_eq!(ids.len(), 4);
-        interests.set_subjects(7, &after);
+        interests.set((7, Role::Messages), &after);
         let InterestChange::Add { id: removed, .. } = ids[0] else {
             panic!("it was added");
         };
@@ -139,7 +121,7 @@ mod tests {
         assert_eq!((&*pattern, interests.next_change()), ("c", None));
         assert_eq!(
             (interests.get(id), interests.get(removed)),
-            (Some(Wanted::Messages(7)), None)
+            (Some((7, Role::Messages)), None)
         );
     }
 }

@@ -1,77 +1,81 @@
-//! The streams of one account, on the shard that is their home: the account's whole JetStream.
+//! What one account has of JetStream on one shard: its *home* there.
 //!
-//! It is pure. Messages of the account, the time, and results of file work come in as values;
-//! subscriptions, messages and file work go out as values.
+//! | part | where | work |
+//! |---|---|---|
+//! | front, with the catalog | on one shard | takes requests of the API; decides, forwards, gathers |
+//! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
+//!
+//! The parts share nothing but counts of bytes (`capacity`). They send each other letters.
+//!
+//! A home is pure. Messages of the account, letters, the time, and results of file work come in as
+//! values; subscriptions, messages, letters and file work go out as values.
 //!
 //! How to use a [`Home`]
-//! - [`Home::restore`] takes in the streams that were there before a restart, and
-//!   [`Home::restore_resting`] those whose files need not be read before a client asks for them.
-//!   [`Home::restore_offline`] takes those whose files could not be opened.
+//! - [`Home::inherit`] takes in what [`spread`] has given to its shard at a start.
 //! - [`Home::next_interest`] names the subscriptions that it wants in its account. What they get
-//!   goes to [`Home::take`], in the order in which it comes.
+//!   goes to [`Home::take`], in the order in which it comes. A letter goes to
+//!   [`Home::take_letter`] after the messages that have come before it.
 //! - [`Home::run`] does one slice of all work that is left. It is called while
 //!   [`Home::next_time`] is not after the present.
 //! - After each of these: first [`Home::next_interest`], until there is no more. Then
-//!   [`Home::next_message`]: the answer to a request must not overtake the subscriptions that the
-//!   request has caused. If a message reaches no client, [`Home::undelivered`] says so before the
-//!   next one is taken out.
+//!   [`Home::next_letter`] and [`Home::next_message`]: the answer to a request must not overtake
+//!   the subscriptions that the request has caused. If a message reaches no client,
+//!   [`Home::undelivered`] says so before the next one is taken out.
 //! - At the end of a turn, [`Home::next_order`] gives the work for files. Each result goes to
 //!   [`Home::file_done`].
 //! - [`Home::look_for_receivers`] tells that clients of the account have subscribed, on any shard.
 //!
-//! Requests and acks for something that does not exist are answered as if they had no responder.
+//! Pulls and acks for a consumer that does not exist are answered as if they had no responder.
 //!
 //! Invariant: each call does a limited amount of work. [`Home::take_steps`] says how much.
 
 mod advisories;
-mod agenda;
-mod asleep;
 mod audit;
+mod backlog;
 mod cache;
 mod clients;
-mod early;
-mod endings;
+mod deleting;
+mod failed;
+mod front;
 mod full;
 mod held;
+mod host;
 mod interests;
-mod limits;
-mod line;
-mod offline;
-mod purge;
+mod letters;
+mod loading;
+mod ready_queue;
 mod requests;
+mod responder;
 mod restore;
+mod scheduler;
+mod slot;
 mod survey;
 mod traced;
+mod unloaded;
+mod usage;
 
-use super::answers::{Answer, Answers};
-use super::api::{ApiCounts, Server};
-use super::catalog::Catalog;
-use super::config::{API_LEVEL, AccountLimits};
+use super::api::Server;
+use super::catalog::Claimed;
+use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
-use super::store::{Checkpoint, FileOp, FileResult, Opened, Position, Ticket};
-use super::stream::{Outgoing, Publication, Resting, Stream};
-use agenda::Agenda;
-use asleep::Sleepers;
-use audit::Audits;
-use early::Early;
-use endings::{Endings, Last};
-use full::Refusals;
-use held::{Held, Usage};
-use interests::{Interests, Wanted};
-use std::collections::BTreeMap;
+use super::store::{Checkpoint, FileOp, FileResult, Opened, Ticket};
+use super::stream::{Outgoing, Publication, Resting};
+use front::Front;
+use host::Host;
+use letters::Content;
+use restore::Part;
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::{Meter, price};
 use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::base::slab::Slab;
 
+pub use failed::{Outage, Unopened};
 pub use full::Limit;
 pub use interests::{InterestChange, InterestId};
-pub use offline::{Outage, Unopened};
-pub use purge::Purging;
-pub use restore::superseded;
+pub use letters::Letter;
+pub use restore::{Inherited, spread, superseded};
 pub use survey::StreamTotals;
 
 /// The number of a stream. It names the stream's directory, and no other stream ever has it.
@@ -90,83 +94,132 @@ pub enum Restored {
     Unlisted,
 }
 
-/// The JetStream of one account.
-#[derive(Debug)]
-pub struct Home {
-    account: Box<str>,
-    server: Rc<Server>,
-    limits: AccountLimits,
-    /// For keys and numbers that no client sees.
-    rng: Rng,
-    /// For names that clients see.
-    names: Secrets,
-    time: Moment,
-    catalog: Catalog,
-    streams: Slab<Held>,
-    by_name: BTreeMap<String, u32>,
-    by_id: BTreeMap<StreamId, u32>,
-    usage: Usage,
-    interests: Interests,
-    /// What has come before all streams were read again.
-    early: Early,
-    endings: Endings,
-    sleepers: Sleepers,
-    /// Answers that no stream gives.
-    answers: Answers,
-    api: ApiCounts,
-    refusals: Refusals,
-    audits: Audits,
-    agenda: Agenda,
-    /// Its own work, and what it has taken out of the meters of streams.
-    meter: Meter,
+/// How far the deletion of an account's streams is. Of several shards, the greatest one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purging {
+    /// No restart brings one of them back.
+    Done,
+    /// Some files could not be removed.
+    Failed,
+    /// The next step has work when the disk or another shard has done its own.
+    Waiting,
+    /// The next step has work.
+    More,
 }
 
-/// Streams that are run in one call, as long as they have little to do.
-const STREAMS_A_SLICE: usize = 4;
+/// Where a home is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub shard: ShardId,
+    /// The shard of the account's front.
+    pub front: ShardId,
+    /// How many shards there are.
+    pub shards: usize,
+}
+
+impl Location {
+    /// On a server with one shard.
+    pub const ALONE: Location = Location {
+        shard: ShardId(0),
+        front: ShardId(0),
+        shards: 1,
+    };
+}
+
+/// The JetStream of one account on one shard.
+#[derive(Debug)]
+pub struct Home {
+    location: Location,
+    front: Option<Box<Front>>,
+    host: Host,
+    /// For other shards.
+    letters: VecDeque<(ShardId, Letter)>,
+}
+
+/// The subscriptions of a front have lower numbers.
+const FIRST_OF_HOST: InterestId = InterestId(100);
 
 impl Home {
-    /// An account without streams. `seed` is a secret, and another one after each start.
-    pub fn new(account: &str, server: Rc<Server>, limits: AccountLimits, seed: u64) -> Home {
+    /// A home without streams. `seed` is a secret, and another one after each start.
+    pub fn new(
+        account: &str,
+        server: Rc<Server>,
+        limits: AccountLimits,
+        location: Location,
+        seed: u64,
+    ) -> Home {
         let mut rng = Rng::from_seed(seed);
+        let front = (location.shard == location.front).then(|| {
+            let (server, seed) = (Rc::clone(&server), rng.next_u64());
+            Box::new(Front::new(account, server, limits, location, seed))
+        });
         Home {
-            account: account.into(),
-            usage: Usage::new(&limits, Arc::clone(&server.capacity)),
-            limits,
-            names: Secrets::from_seed(rng.next_u64()),
-            rng,
-            time: Moment {
-                now: Now::ZERO,
-                wall: 0,
-            },
-            catalog: Catalog::new(limits, Arc::clone(&server.capacity)),
-            streams: Slab::new(),
-            by_name: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            interests: Interests::new(&server.domain, seed),
-            early: Early::default(),
-            endings: Endings::default(),
-            sleepers: Sleepers::default(),
-            server,
-            answers: Answers::default(),
-            api: ApiCounts {
-                level: API_LEVEL,
-                ..ApiCounts::default()
-            },
-            refusals: Refusals::default(),
-            audits: Audits::default(),
-            agenda: Agenda::default(),
-            meter: Meter::default(),
+            location,
+            front,
+            host: Host::new(account, server, limits, rng.next_u64()),
+            letters: VecDeque::new(),
+        }
+    }
+
+    /// Takes in its part of a stream that was there before a restart.
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason. Its files stay as they are.
+    pub fn inherit(&mut self, inherited: Inherited, time: Moment) -> Result<Claimed, &'static str> {
+        let is_purged = inherited.is_purged();
+        let Inherited {
+            directory,
+            capacity,
+            part,
+            ..
+        } = inherited;
+        self.host.responder.time = time;
+        if let Some(front) = &mut self.front {
+            front.capacity = Arc::clone(&capacity);
+        }
+        match part {
+            Part::Catalog(_) if is_purged => Ok(Claimed::Alone),
+            Part::Catalog(listed) => self
+                .front_mut()
+                .restore(StreamId(directory.number), *listed),
+            Part::Host(Restored::Unlisted) => {
+                self.front_mut().restore_unlisted();
+                Ok(Claimed::Alone)
+            }
+            Part::Host(restored) => {
+                self.host.usage.join(&self.host.limits, &capacity);
+                let restored = self.host.restore(directory, restored);
+                restored.map(|()| Claimed::Alone)
+            }
+        }
+    }
+
+    fn front_mut(&mut self) -> &mut Front {
+        self.front.as_mut().expect("the front is on this shard")
+    }
+
+    /// Changes what the account may store, and the limits of the server. What the account has
+    /// stored already stays.
+    pub fn set_limits(&mut self, limits: AccountLimits, server: &Rc<Server>) {
+        if limits == self.host.limits && server.limits == self.host.responder.server.limits {
+            return;
+        }
+        self.host.set_limits(limits, server);
+        if let Some(front) = &mut self.front {
+            front.responder.server = Rc::clone(server);
+            front.catalog.set_limits(limits);
         }
     }
 
     /// The next subscription to begin or to end.
     pub fn next_interest(&mut self) -> Option<InterestChange> {
-        self.interests.next_change()
+        let of_host = self.host.interests.next_change();
+        of_host.or_else(|| self.front.as_mut()?.interests.next_change())
     }
 
     /// The work since the last call in steps of a budget, beyond that of an ordinary message.
     pub fn take_steps(&mut self) -> usize {
-        self.meter.take()
+        self.host.responder.meter.take()
     }
 
     /// Takes what a subscription has got.
@@ -177,291 +230,166 @@ impl Home {
         time: Moment,
         clients: &mut dyn Interest,
     ) {
-        self.time = time;
-        if !self.early.is_over() {
-            // Several streams can wake up side by side.
-            let sleeper = self.sleeper_for(id, message);
-            if let Some(key) = sleeper.filter(|key| !self.sleepers.is_offline(*key)) {
-                self.wake(key);
-            }
-        } else if self.handle(id, message, clients) {
-            return;
+        self.host.responder.time = time;
+        if id >= FIRST_OF_HOST {
+            return self.host.take(id, message, clients);
         }
-        if !self.early.add(id, message) {
-            self.refuse(message);
+        // The request finds what the host has had to tell.
+        self.pass_letters(clients);
+        self.front_mut().take(id, message, clients);
+        self.pass_letters(clients);
+    }
+
+    /// Refuses what a subscription has got, because there was no room for it.
+    pub fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
+        match id >= FIRST_OF_HOST {
+            true => self.host.refuse_busy(id, message),
+            false => self.front_mut().refuse_busy(message),
         }
     }
 
-    /// Returns `false` if the stream was asleep: then the message must wait until it is awake.
-    fn handle(
-        &mut self,
-        id: InterestId,
-        message: &Publication<'_>,
-        clients: &mut dyn Interest,
-    ) -> bool {
-        let has_stream = match self.interests.get(id) {
-            Some(Wanted::Messages(key)) => match self.streams.get_mut(key) {
-                Some(held) => {
-                    let room = self.usage.room(held, Some(message));
-                    held.stream.publish(message, &room, self.time);
-                    self.touch(key);
-                    true
+    /// The bytes that wait behind a subscription: for the disk, for a stream that loads, or for
+    /// the front. Publishers should be slowed down while they are many.
+    pub fn waiting_bytes(&self, id: InterestId) -> u64 {
+        match &self.front {
+            Some(front) if id < FIRST_OF_HOST => front.waiting_bytes() as u64,
+            _ => self.host.waiting_bytes(id),
+        }
+    }
+
+    /// Takes a letter from the account's home on another shard.
+    pub fn take_letter(&mut self, letter: Letter, time: Moment, clients: &mut dyn Interest) {
+        self.host.responder.time = time;
+        match letter.0 {
+            Content::ToHost(letter) => self.host.take_letter(letter, clients),
+            Content::ToFront(from, letter) => {
+                let front = self.front_mut();
+                front.responder.time = time;
+                front.take_letter(from, letter);
+            }
+        }
+        self.pass_letters(clients);
+    }
+
+    /// Hands over the letters between the front and the host here, and sets the others aside.
+    fn pass_letters(&mut self, clients: &mut dyn Interest) {
+        let (here, host) = (self.location.shard, &mut self.host);
+        let Some(front) = &mut self.front else {
+            for letter in host.letters.drain(..) {
+                let letter = Letter(Content::ToFront(here, letter));
+                self.letters.push_back((self.location.front, letter));
+            }
+            return;
+        };
+        front.responder.time = host.responder.time;
+        loop {
+            if let Some(letter) = host.letters.pop_front() {
+                front.take_letter(here, letter);
+                continue;
+            }
+            match front.letters.pop_front() {
+                Some((to, letter)) if to == here => host.take_letter(letter, clients),
+                Some((to, letter)) => {
+                    let letter = Letter(Content::ToHost(letter));
+                    self.letters.push_back((to, letter));
                 }
-                None => false,
-            },
-            Some(Wanted::Requests) => self.request(message, clients),
-            Some(Wanted::Acks) => self.ack(message, clients),
-            Some(Wanted::FlowControl) => self.flow_control_answered(message),
-            // The subscription has ended meanwhile.
-            None => true,
-        };
-        if has_stream {
-            return true;
-        }
-        let sleeper = self.sleeper_for(id, message);
-        if sleeper.is_some_and(|key| self.wake(key)) {
-            return false;
-        }
-        match (self.interests.get(id), sleeper) {
-            (Some(Wanted::Acks), _) => self.refuse(message),
-            (Some(Wanted::Messages(_)), Some(key)) => self.refuse_offline_message(key, message),
-            _ => {}
-        }
-        true
-    }
-
-    /// Answers a client. Without a reply subject it wants no answer.
-    fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if to.is_empty() {
-            return;
-        }
-        if audit::is_ticket(to) {
-            return self.end_audit(to, payload);
-        }
-        let answer = Answer {
-            to,
-            headers,
-            payload,
-        };
-        self.meter.count(answer.price());
-        self.answers.push(Position::default(), answer);
-    }
-
-    /// Gives the last answers of a deleted stream, whose log ended at `end`.
-    fn say(&mut self, mut last: Last, end: Position) {
-        for answers in &mut last.answers {
-            while let Some(answer) = answers.pop(end) {
-                self.answers.push(Position::default(), answer);
+                None => break,
             }
         }
-        self.answer(&last.to, b"", &last.answer);
+        host.responder.meter.count(front.responder.meter.take());
     }
 
-    /// Something has happened to a stream.
-    fn touch(&mut self, key: u32) {
-        for line in [
-            &mut self.agenda.busy,
-            &mut self.agenda.speaking,
-            &mut self.agenda.changed,
-        ] {
-            line.add(key);
-        }
-        if let Some(held) = self.streams.get_mut(key) {
-            self.usage.update(held);
-            self.meter.count(held.stream.log().meter.take());
-        }
-        self.collect_shortages(key);
+    /// The next letter for the account's home on another shard.
+    pub fn next_letter(&mut self) -> Option<(ShardId, Letter)> {
+        self.letters.pop_front()
     }
 
     /// Does one slice of the work that is left.
     pub fn run(&mut self, time: Moment, clients: &mut dyn Interest) {
-        self.time = time;
-        while let Some((wake, key)) = self.agenda.wakes.first().copied()
-            && wake <= time.now
-        {
-            self.agenda.wakes.pop_first();
-            self.agenda.busy.add(key);
+        self.host.responder.time = time;
+        if let Some(front) = self.front.as_mut().filter(|front| front.has_work()) {
+            front.responder.time = time;
+            front.run();
+            self.pass_letters(clients);
         }
-        let slice = self.meter.after(price::SLICE);
-        for _ in 0..STREAMS_A_SLICE {
-            let Some(key) = self.agenda.busy.take() else {
-                break;
-            };
-            self.run_stream(key, clients);
-            if self.meter.has_reached(slice) {
-                break;
-            }
+        self.host.run(clients);
+        if !self.host.letters.is_empty() {
+            self.pass_letters(clients);
         }
-        self.retry_offline();
-        self.wake_some();
-        self.handle_early(clients);
-        self.endings.retry(time.now);
-        self.endings.free_some();
-        self.usage.settle();
-        self.usage.cache.run(&mut self.streams, time.now);
-        if self.next_own_time() <= time.now {
-            self.meter.count(price::SLICE);
-        }
-    }
-
-    fn run_stream(&mut self, key: u32, clients: &mut dyn Interest) {
-        let time = self.time;
-        let Some(held) = self.streams.get_mut(key) else {
-            return;
-        };
-        self.usage.cache.update(key, held);
-        let room = self.usage.room(held, None);
-        held.stream.allow_memory(self.usage.assets.allowance());
-        if held.run(&room, time, clients) {
-            self.agenda.busy.add(key);
-        }
-        self.usage.cache.update(key, held);
-        self.sleepers.troubles.extend(held.next_trouble());
-        if held.finish_restoring() {
-            self.early.stream_is_ready();
-        }
-        if held.stream.consumers().has_unheard() {
-            self.agenda.unheard.add(key);
-        }
-        self.usage.update(held);
-        self.meter.count(held.stream.log().meter.take());
-        self.agenda.wakes.remove(&(held.wake, key));
-        held.wake = held.next_time(time);
-        if held.wake < Now::NEVER {
-            self.agenda.wakes.insert((held.wake, key));
-        }
-        self.agenda.speaking.add(key);
-        self.agenda.changed.add(key);
-        self.collect_shortages(key);
-        self.tell_of_consumers(key, clients);
     }
 
     /// When [`Home::run`] has something to do.
     pub fn next_time(&self) -> Now {
-        if !self.agenda.busy.is_empty() {
-            return Now::ZERO;
+        let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
+        match has_requests || !self.host.letters.is_empty() {
+            true => Now::ZERO,
+            false => self.host.next_time(),
         }
-        let wake = self
-            .agenda
-            .wakes
-            .first()
-            .map_or(Now::NEVER, |(wake, _)| *wake);
-        wake.min(self.next_own_time())
-    }
-
-    /// The same, apart from the work of streams.
-    fn next_own_time(&self) -> Now {
-        if self.early.is_due() || self.sleepers.are_busy() {
-            return Now::ZERO;
-        }
-        let retry = self.sleepers.next_retry();
-        let cache = self.usage.cache.next_time();
-        self.endings.next_time().min(cache).min(retry)
     }
 
     /// The next message for clients of the account.
     pub fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        self.agenda.last_speaker = None;
-        let own = Position::default();
-        loop {
-            if self.answers.is_ready(own) {
-                return self.answers.pop(own).map(Outgoing::from);
-            }
-            self.answers.shrink();
-            let key = self.agenda.speaking.first()?;
-            if self.audits.have_begun() && self.pass_on_answer(key) {
-                continue;
-            }
-            let stream = self.streams.get_mut(key).map(|held| &mut held.stream);
-            if stream.is_some_and(Stream::prepare_message) {
-                self.agenda.last_speaker = Some(key);
-                return self.streams.get_mut(key)?.stream.next_message();
-            }
-            if let Some(held) = self.streams.get_mut(key) {
-                held.stream.shrink();
-                if held.stream.catch_up() {
-                    self.agenda.busy.add(key);
-                }
-            }
-            self.agenda.speaking.take();
+        if let Some(front) = &mut self.front
+            && front.responder.prepare_message()
+        {
+            self.host.scheduler.last_speaker = None;
+            return front.responder.next_message();
         }
+        self.host.next_message()
     }
 
     /// The last message has reached no client.
     pub fn undelivered(&mut self) {
-        if let Some(key) = self.agenda.last_speaker.take()
-            && let Some(held) = self.streams.get_mut(key)
-            && held.stream.undelivered()
-        {
-            self.agenda.busy.add(key);
-        }
+        self.host.undelivered();
+    }
+
+    /// The account has new subscriptions: push consumers look again whether they have a receiver.
+    pub fn look_for_receivers(&mut self) {
+        self.host.look_for_receivers();
+    }
+
+    /// What an operator should know about files.
+    pub fn next_trouble(&mut self) -> Option<String> {
+        let of_host = self.host.responder.troubles.pop();
+        of_host.or_else(|| self.front.as_mut()?.responder.troubles.pop())
+    }
+
+    /// A line for the log about a limit at which something was refused since the last call.
+    #[inline]
+    pub fn next_warning(&mut self) -> Option<String> {
+        self.host.refusals.warnings.pop()
     }
 
     /// The next work for the files of a stream.
     pub fn next_order(&mut self) -> Option<(StreamId, FileOp)> {
-        let mut orders = Vec::new();
-        let now = match self.agenda.is_stopping {
-            true => Now::NEVER,
-            false => self.time.now,
-        };
-        while self.agenda.orders.is_empty() {
-            let id = if let Some(key) = self.agenda.changed.take() {
-                let Some(held) = self.streams.get_mut(key) else {
-                    continue;
-                };
-                if let Some(later) = held.take_orders(now, &mut orders) {
-                    self.agenda.wakes.remove(&(held.wake, key));
-                    held.wake = held.wake.min(later);
-                    self.agenda.wakes.insert((held.wake, key));
-                }
-                self.usage.cache.update(key, held);
-                held.id
-            } else {
-                self.endings.take_orders(&mut orders)?
-            };
-            self.agenda
-                .orders
-                .extend(orders.drain(..).map(|order| (id, order)));
-        }
-        self.agenda.orders.pop_front()
-    }
-
-    /// The server is about to stop: the pull requests that wait get their answer.
-    pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
-        self.time = time;
-        for key in self.by_name.values().copied().collect::<Vec<_>>() {
-            let held = self.streams.get_mut(key);
-            if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
-                held.stream.shut_down();
-                self.run_stream(key, clients);
-            }
-        }
-    }
-
-    /// The server stops: all changes are written, and the progress of consumers.
-    pub fn stop(&mut self) {
-        self.agenda.is_stopping = true;
-        for key in self.by_name.values() {
-            if let Some(held) = self.streams.get_mut(*key) {
-                held.stream.note_consumers();
-                held.stream.log_mut().retry_removals();
-                self.agenda.changed.add(*key);
-            }
-        }
+        self.host.next_order()
     }
 
     /// The work for a file is done.
     pub fn file_done(&mut self, id: StreamId, ticket: Ticket, result: FileResult) {
-        if let Some(key) = self.by_id.get(&id).copied()
-            && let Some(held) = self.streams.get_mut(key)
-        {
-            held.stream.log_mut().completed(ticket, result);
-            self.touch(key);
-        } else if let Err(result) = self.waking_file_done(id, ticket, result)
-            && let Some((last, end)) = self.endings.completed(id, ticket, result, self.time)
-        {
-            self.say(last, end);
-        }
+        self.host.file_done(id, ticket, result);
+    }
+
+    /// Does the next step of deleting all streams of the account. The caller repeats this on all
+    /// shards, the front's first, until all are done or have failed. It needs no [`Home::run`] in
+    /// between, but letters and the work on files.
+    pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
+        self.host.responder.time = time;
+        let of_front = self.front.as_mut().map(|front| front.purge_some());
+        self.pass_letters(clients);
+        let of_host = self.host.purge_some();
+        of_front.unwrap_or(Purging::Done).max(of_host)
+    }
+
+    /// The server is about to stop: the pull requests that wait get their answer.
+    pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
+        self.host.responder.time = time;
+        self.host.shut_down(clients);
+    }
+
+    /// The server stops: all changes are written, and the progress of consumers.
+    pub fn stop(&mut self) {
+        self.host.stop();
     }
 }
 

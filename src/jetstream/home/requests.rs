@@ -1,227 +1,297 @@
-//! Requests of the API: which part of the home answers. *Control path, but for pulls and direct
-//! gets.*
+//! Requests at a host: those that the front has forwarded, pulls, and direct gets. *Control path,
+//! but for pulls and direct gets.*
 
-use super::Home;
-use super::offline::OFFLINE_STATUS;
+use super::StreamId;
+use super::deleting::Farewell;
+use super::failed::OFFLINE_STATUS;
+use super::front::TAKEN_STEP;
+use super::held::Held;
+use super::host::Host;
+use super::interests::Role;
+use super::letters::{Change, Forwarded, Question, ToFront, ToHost};
+use super::slot::{Queued, State, StreamSlot};
 use crate::account_directory::fits_a_directory;
 use crate::advisory::{Action, Advisory};
-use crate::api::{Call, Kind, Place};
+use crate::api::{Call, Kind};
 use crate::capacity::Shortage;
-use crate::catalog::{Catalog, Decision, Order, Used};
-use crate::config::{Storage, memory_of};
+use crate::catalog::{Catalog, Entry};
+use crate::config::{Storage, StreamConfig, memory_of};
 use crate::consumer::Interest;
-use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, INVALID_JSON, STREAM_CREATE};
-use crate::stream::{Publication, Request, refusal};
+use crate::errors::{
+    ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NOT_FOUND, STREAM_TOO_MANY_REQUESTS,
+};
+use crate::store::{Log, StreamDirectory};
+use crate::stream::{Publication, Request, Stream};
+use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
+use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,
 /// and cannot be interrupted. nats-server takes `max_payload`.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
-impl Home {
-    /// Returns `false` if the request is for a stream that is asleep.
+impl Host {
+    pub(super) fn take_letter(&mut self, letter: ToHost, clients: &mut dyn Interest) {
+        // The request before may have taken much.
+        self.usage.assets.settle();
+        match letter {
+            ToHost::Change(id, change) => {
+                let is_made = self.change(id, change, clients);
+                self.letters.push_back(ToFront::Changed { is_made });
+            }
+            ToHost::Ask(id, question, request) => {
+                self.take_question(id, question, request, clients)
+            }
+            ToHost::Rename(id, entry) => self.rename(id, *entry),
+            ToHost::Survey { number, streams } => self.survey(number, streams),
+        }
+    }
+
+    fn take_question(
+        &mut self,
+        id: StreamId,
+        question: Question,
+        request: Forwarded,
+        clients: &mut dyn Interest,
+    ) {
+        let bytes = request.message.size();
+        self.taken_bytes += bytes;
+        if self.taken_bytes >= TAKEN_STEP {
+            let taken = std::mem::take(&mut self.taken_bytes);
+            self.letters.push_back(ToFront::Taken(taken));
+        }
+        let error = match self.by_id.get(&id).copied() {
+            Some(key) if self.streams[key].is_open() || !self.must_wait(key) => {
+                return self.answer_question(key, question, request, clients);
+            }
+            Some(key) if self.has_room(key, bytes) => {
+                return self.enqueue(key, Queued::Forwarded(question, request), bytes);
+            }
+            Some(key) => {
+                self.note_backlog_refusals(key, 1);
+                STREAM_TOO_MANY_REQUESTS
+            }
+            // A purge of the account has removed it.
+            None => STREAM_NOT_FOUND,
+        };
+        match question {
+            Question::Ack | Question::FlowControl => {
+                self.responder.no_responders(&request.message.get());
+            }
+            _ => self.refuse_forwarded(&request, error),
+        }
+        if question == Question::Load {
+            let subject = request.message.get().subject;
+            let subject = self.responder.without_domain(subject.as_bytes());
+            let name = call_of(&subject).stream.to_owned();
+            self.letters.push_back(ToFront::Refused(id, name));
+        }
+    }
+
+    /// Gives a forwarded request to its stream, or refuses it if the stream is not open.
+    pub(super) fn answer_question(
+        &mut self,
+        key: u32,
+        question: Question,
+        request: Forwarded,
+        clients: &mut dyn Interest,
+    ) {
+        let message = request.message.get();
+        match question {
+            Question::Request => self.request(key, &message, request.audited.as_deref(), clients),
+            Question::Ack => self.ack(key, &message, true, clients),
+            Question::FlowControl => self.flow_control_answered(key, &message, true),
+            Question::Show => self.show(key, &request),
+            Question::Load => {
+                self.announce_open(key);
+                let id = self.streams[key].id;
+                self.letters.push_back(ToFront::Returned(id, request));
+            }
+        }
+    }
+
+    /// Gives a request to its stream.
     pub(super) fn request(
         &mut self,
+        key: u32,
         message: &Publication<'_>,
+        audited: Option<&ClientInfo>,
         clients: &mut dyn Interest,
-    ) -> bool {
-        let subject = message.subject.as_bytes();
-        let without_domain = self.without_domain(subject);
-        let Some(call) = Call::of(without_domain.as_deref().unwrap_or(subject)) else {
-            return true;
+    ) {
+        let responder = &mut self.responder;
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let Some(call) = Call::of(&subject) else {
+            return;
         };
         if message.payload.len() > REQUEST_BYTES_MAX {
-            self.refuse_large(&call, message.reply);
-            return true;
+            return responder.answer(message.reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
         }
-        self.meter.count(message.payload.len() * price::JSON_BYTE);
-        let stream = self.by_name.get(call.stream).copied();
-        let mut offline = None;
-        if stream.is_none() {
-            let sleeper = self.sleepers.named(call.stream);
-            // A deletion needs no open files.
-            if call.kind != Kind::StreamDelete && sleeper.is_some_and(|key| self.wake(key)) {
-                return false;
-            }
-            offline = self.offline_error(&call);
-        }
-        let ticket = self.begin_audit(&call, message, clients);
+        responder
+            .meter
+            .count(message.payload.len() * price::JSON_BYTE);
         let request = Request {
             call,
-            reply: ticket.as_deref().unwrap_or(message.reply),
+            reply: &responder.reply_to(message, audited),
             headers: message.headers,
             body: message.payload,
         };
-        if !call.is_of_asset() {
-            // The request before may have taken much.
-            self.usage.assets.settle();
-        }
-        let errors_before = self.api.errors;
-        match (call.place(), stream, offline) {
-            (_, _, Some(_)) if call.is_of_asset() => {
-                self.answer(request.reply, OFFLINE_STATUS, b"")
-            }
-            (_, _, Some(error)) => self.refuse_request(&request, error),
-            (Place::Home, Some(key), None) => {
-                let has_responder = self.request_to_stream(key, &request, clients);
-                if !has_responder {
-                    self.refuse(message);
-                }
-            }
-            _ if call.is_of_asset() => self.refuse(message),
-            _ => self.request_to_catalog(&request, clients),
-        }
-        // An answer does not count its own request. Of gets, only refused ones count.
-        let is_refused_get = call.kind == Kind::MessageGet && self.api.errors > errors_before;
-        self.api.total += u64::from(call.is_counted() || is_refused_get);
-        true
-    }
-
-    fn refuse_large(&mut self, call: &Call<'_>, reply: &[u8]) {
-        if call.is_of_asset() {
-            return self.answer(reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
-        }
-        let text = format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
-        self.api.total += 1;
-        self.api.errors += 1;
-        self.answer(reply, b"", &refusal(call, INVALID_JSON.with(text)));
-    }
-
-    /// The usual subject of a request that names the server's domain.
-    pub(super) fn without_domain(&self, subject: &[u8]) -> Option<Vec<u8>> {
-        let domain = self.server.domain.as_bytes();
-        let rest = subject.strip_prefix(b"$JS.")?.strip_prefix(domain)?;
-        let asked = rest.strip_prefix(b".API.").filter(|_| !domain.is_empty())?;
-        Some([b"$JS.API.", asked].concat())
-    }
-
-    /// Returns whether the stream, or its consumer, has a subscription for the request in
-    /// nats-server.
-    fn request_to_stream(
-        &mut self,
-        key: u32,
-        request: &Request<'_>,
-        clients: &mut dyn Interest,
-    ) -> bool {
-        let time = self.time;
-        let Some(held) = self.streams.get_mut(key) else {
-            return false;
+        let slot = &mut self.streams[key];
+        let Some(held) = slot.held_mut() else {
+            return match call.is_of_asset() {
+                true => responder.answer(request.reply, OFFLINE_STATUS, b""),
+                false => responder.refuse(&call, request.reply, error_of(slot)),
+            };
         };
         let stream = &mut held.stream;
         stream.allow_memory(self.usage.assets.allowance());
-        let has_responder = match request.call.kind {
+        // Whether the stream, or its consumer, has a subscription for the request in nats-server.
+        let has_responder = match call.kind {
             Kind::DirectGet | Kind::DirectGetLast if !stream.config().allow_direct => false,
-            Kind::ConsumerNext => stream.next_messages(request, time, clients),
+            Kind::ConsumerNext => stream.next_messages(&request, responder.time, clients),
             _ => {
                 let before = stream.refusals();
-                stream.request(request, time, clients);
-                self.api.errors += stream.refusals() - before;
+                stream.request(&request, responder.time, clients);
+                responder.count_refusals(&call, stream.refusals() - before);
                 true
             }
         };
-        self.touch(key);
-        has_responder
-    }
-
-    fn request_to_catalog(&mut self, request: &Request<'_>, clients: &mut dyn Interest) {
-        let call = &request.call;
-        let now = self.time.wall;
-        let decision = self.catalog.decide(request, &self.server, now);
-        self.meter.count(self.catalog.meter.take());
-        let payload = match decision {
-            Decision::Answer(answer) => answer,
-            Decision::Refuse(error) => return self.refuse_request(request, error),
-            Decision::List { page, names } => {
-                let infos = names.iter().filter_map(|name| self.stream_info(name, now));
-                self.catalog.list(call, page, infos.collect())
-            }
-            Decision::AccountInfo => {
-                let [memory, storage] = self.usage.bytes();
-                let held = self.streams.iter().map(|(_, held)| held);
-                self.meter.count(self.streams.len() * price::NODE);
-                let consumers: usize = held.map(|held| held.stream.consumers().len()).sum();
-                let used = Used {
-                    memory,
-                    storage,
-                    consumers: consumers + self.sleepers.consumers(),
-                };
-                self.catalog
-                    .account_info(call, &self.server, &used, &self.api)
-            }
-            Decision::Order(order) => return self.carry_out(request, order, clients),
-        };
-        self.answer(request.reply, b"", &payload);
-    }
-
-    fn refuse_request(&mut self, request: &Request<'_>, error: ApiError) {
-        self.api.errors += 1;
-        self.answer(request.reply, b"", &refusal(&request.call, error));
-    }
-
-    fn carry_out(&mut self, request: &Request<'_>, order: Order, clients: &mut dyn Interest) {
-        let Call { kind, stream, .. } = request.call;
-        let key = match order {
-            Order::Create(entry) if !self.usage.has_disk_for(entry.config.storage) => {
-                self.catalog.remove(&entry.config.name);
-                return self.refuse_request(request, INSUFFICIENT_RESOURCES);
-            }
-            Order::Create(entry)
-                if memory_of(&entry.config) as u64 > self.usage.assets.allowance() =>
-            {
-                self.catalog.remove(&entry.config.name);
-                self.note_shortage(Shortage::Assets, entry.config.storage, 1);
-                return self.refuse_request(request, INSUFFICIENT_RESOURCES);
-            }
-            Order::Create(entry)
-                if entry.config.storage == Storage::File && !fits_a_directory(&self.account) =>
-            {
-                self.catalog.remove(&entry.config.name);
-                let why = "error creating store for stream: the name of the account is too long";
-                return self.refuse_request(request, STREAM_CREATE.with(why));
-            }
-            Order::Create(entry) => Some(self.create(*entry)),
-            Order::Show(name) => return self.show(request, &name),
-            Order::Delete(name) => {
-                let answer = Catalog::deleted(&request.call);
-                self.delete(&name, request.reply, answer);
-                None
-            }
-            Order::Update(config) => {
-                let key = self.by_name.get(&config.name).copied();
-                let Some(held) = key.and_then(|key| self.streams.get_mut(key)) else {
-                    return;
-                };
-                let subjects = config.subjects.clone();
-                held.stream.allow_memory(self.usage.assets.allowance());
-                if let Err(error) = held.stream.update(*config) {
-                    let old = held.stream.config().clone();
-                    self.catalog.take_back(old);
-                    return self.refuse_request(request, error);
-                }
-                key.into_iter()
-                    .for_each(|key| self.interests.set_subjects(key, &subjects));
-                key
-            }
-        };
-        let action = match kind {
-            Kind::StreamCreate => Action::Create,
-            Kind::StreamDelete => Action::Delete,
-            _ => Action::Update,
-        };
-        if key.is_some() {
-            self.show(request, stream);
+        if !has_responder {
+            responder.no_responders(message);
         }
-        let name = stream;
-        self.tell(&Advisory::Stream { name, action }, clients);
+        self.touch(key);
+    }
+
+    fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
+        let (message, responder) = (request.message.get(), &mut self.responder);
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let to = responder.reply_to(&message, request.audited.as_deref());
+        responder.refuse(&call_of(&subject), &to, error);
     }
 
     /// Answers with the present state of a stream.
-    fn show(&mut self, request: &Request<'_>, name: &str) {
-        let key = self.by_name.get(name).copied();
-        if let Some((key, held)) = key.and_then(|key| Some((key, self.streams.get_mut(key)?))) {
-            held.stream
-                .announce(&request.call, request.reply, self.time);
-            self.touch(key);
+    fn show(&mut self, key: u32, request: &Forwarded) {
+        let slot = &mut self.streams[key];
+        let Some(held) = slot.held_mut() else {
+            let error = error_of(slot);
+            return self.refuse_forwarded(request, error);
+        };
+        let (message, responder) = (request.message.get(), &mut self.responder);
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let to = responder.reply_to(&message, request.audited.as_deref());
+        held.stream
+            .announce(&call_of(&subject), &to, responder.time);
+        self.touch(key);
+    }
+
+    /// Makes a change that the catalog has decided. Returns `false` if it is refused.
+    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> bool {
+        let (result, action, request) = match change {
+            Change::Create(entry, capacity, request) => {
+                self.usage.join(&self.limits, &capacity);
+                (self.create(id, *entry), Action::Create, request)
+            }
+            Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
+            Change::Delete(request) => {
+                self.delete_for(id, request.as_ref(), clients);
+                return true;
+            }
+        };
+        match result {
+            Ok(key) => {
+                self.show(key, &request);
+                let name = &self.streams[key].name;
+                let advisory = Advisory::Stream { name, action };
+                self.responder.tell(&advisory, clients);
+                true
+            }
+            Err(error) => {
+                self.refuse_forwarded(&request, error);
+                false
+            }
         }
     }
+
+    fn create(&mut self, id: StreamId, entry: Entry) -> Result<u32, ApiError> {
+        let Entry { config, created } = entry;
+        if !self.usage.has_disk_for(config.storage) {
+            return Err(INSUFFICIENT_RESOURCES);
+        }
+        if memory_of(&config) as u64 > self.usage.assets.allowance() {
+            self.note_shortage(Shortage::Assets, config.storage, 1);
+            return Err(INSUFFICIENT_RESOURCES);
+        }
+        let (account, seed) = (&*self.responder.account, self.rng.next_u64());
+        let log = match config.storage {
+            Storage::Memory => Log::in_memory(config.first_seq, seed),
+            Storage::File if !fits_a_directory(account) => {
+                let why = "error creating store for stream: the name of the account is too long";
+                return Err(STREAM_CREATE.with(why));
+            }
+            Storage::File => {
+                let directory = StreamDirectory {
+                    account: account.to_owned(),
+                    stream: config.name.clone(),
+                    number: id.0,
+                };
+                let mut log = Log::in_files(Arc::new(directory), config.first_seq, seed);
+                self.responder.server.capacity.tune(&mut log);
+                log
+            }
+        };
+        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let (server, seed) = (Rc::clone(&self.responder.server), self.rng.next_u64());
+        let mut stream = Stream::new(Rc::clone(&server), config, created, log, seed);
+        stream.set_limits(self.limits, server);
+        let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
+        slot.is_announced = true;
+        Ok(self.insert(slot, &subjects))
+    }
+
+    fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
+        let key = *self.by_id.get(&id).ok_or(STREAM_NOT_FOUND)?;
+        let State::Open(held) = &mut self.streams[key].state else {
+            unreachable!("the catalog updates only streams that are open");
+        };
+        held.stream.allow_memory(self.usage.assets.allowance());
+        held.stream.update(config)?;
+        let subjects = &held.stream.config().subjects;
+        self.interests.set((key, Role::Messages), subjects);
+        Ok(key)
+    }
+
+    fn delete_for(
+        &mut self,
+        id: StreamId,
+        request: Option<&Forwarded>,
+        clients: &mut dyn Interest,
+    ) {
+        let farewell = request.map_or_else(Farewell::default, |request| {
+            let (message, responder) = (request.message.get(), &mut self.responder);
+            let subject = responder.without_domain(message.subject.as_bytes());
+            let to = responder.reply_to(&message, request.audited.as_deref());
+            Farewell {
+                to: to.into(),
+                payload: Catalog::deleted(&call_of(&subject)),
+            }
+        });
+        let Some(key) = self.by_id.get(&id).copied() else {
+            // A purge of the account has removed it.
+            return self.responder.answer(&farewell.to, b"", &farewell.payload);
+        };
+        self.delete(key, farewell);
+        let (name, action) = (&*self.streams[key].name, Action::Delete);
+        let advisory = Advisory::Stream { name, action };
+        self.responder.tell(&advisory, clients);
+    }
+}
+
+fn call_of(subject: &[u8]) -> Call<'_> {
+    Call::of(subject).expect("the front forwards only requests that it knows")
+}
+
+/// The error for a request to a stream that has failed or is deleted.
+fn error_of(slot: &StreamSlot) -> ApiError {
+    slot.failure()
+        .map_or(STREAM_NOT_FOUND, |failure| failure.error())
 }

@@ -1,17 +1,140 @@
-//! Streams begin and end: by request, and after a restart. *Control path.*
+//! The streams that were there before a restart: which of them count, and where they go. *At the
+//! start.*
 
-use super::endings::Last;
+use super::failed::{Failure, Outage};
 use super::held::Held;
-use super::{Home, Restored, StreamId};
-use crate::catalog::{Claimed, Entry};
-use crate::config::Storage;
-use crate::consumer::{Moment, Status};
-use crate::store::{Log, Opened, SavedState, Storage as Store, StreamDirectory};
-use crate::stream::Stream;
+use super::host::Host;
+use super::slot::{Cause, Closed, State, StreamSlot};
+use super::unloaded::Unloaded;
+use super::{Restored, StreamId, Unopened};
+use crate::capacity::AccountCapacity;
+use crate::catalog::{Entry, Placement};
+use crate::store::{Opened, StreamDirectory};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use trunkline_configuration::base::ids::ShardId;
+
+/// What one shard gets of a stream at a start. The catalog and the host each get their part before
+/// any client is served.
+#[derive(Debug)]
+pub struct Inherited {
+    pub directory: Arc<StreamDirectory>,
+    /// It is the same for all streams of the account.
+    pub(super) capacity: Arc<AccountCapacity>,
+    pub(super) part: Part,
+    /// Both parts of a stream share it. A purge has taken the files before the account had a home.
+    is_purged: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+pub(super) enum Part {
+    Catalog(Box<Listed>),
+    Host(Restored),
+}
+
+/// A stream for the catalog.
+#[derive(Debug)]
+pub(super) struct Listed {
+    pub(super) entry: Entry,
+    pub(super) host: ShardId,
+    pub(super) outage: Option<Outage>,
+}
+
+impl Inherited {
+    /// Whether it stands for the files of a stream.
+    pub fn has_files(&self) -> bool {
+        matches!(self.part, Part::Host(_)) && !self.is_unlisted()
+    }
+
+    /// Whether it stands for all streams of its account, whose directory could not be listed.
+    pub fn is_unlisted(&self) -> bool {
+        matches!(self.part, Part::Host(Restored::Unlisted))
+    }
+
+    pub(super) fn is_purged(&self) -> bool {
+        self.is_purged.load(Relaxed)
+    }
+
+    /// Its files are about to be removed, so the catalog leaves it out. Returns what stands for the
+    /// stream if that fails.
+    pub fn purge(self) -> Inherited {
+        self.is_purged.store(true, Relaxed);
+        let unopened = Unopened {
+            entry: None,
+            bytes: 0,
+            outage: Outage::Unreadable,
+        };
+        Inherited {
+            part: Part::Host(Restored::Offline(Box::new(unopened))),
+            ..self
+        }
+    }
+}
+
+/// Spreads the streams of a store over the shards, and returns what each shard gets. `front_of`
+/// names the shard of an account's front. The largest streams of an account get a shard each.
+pub fn spread(
+    mut found: Vec<(Arc<StreamDirectory>, Restored)>,
+    shards: usize,
+    front_of: impl Fn(&str) -> ShardId,
+) -> Vec<Vec<Inherited>> {
+    found.sort_by_cached_key(|(directory, restored)| {
+        let bytes = match restored {
+            Restored::Read(opened) => opened.log.bytes(),
+            Restored::Unread(checkpoint, _) => checkpoint.state.bytes,
+            Restored::Offline(_) | Restored::Unlisted => 0,
+        };
+        (Reverse(bytes), directory.stream.clone())
+    });
+    let mut all: Vec<Vec<Inherited>> = (0..shards).map(|_| Vec::new()).collect();
+    let mut accounts: BTreeMap<String, (Placement, Arc<AccountCapacity>)> = BTreeMap::new();
+    for (directory, restored) in found {
+        let front = front_of(&directory.account);
+        let (placement, capacity) = (accounts.entry(directory.account.clone()))
+            .or_insert_with(|| (Placement::new(front, shards), Arc::default()));
+        let (entry, outage) = match &restored {
+            Restored::Read(opened) => (Entry::read(&opened.states), None),
+            Restored::Unread(_, resting) => {
+                let (config, created) = (resting.config.clone(), resting.created);
+                (Some(Entry { config, created }), None)
+            }
+            Restored::Offline(unopened) => {
+                (Some(unopened.entry_in(&directory)), Some(unopened.outage))
+            }
+            Restored::Unlisted => (None, None),
+        };
+        let is_purged = Arc::default();
+        let mut give = |shard: ShardId, part| {
+            all[shard.index()].push(Inherited {
+                directory: Arc::clone(&directory),
+                capacity: Arc::clone(capacity),
+                part,
+                is_purged: Arc::clone(&is_purged),
+            });
+        };
+        let Some(entry) = entry else {
+            give(front, Part::Host(restored));
+            continue;
+        };
+        if let Some(first) = placement.get(&entry.config.name) {
+            // That host leaves it out, and says why.
+            give(first.host, Part::Host(restored));
+            continue;
+        }
+        let host = placement.choose();
+        placement.insert(&entry.config.name, StreamId(directory.number), host, false);
+        let listed = Listed {
+            entry,
+            host,
+            outage,
+        };
+        give(front, Part::Catalog(Box::new(listed)));
+        give(host, Part::Host(restored));
+    }
+    all
+}
 
 /// Finds the directories of a store that must give way to another one of the same stream, and
 /// returns their places in `found`. The stream that was created last keeps the name.
@@ -51,146 +174,88 @@ pub fn superseded<'a>(
     superseded
 }
 
-impl Home {
+impl Host {
     /// Takes in a stream that was there before a restart.
     ///
     /// # Errors
     /// If it cannot be used, with the reason. Its files stay as they are.
-    pub fn restore(
+    pub(super) fn restore(
         &mut self,
-        directory: &StreamDirectory,
-        opened: Opened,
-        time: Moment,
-    ) -> Result<Claimed, &'static str> {
-        self.time = time;
+        directory: Arc<StreamDirectory>,
+        restored: Restored,
+    ) -> Result<(), &'static str> {
         let id = StreamId(directory.number);
+        let (entry, bytes, cause) = match restored {
+            Restored::Read(opened) => return self.restore_read(id, *opened),
+            Restored::Unread(checkpoint, resting) => {
+                let (unloaded, entry) = Unloaded::new(checkpoint, *resting);
+                (entry, unloaded.bytes(), Cause::Unloaded(unloaded))
+            }
+            Restored::Offline(unopened) => {
+                let Unopened { outage, bytes, .. } = *unopened;
+                let failure = Failure::new(outage, 0, bytes, self.responder.time.now);
+                (unopened.entry_in(&directory), bytes, Cause::Failed(failure))
+            }
+            Restored::Unlisted => unreachable!("the front takes that"),
+        };
+        let (name, subjects) = (entry.config.name.clone(), entry.config.subjects.clone());
+        self.check_free(id, &name)?;
+        let closed = Box::new(Closed {
+            directory,
+            entry,
+            bytes,
+            cause,
+        });
+        let state = match &closed.cause {
+            Cause::Unloaded(unloaded) => {
+                (self.start.waiting).extend(unloaded.loads_at_once().then_some(id));
+                State::Unloaded(closed)
+            }
+            Cause::Failed(_) => State::Failed(closed),
+        };
+        self.usage.storage_changes(0, bytes);
+        self.usage.settle();
+        let key = self.insert(StreamSlot::new(id, name, state), &subjects);
+        if self.streams[key].failure().is_some() {
+            self.announce_failure(key, None);
+            self.report_failure(key);
+            self.scheduler.busy.add(key);
+        }
+        Ok(())
+    }
+
+    fn restore_read(&mut self, id: StreamId, opened: Opened) -> Result<(), &'static str> {
         let Opened { log, states, .. } = opened;
         if states.is_empty() && log.state().last == 0 {
             // The server has ended before its creation was durable, and answered.
-            self.endings.add(id, log, Last::default());
-            return Ok(Claimed::Alone);
+            self.check_free(id, "")?;
+            self.delete_unfinished(id, log);
+            return Ok(());
         }
         let stream = self.restored(log, &states);
         let stream = stream.ok_or("its configuration cannot be read")?;
-        let entry = Entry {
-            config: stream.config().clone(),
-            created: stream.created(),
-        };
-        let claimed = self.catalog.restore(entry)?;
-        self.add(id, stream, None);
-        Ok(claimed)
-    }
-
-    /// The stream that a log remembers. `None` if its configuration cannot be read.
-    pub(super) fn restored(
-        &mut self,
-        log: Log,
-        states: &BTreeMap<Box<[u8]>, SavedState>,
-    ) -> Option<Stream> {
-        let seed = self.rng.next_u64();
-        let stream = Stream::restored(Rc::clone(&self.server), log, states, seed, self.time)?;
-        let name = &stream.config().name;
-        for (consumer, what) in stream.damaged_consumers() {
-            let account = &self.account;
-            let text =
-                format!("Consumer {consumer:?} of stream {name:?} of account {account:?} {what}");
-            self.sleepers.troubles.push(text);
-        }
-        if let Some(what) = stream.open_damage() {
-            self.report(name, &what);
-            self.sleepers.damaged.insert(name.clone());
-        }
-        Some(stream)
-    }
-
-    pub(super) fn create(&mut self, entry: Entry) -> u32 {
-        let Entry { config, created } = entry;
-        let number = self.rng.next_u64();
-        let seed = self.rng.next_u64();
-        let log = match config.storage {
-            Storage::Memory => Log::in_memory(config.first_seq, seed),
-            Storage::File => {
-                let directory = StreamDirectory {
-                    account: self.account.to_string(),
-                    stream: config.name.clone(),
-                    number,
-                };
-                Log::in_files(Arc::new(directory), config.first_seq, seed)
-            }
-        };
-        let seed = self.rng.next_u64();
-        let stream = Stream::new(Rc::clone(&self.server), config, created, log, seed);
-        self.add(StreamId(number), stream, None)
-    }
-
-    /// Adds a stream. If it was asleep, it goes on with the subscriptions of that key.
-    pub(super) fn add(&mut self, id: StreamId, mut stream: Stream, asleep: Option<u32>) -> u32 {
-        stream.set_limits(self.limits, Rc::clone(&self.server));
-        let name = stream.config().name.clone();
-        let subjects = stream.config().subjects.clone();
-        let held = Held::new(id, stream);
-        if held.is_restoring() {
-            self.early.add_stream();
-        }
-        let key = self.streams.insert(held);
-        self.by_name.insert(name, key);
-        self.by_id.insert(id, key);
-        if let Some(asleep) = asleep {
-            self.interests.hand_over(asleep, key);
-        }
-        self.interests.set_subjects(key, &subjects);
+        let (name, subjects) = (
+            stream.config().name.clone(),
+            stream.config().subjects.clone(),
+        );
+        self.check_free(id, &name)?;
+        let mut slot = StreamSlot::new(id, name, State::Recovering(Box::new(Held::new(stream))));
+        slot.is_starting = true;
+        self.start.loading += 1;
+        let key = self.insert(slot, &subjects);
         self.touch(key);
-        key
+        self.usage.settle();
+        Ok(())
     }
 
-    /// Ends a stream. `answer` is for the client that has deleted it.
-    pub(super) fn delete(&mut self, name: &str, to: &[u8], answer: Vec<u8>) {
-        if let Some(key) = self.sleepers.named(name) {
-            let last = Last {
-                to: to.into(),
-                answer,
-                ..Last::default()
-            };
-            return self.delete_sleeper(key, last);
-        }
-        let key = self.by_name.remove(name);
-        let held = key.and_then(|key| self.streams.remove(key));
-        let (Some(key), Some(held)) = (key, held) else {
-            return;
-        };
-        self.by_id.remove(&held.id);
-        self.agenda.wakes.remove(&(held.wake, key));
-        let lines = [
-            &mut self.agenda.busy,
-            &mut self.agenda.speaking,
-            &mut self.agenda.changed,
-            &mut self.agenda.unheard,
-        ];
-        for line in lines {
-            line.remove(key);
-        }
-        self.interests.set_subjects(key, &[]);
-        self.usage.forget(key, &held);
-        if held.is_restoring() {
-            self.early.stream_is_ready();
-        }
-        let (log, consumers, answers, waiting) = held.stream.end();
-        self.endings.free_consumers(consumers);
-        let status = Status::ConsumerDeleted.to_string();
-        for client in waiting {
-            self.answer(&client, status.as_bytes(), b"");
-        }
-        let last = Last {
-            answers,
-            to: to.into(),
-            answer,
-        };
-        if log.storage() == Store::Memory {
-            let end = log.end();
-            self.endings.free_log(log);
-            self.say(last, end);
-        } else {
-            self.endings.add(held.id, log, last);
+    fn check_free(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
+        match (
+            self.by_name.contains_key(name),
+            self.by_id.contains_key(&id),
+        ) {
+            (true, _) => Err("its name is that of another stream"),
+            (_, true) => Err("its number is that of another stream"),
+            _ => Ok(()),
         }
     }
 }

@@ -1,9 +1,17 @@
-//! What the monitor shows of an account: its streams and consumers, some at a time. *Control path.*
+//! What lists and the monitor show of a home: its streams and consumers, some at a time. *Control
+//! path.*
 
-use super::{Home, Limit};
+use super::host::Host;
+use super::letters::{Figures, ToFront};
+use super::slot::StreamSlot;
+use super::{Home, Limit, StreamId};
 use crate::api::{ApiCounts, ConsumerInfo, StreamInfo};
+use crate::catalog::{Entry, Used};
+use crate::config::API_LEVEL;
 use crate::consumer::Moment;
+use crate::json::Time;
 use std::ops::Bound;
+use trunkline_configuration::base::budget::price;
 
 /// What all streams of some accounts hold together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,49 +58,140 @@ impl StreamTotals {
     }
 }
 
-impl Home {
-    /// What the streams hold. This costs the same for any number of them.
-    pub fn totals(&self) -> StreamTotals {
+/// The front's question about some streams.
+#[derive(Debug)]
+pub(super) struct Survey {
+    number: u64,
+    streams: Vec<StreamId>,
+    /// So many of them are known to be ready for it.
+    ready: usize,
+}
+
+impl Host {
+    /// Tells the front about streams, or without any about the account. Those that load for the
+    /// start count when they are open: their checkpoints may be old, and messages may have expired.
+    pub(super) fn survey(&mut self, number: u64, streams: Vec<StreamId>) {
+        self.answer_survey(Survey {
+            number,
+            streams,
+            ready: 0,
+        });
+    }
+
+    /// Answers the surveys that need not wait any more.
+    pub(super) fn answer_surveys(&mut self) {
+        for survey in std::mem::take(&mut self.surveys) {
+            self.answer_survey(survey);
+        }
+    }
+
+    fn answer_survey(&mut self, mut survey: Survey) {
+        let slot_of = |id: &StreamId| Some(&self.streams[*self.by_id.get(id)?]);
+        let is_awaited = |slot: &StreamSlot| {
+            slot.is_starting || slot.unloaded().is_some_and(|known| known.loads_at_once())
+        };
+        let rest = survey.streams[survey.ready..].iter();
+        let ready = rest.take_while(|id| !slot_of(id).is_some_and(is_awaited));
+        survey.ready += ready.count();
+        if survey.ready < survey.streams.len() || survey.streams.is_empty() && self.is_restoring() {
+            return self.surveys.push(survey);
+        }
+        let now = self.responder.time.wall;
+        let slots = survey.streams.iter().filter_map(slot_of);
         let [memory, storage] = self.usage.bytes();
-        let reserved = self.catalog.reserved();
+        let figures = Figures {
+            streams: slots.filter_map(|slot| self.info(slot, now)).collect(),
+            used: Used {
+                memory,
+                storage,
+                consumers: self.streams.iter().map(|(_, slot)| slot.consumers()).sum(),
+            },
+            requests: self.responder.requests,
+        };
+        self.responder.meter.count(self.streams.len() * price::NODE);
+        let letter = ToFront::Surveyed(survey.number, Box::new(figures));
+        self.letters.push_back(letter);
+    }
+
+    /// A stream as lists show it. `None` if it is offline or deleted, or its figures are not known.
+    fn info(&self, slot: &StreamSlot, now: u64) -> Option<StreamInfo> {
+        if let Some(held) = slot.held() {
+            return Some(held.stream.info(now));
+        }
+        let known = slot.unloaded().filter(|known| !known.loads_at_once());
+        let state = known?.state();
+        let Entry { config, created } = slot.closed()?.entry.clone();
+        Some(StreamInfo {
+            config,
+            created,
+            state,
+            domain: self.responder.server.domain.clone(),
+            cluster: None,
+            time: Time::since_epoch(now),
+            did_create: false,
+        })
+    }
+}
+
+impl Home {
+    /// Its part of the account's sums. This costs the same for any number of streams.
+    pub fn totals(&self) -> StreamTotals {
+        let (usage, requests) = (&self.host.usage, self.requests());
+        let [memory, storage] = usage.bytes();
+        let catalog = self.front.as_ref().map(|front| &front.catalog);
+        let reserved = catalog.map(|catalog| catalog.reserved());
+        let reserved = reserved.unwrap_or_default();
         StreamTotals {
-            accounts: 1,
+            accounts: usize::from(catalog.is_some()),
             memory,
             storage,
             reserved_memory: reserved.memory,
             reserved_storage: reserved.storage,
-            requests: self.api.total,
-            refused_requests: self.api.errors,
-            cache_bytes: self.usage.cache.bytes(),
-            cache_hits: self.usage.cache.hits(),
-            index_bytes: self.usage.index.bytes(),
-            asset_bytes: self.usage.assets.bytes(),
-            offline: self.catalog.offline().len() as u64,
-            refused_at_limit: self.refusals.counts,
+            requests: requests.total,
+            refused_requests: requests.errors,
+            cache_bytes: usage.cache.bytes(),
+            cache_hits: usage.cache.hits(),
+            index_bytes: usage.index.bytes(),
+            asset_bytes: usage.assets.bytes(),
+            offline: catalog.map_or(0, |catalog| catalog.offline().len() as u64),
+            refused_at_limit: self.host.refusals.counts,
         }
     }
 
-    /// Requests to the API since the start.
+    /// Its part of the account's requests to the API since the start.
     pub fn requests(&self) -> ApiCounts {
-        self.api
+        let of_host = self.host.responder.requests;
+        let of_front = self.front.as_ref().map(|front| front.responder.requests);
+        let of_front = of_front.unwrap_or_default();
+        ApiCounts {
+            level: API_LEVEL,
+            total: of_front.total + of_host.total,
+            errors: of_front.errors + of_host.errors,
+        }
     }
 
-    /// Whether the account still reads what was there before a restart.
+    /// Whether streams here still load for the start.
     pub fn is_restoring(&self) -> bool {
-        self.early.is_first()
+        self.host.is_restoring()
     }
 
-    /// The next streams by name, after the one called `after`.
+    /// The streams that are offline or wait for a user, each with the rest of a sentence that says
+    /// so. The empty name stands for streams that are not known.
+    pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
+        let host = &self.host;
+        let offline = self.front.iter().flat_map(|front| front.offline_streams());
+        offline.chain(host.damaged.iter().filter_map(|name| {
+            let held = host.streams[*host.by_name.get(name)?].held()?;
+            Some((&**name, held.stream.open_damage()?))
+        }))
+    }
+
+    /// The next streams here by name, after the one called `after`.
     pub fn streams_after(&self, after: &str, max: usize, time: Moment) -> Vec<StreamInfo> {
-        let next = (Bound::Excluded(after), Bound::Unbounded);
-        let names = self.by_name.range::<str, _>(next).map(|(name, _)| &**name);
-        let asleep = self.sleepers.names_after(after).take(max);
-        let mut names: Vec<&str> = names.take(max).chain(asleep).collect();
-        names.sort_unstable();
-        let infos = names.into_iter().take(max);
-        infos
-            .filter_map(|name| self.stream_info(name, time.wall))
-            .collect()
+        let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
+        let keys = host.by_name.range::<str, _>(next).map(|(_, key)| *key);
+        let infos = keys.filter_map(|key| host.info(&host.streams[key], time.wall));
+        infos.take(max).collect()
     }
 
     /// The next consumers of a stream by name, after the one called `after`.
@@ -103,13 +202,18 @@ impl Home {
         max: usize,
         time: Moment,
     ) -> Vec<ConsumerInfo> {
-        let key = self.by_name.get(stream);
-        let Some(held) = key.and_then(|key| self.streams.get(*key)) else {
-            return self.resting_consumers(stream, after, max, time);
+        let host = &self.host;
+        let Some(slot) = host.by_name.get(stream).map(|key| &host.streams[*key]) else {
+            return Vec::new();
         };
-        let stream = &held.stream;
-        let names = stream.consumers().names_after(after).take(max);
-        let infos = names.filter_map(|name| stream.consumer_info_at(name, time));
-        infos.collect()
+        match (slot.held(), slot.unloaded()) {
+            (Some(held), _) => {
+                let names = held.stream.consumers().names_after(after).take(max);
+                let infos = names.filter_map(|name| held.stream.consumer_info_at(name, time));
+                infos.collect()
+            }
+            (None, Some(known)) => known.consumers_after(after, max, &host.responder.server, time),
+            (None, None) => Vec::new(),
+        }
     }
 }

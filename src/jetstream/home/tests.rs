@@ -12,9 +12,10 @@ use crate::store::FileError;
 use crate::store::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
 use crate::stream::Resting;
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_configuration::base::budget::price;
 use trunkline_configuration::subject::{Subject, matches};
 
 /// Its names survive a restart, and all that was written.
@@ -119,6 +120,36 @@ impl Disk {
     }
 }
 
+impl Home {
+    /// Takes in both parts of a stream, as a start does.
+    fn restore_as(
+        &mut self,
+        directory: &Arc<StreamDirectory>,
+        restored: Restored,
+        time: Moment,
+    ) -> Result<Claimed, &'static str> {
+        let mut parts = spread(vec![(Arc::clone(directory), restored)], 1, |_| ShardId(0));
+        let mut claimed = Claimed::Alone;
+        for mut part in parts.remove(0) {
+            // A start spreads all streams at once, so they share one capacity.
+            part.capacity = Arc::clone(&self.front_mut().capacity);
+            if self.inherit(part, time)? == Claimed::Shared {
+                claimed = Claimed::Shared;
+            }
+        }
+        Ok(claimed)
+    }
+
+    fn restore(
+        &mut self,
+        directory: &Arc<StreamDirectory>,
+        opened: Opened,
+        time: Moment,
+    ) -> Result<Claimed, &'static str> {
+        self.restore_as(directory, Restored::Read(Box::new(opened)), time)
+    }
+}
+
 impl World {
     fn new(limits: AccountLimits) -> World {
         World::on(Arc::default(), limits)
@@ -165,7 +196,11 @@ impl World {
         let resting = Resting::read(&checkpoint.state, &opened.states).expect("nothing to do");
         self.home = new_home(AccountLimits::default(), 3);
         self.subscriptions.clear();
-        let restored = self.home.restore_resting(&directory, checkpoint, resting);
+        let restored = self.home.restore_as(
+            &directory,
+            Restored::Unread(checkpoint, Box::new(resting)),
+            self.time,
+        );
         restored.expect("the stream can be used");
         while let Some(change) = self.home.next_interest() {
             self.change_interest(change);
@@ -289,7 +324,7 @@ fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
         limits: ServerLimits::default(),
         capacity,
     };
-    Home::new("A", Rc::new(server), limits, seed)
+    Home::new("A", Rc::new(server), limits, Location::ALONE, seed)
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! Messages that are traced: the stream says what becomes of them. *Off the hot path.*
 
-use super::interests::Wanted;
+use super::interests::Role;
 use super::{Home, InterestId};
 use crate::consumer::{Interest, Moment};
 use crate::stream::Publication;
-use trunkline_configuration::base::budget::price;
 use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
 use trunkline_protocols::protocol::headers;
 
@@ -19,7 +18,7 @@ impl Home {
         time: Moment,
         clients: &mut dyn Interest,
     ) -> Option<StreamStep> {
-        let Some(Wanted::Messages(key)) = self.interests.get(id) else {
+        let Some((key, Role::Messages)) = self.host.interests.get(id) else {
             if !is_only {
                 self.take(id, message, time, clients);
             }
@@ -31,41 +30,30 @@ impl Home {
             headers: &headers,
             ..*message
         };
-        self.time = time;
-        if self.early.is_over()
-            && let Some(held) = self.streams.get_mut(key)
+        let host = &mut self.host;
+        host.responder.time = time;
+        if host.streams[key].is_open()
+            && let Some(held) = host.streams[key].held_mut()
         {
-            let room = self.usage.room(held, Some(&message));
+            let room = host.usage.room(held, Some(&message));
             let step = held.stream.publish_traced(&message, is_only, &room, time);
-            self.touch(key);
+            host.touch(key);
             return Some(step);
         }
         // The trace does not wait until the files of the stream are read.
-        let stream = self.name_of(key);
         if !is_only {
-            self.take(id, &message, time, clients);
-        } else if !self.sleepers.is_offline(key) {
-            self.wake(key);
+            host.take(id, &message, clients);
+        } else if host.streams[key].failure().is_none() {
+            host.load(key);
         }
+        let slot = &host.streams[key];
         Some(StreamStep {
-            stream: stream?,
-            error: match self.sleepers.is_offline(key) {
-                true => "stream is offline".to_owned(),
-                false => String::new(),
+            stream: slot.name.clone(),
+            error: match slot.failure() {
+                Some(_) => "stream is offline".to_owned(),
+                None => String::new(),
             },
             ..StreamStep::default()
         })
-    }
-
-    /// The name of a stream, which may be asleep.
-    fn name_of(&self, key: u32) -> Option<String> {
-        if let Some(held) = self.streams.get(key) {
-            return Some(held.stream.config().name.clone());
-        }
-        let found = self.sleepers.names_after("").find(|name| {
-            self.meter.count(price::LOOK_UP);
-            self.sleepers.named(name) == Some(key)
-        });
-        found.map(str::to_owned)
     }
 }

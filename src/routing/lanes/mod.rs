@@ -75,6 +75,7 @@ use announcements::Announcements;
 use bytes::Bytes;
 use debt::Debt;
 use drain::Drain;
+use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
@@ -260,6 +261,11 @@ impl Lanes {
     /// Asks another shard to pause one of its publishers.
     pub fn pause(&mut self, shard: ShardId, publisher: ConnectionId, pause: Pause) {
         self.open(shard).put_pause(publisher, pause);
+    }
+
+    /// Sends a value to the streams of an account on another shard, in order with messages.
+    pub fn send_letter(&mut self, to: ShardId, account: AccountId, letter: Box<dyn Any + Send>) {
+        self.open(to).put_letter(account, letter);
     }
 
     /// Lets a publisher of another shard go on.

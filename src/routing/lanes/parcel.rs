@@ -11,6 +11,7 @@
 //! | `Traced` | a message with a trace | see below |
 //! | `Report` | what became of a traced message | see below |
 //! | `Move` | later messages for this connection are for its new shard | see below |
+//! | `Letter` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.
@@ -27,6 +28,7 @@ mod unpacking;
 use super::Sender;
 use crate::interest::{Layer, Scope};
 use bytes::Bytes;
+use std::any::Any;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId};
@@ -42,6 +44,8 @@ pub struct Parcel {
     /// Tails of large messages, which are shared and not copied.
     shared: Vec<Bytes>,
     shared_bytes: usize,
+    /// The values of the `Letter` items, until they are taken.
+    letters: Vec<Option<Box<dyn Any + Send>>>,
     sealed_at: Now,
 }
 
@@ -68,6 +72,8 @@ pub enum Item<'a> {
     Traced(Ticket, Carried<'a>),
     Report(Report<'a>),
     Move(Move),
+    /// A value for the streams of an account, and its place for [`Parcel::take_letter`].
+    Letter(AccountId, usize),
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], Carried<'a>),
 }
@@ -164,6 +170,7 @@ const TRACED: u8 = 6;
 const REPORT: u8 = 7;
 const MOVE: u8 = 8;
 const SHOWN: u8 = 9;
+const LETTER: u8 = 13;
 const PAUSE_LONG: u8 = 10;
 
 impl Parcel {
@@ -174,6 +181,7 @@ impl Parcel {
             packed,
             shared: Vec::new(),
             shared_bytes: 0,
+            letters: Vec::new(),
             sealed_at: Now::ZERO,
         }
     }
@@ -188,6 +196,11 @@ impl Parcel {
     #[inline]
     pub fn sealed_at(&self) -> Now {
         self.sealed_at
+    }
+
+    /// The value of an [`Item::Letter`].
+    pub fn take_letter(&mut self, place: usize) -> Box<dyn Any + Send> {
+        self.letters[place].take().expect("a letter is taken once")
     }
 
     pub(super) fn into_buffer(self) -> Vec<u8> {
@@ -214,6 +227,7 @@ impl Parcel {
             packed: self.packed.clone(),
             shared: Vec::new(),
             shared_bytes: 0,
+            letters: Vec::new(),
             sealed_at: self.sealed_at,
         }
     }

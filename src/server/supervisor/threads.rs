@@ -37,7 +37,7 @@ use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::lanes;
 use trunkline_shards::session::settings::Settings;
-use trunkline_shards::shard::{Shard, home_of};
+use trunkline_shards::shard::{Shard, place};
 
 /// The running shards, and the channels to and from them.
 pub(super) struct Spawned {
@@ -94,7 +94,9 @@ pub(super) fn spawn(
         .map(|store| store.start(&bells, settings, logger))
         .transpose()?
         .unzip();
-    let mut streams = streams.unwrap_or_default();
+    let streams: Vec<Recovered> = streams.unwrap_or_default();
+    let streams = streams.into_iter().map(|one| (one.directory, one.restored));
+    let mut streams = place(streams.collect(), usize::from(count));
     let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
     let (to_membership, link_news) = unbounded_channel();
     let figures = store.as_ref().map(StoreWorkers::figures).cloned();
@@ -135,20 +137,14 @@ pub(super) fn spawn(
     {
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
         let (id, events) = (lanes.shard(), events.clone());
-        let is_here =
-            |stream: &mut Recovered| home_of(&stream.directory.account, usize::from(count)) == id;
-        let streams: Vec<Recovered> = streams.extract_if(.., is_here).collect();
+        let streams = std::mem::take(&mut streams[index]);
         let begin = move || {
             let mut shard = Shard::new(settings, lanes, secrets);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
             shard.number_events(events);
-            for Recovered {
-                directory,
-                restored,
-            } in streams
-            {
-                shard.restore_stream_or_warn(&directory, restored);
+            for inherited in streams {
+                shard.inherit_or_warn(inherited);
                 progress::advance();
             }
             shard

@@ -1,5 +1,5 @@
-//! The home of an account's streams, as a session: it subscribes and publishes in the account like
-//! a client. *Hot path* for the messages of streams.
+//! The home of an account's streams on one shard, as a session: it subscribes and publishes in the
+//! account like a client. *Hot path* for the messages of streams.
 //!
 //! It has no socket. The shard takes the messages for it out of its outbox ([`Role::take_in`]), and
 //! lets it go on like a session that is behind ([`Role::resume`]). It reads them on the budget of
@@ -22,9 +22,9 @@ use super::intake::Intake;
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
 use super::subscriptions::{Subscribe, Subscriptions};
+use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -36,8 +36,7 @@ use trunkline_configuration::subject::Subject;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, InterestChange, InterestId, Purging, Restored};
-use trunkline_jetstream::store::StreamDirectory;
+use trunkline_jetstream::home::{Home, Inherited, InterestChange, InterestId, Letter, Purging};
 use trunkline_jetstream::stream::Publication;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::dialect::client::{Delivered, Deliveries};
@@ -64,6 +63,10 @@ pub struct AccountHome {
     memo: Memo,
     /// For writing a message.
     tail: Vec<u8>,
+    /// Letters of other shards, each with the mark of the messages that came before it.
+    letters: VecDeque<(u64, Letter)>,
+    /// Bytes that it has read from its outbox, ever.
+    bytes_read: u64,
     /// The deadline that the shard knows.
     wakes_at: Now,
     /// While the home rests: the subscriptions that it had.
@@ -129,32 +132,61 @@ impl AccountHome {
             arrived: None,
             memo: Memo::default(),
             tail: Vec::new(),
+            letters: VecDeque::new(),
+            bytes_read: 0,
             wakes_at: Now::NEVER,
             resting: None,
         }
     }
 
     /// Takes in a stream that was there before a restart.
-    pub(super) fn restore_stream(
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason.
+    pub fn inherit(
         &mut self,
-        directory: &Arc<StreamDirectory>,
-        restored: Restored,
+        inherited: Inherited,
         context: &Context<'_>,
     ) -> Result<Claimed, &'static str> {
         self.intake.fall_behind();
-        match restored {
-            Restored::Read(opened) => self.home.restore(directory, *opened, moment(context)),
-            Restored::Unread(checkpoint, resting) => {
-                self.home.restore_resting(directory, checkpoint, *resting)
+        self.home.inherit(inherited, moment(context))
+    }
+
+    /// Takes a letter from another shard. It is read after the messages that have come before it.
+    pub fn take_letter(&mut self, letter: Letter, context: &Context<'_>) {
+        let waiting = context.router.outboxes.pending(self.endpoint.id.slot);
+        self.letters
+            .push_back((self.bytes_read + waiting as u64, letter));
+        self.intake.fall_behind();
+    }
+
+    /// Reads the letters that are due, as far as the budget allows.
+    fn read_letters(&mut self, context: &mut Context<'_>) {
+        while let Some((mark, _)) = self.letters.front()
+            && *mark <= self.bytes_read
+            && let Some((_, letter)) = self.letters.pop_front()
+        {
+            let time = moment(context);
+            let mut clients = Clients {
+                router: context.router,
+                account: self.account,
+            };
+            self.home.take_letter(letter, time, &mut clients);
+            let steps = price::STREAM_REQUEST + self.home.take_steps();
+            context.router.charge(steps);
+            if context.router.is_spent() {
+                self.intake.fall_behind();
+                context.requests.changed.push(self.endpoint.id);
+                return;
             }
-            Restored::Offline(unopened) => {
-                self.home
-                    .restore_offline(directory, *unopened, moment(context))
-            }
-            Restored::Unlisted => {
-                self.home.restore_unlisted();
-                Ok(Claimed::Alone)
-            }
+        }
+    }
+
+    fn send_letters(&mut self, context: &mut Context<'_>) {
+        while let Some((to, letter)) = self.home.next_letter() {
+            context.router.charge(price::OPERATION);
+            let lanes = &mut context.router.lanes;
+            lanes.send_letter(to, self.account, Box::new(letter));
         }
     }
 
@@ -196,6 +228,7 @@ impl AccountHome {
         let slot = self.endpoint.id.slot;
         if let Some(bytes) = self.read_part(&batch, bytes_read, context) {
             context.router.outboxes.sent(slot, bytes);
+            self.bytes_read += bytes as u64;
             let bytes_read = bytes_read + bytes;
             self.arrived = Some(Arrived { batch, bytes_read });
             self.intake.fall_behind();
@@ -203,6 +236,7 @@ impl AccountHome {
         } else {
             let rest = batch.len() - bytes_read;
             context.router.outboxes.sent(slot, rest);
+            self.bytes_read += rest as u64;
             context.router.outboxes.finished(slot, batch);
         }
     }
@@ -257,6 +291,8 @@ impl AccountHome {
     /// Lets the streams work, as far as the budget and the lanes allow.
     fn work(&mut self, context: &mut Context<'_>) {
         if self.resting.is_some() {
+            // A purge of the account goes on.
+            self.send_letters(context);
             return self.give_out_files(context);
         }
         let time = moment(context);
@@ -292,8 +328,7 @@ impl AccountHome {
         while let Some(trouble) = self.home.next_trouble() {
             context.log.add(Level::Error, trouble);
         }
-        while let Some(limit) = self.home.next_reached_limit() {
-            let line = limit.line(context.settings.accounts.name(self.account));
+        while let Some(line) = self.home.next_warning() {
             context
                 .log
                 .add_seldom(context.now, Level::Warn, &line, line.clone());
@@ -301,6 +336,7 @@ impl AccountHome {
         while let Some(change) = self.home.next_interest() {
             self.change_interest(&change, context);
         }
+        self.send_letters(context);
         while let Some(outgoing) = self.home.next_message() {
             let (own, to) = ((self.account, self.endpoint.id.slot), outgoing.to);
             let services = &mut *context.services;
@@ -485,6 +521,7 @@ impl Role for AccountHome {
     fn resume(&mut self, context: &mut Context<'_>) -> Handled {
         if self.intake.resume() {
             self.read_some(context);
+            self.read_letters(context);
             self.work(context);
         }
         Ok(())

@@ -59,13 +59,10 @@ use internal_client::InternalClient;
 use role::{Context, Role};
 use route::Route;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_jetstream::catalog::Claimed;
-use trunkline_jetstream::home::{Home, Restored};
-use trunkline_jetstream::store::StreamDirectory;
+use trunkline_jetstream::home::Home;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::cluster::LinkFacts;
 
@@ -140,24 +137,6 @@ impl Session {
         match self {
             Session::Route(route) => Some(route),
             Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
-        }
-    }
-
-    /// Takes in a stream that was there before a restart. Only homes have streams.
-    ///
-    /// # Errors
-    /// If the stream cannot be used, with the reason.
-    pub fn restore_stream(
-        &mut self,
-        directory: &Arc<StreamDirectory>,
-        restored: Restored,
-        context: &Context<'_>,
-    ) -> Result<Claimed, &'static str> {
-        match self {
-            Session::Home(home) => home.restore_stream(directory, restored, context),
-            Session::Client(_) | Session::Internal(_) | Session::Route(_) => {
-                Err("its account has no streams")
-            }
         }
     }
 

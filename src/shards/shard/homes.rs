@@ -1,7 +1,8 @@
 //! The accounts whose streams live on this shard, and the messages for sessions without a socket.
 //!
-//! All streams of an account live on one shard, its home. A hash of the account's name chooses it,
-//! so all shards know it without asking. There, the account has a session (`session::home`).
+//! A hash of an account's name chooses the shard of its front, so all shards know it without
+//! asking. There, the account has a session (`session::home`). On another shard it gets one with
+//! its first stream there.
 //!
 //! A session without a socket gets its messages in batches, as a socket does: the next one when it
 //! has read the last one. What waits has the limit of all outboxes (`max_pending`). Beyond it, the
@@ -14,6 +15,7 @@ use super::slots::Slots;
 use crate::session::Session;
 use crate::session::role::{FileDone, FileWork};
 use crate::session::settings::Settings;
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,7 +26,9 @@ use trunkline_configuration::base::secrets::Secrets;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::config::ServerLimits;
-use trunkline_jetstream::home::{Home, Outage, Purging, Restored, StreamId, Unopened};
+use trunkline_jetstream::home::{
+    Home, Inherited, Letter, Location, Purging, Restored, StreamId, spread,
+};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::store::{Log, StreamDirectory};
 
@@ -33,9 +37,11 @@ use trunkline_jetstream::store::{Log, StreamDirectory};
 pub(super) struct Homes {
     by_account: BTreeMap<AccountId, ConnectionId>,
     /// Streams in the store whose accounts have no home yet, by the name of the account.
-    waiting: BTreeMap<String, Vec<(Arc<StreamDirectory>, Restored)>>,
+    waiting: BTreeMap<String, Vec<Inherited>>,
+    /// Letters that have come before the settings that give their account JetStream.
+    early_letters: BTreeMap<AccountId, Vec<Letter>>,
     /// Such streams whose files are being removed, by their numbers.
-    purged: BTreeMap<StreamId, Arc<StreamDirectory>>,
+    purged: BTreeMap<StreamId, Inherited>,
     /// The accounts for which that has failed, until their purge hears of it.
     failed_purges: BTreeSet<String>,
     /// Work on files that the driver has got and not reported.
@@ -57,6 +63,7 @@ impl Homes {
         Homes {
             by_account: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            early_letters: BTreeMap::new(),
             purged: BTreeMap::new(),
             failed_purges: BTreeSet::new(),
             files_out: 0,
@@ -82,23 +89,19 @@ impl Homes {
 }
 
 impl Shard {
-    /// Takes in a stream that was there before a restart. [`home_of`] says which shard gets it.
+    /// Takes in a stream that was there before a restart. [`place`] says which shard gets it.
     /// This comes before the first turn. If its account has no JetStream now, or is not known yet,
     /// the stream waits for that.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files stay as they are.
-    pub fn restore_stream(
-        &mut self,
-        directory: &Arc<StreamDirectory>,
-        restored: Restored,
-    ) -> Result<Claimed, &'static str> {
-        self.sessions.restore_stream(directory, restored)
+    pub fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
+        self.sessions.inherit(inherited)
     }
 
-    /// As [`Shard::restore_stream`]. What is wrong becomes a line in the log.
-    pub fn restore_stream_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
-        self.sessions.restore_stream_or_warn(directory, restored);
+    /// As [`Shard::inherit`]. What is wrong becomes a line in the log.
+    pub fn inherit_or_warn(&mut self, inherited: Inherited) {
+        self.sessions.inherit_or_warn(inherited);
     }
 
     /// The work of an [`Effect::File`] is done.
@@ -109,17 +112,11 @@ impl Shard {
         let homes = &mut self.sessions.members.homes;
         homes.files_out -= 1;
         if id == NO_HOME {
-            let directory = homes.purged.remove(&done.stream);
-            if let Some(directory) = directory.filter(|_| done.result.is_err()) {
-                let unopened = Unopened {
-                    entry: None,
-                    bytes: 0,
-                    outage: Outage::Unreadable,
-                };
-                homes.failed_purges.insert(directory.account.clone());
+            let purged = homes.purged.remove(&done.stream);
+            if let Some(left) = purged.filter(|_| done.result.is_err()) {
+                homes.failed_purges.insert(left.directory.account.clone());
                 // It waits for its account again, or goes to the home that has begun meanwhile.
-                self.sessions
-                    .restore_stream_or_warn(&directory, Restored::Offline(Box::new(unopened)));
+                self.sessions.inherit_or_warn(left);
             }
             return;
         }
@@ -158,24 +155,26 @@ impl Shard {
         if homes.purged.len() >= PURGED_MAX {
             return Purging::Waiting;
         }
-        let is_listed = |(_, restored): &mut (_, Restored)| !matches!(restored, Restored::Unlisted);
         let waiting = homes.waiting.get_mut(account);
-        let Some((directory, _)) = waiting.and_then(|waiting| waiting.pop_if(is_listed)) else {
-            if homes.purged.values().any(|one| one.account == account) {
+        let has_files = |one: &mut Inherited| one.has_files();
+        let Some(next) = waiting.and_then(|waiting| waiting.extract_if(.., has_files).next())
+        else {
+            if (homes.purged.values()).any(|one| one.directory.account == account) {
                 return Purging::Waiting;
             }
-            return match homes.waiting.get(account).is_none_or(Vec::is_empty) {
-                true => Purging::Done,
-                false => Purging::Failed,
+            let mut left = homes.waiting.get(account).into_iter().flatten();
+            return match left.any(Inherited::is_unlisted) {
+                true => Purging::Failed,
+                false => Purging::Done,
             };
         };
-        let stream = StreamId(directory.number);
-        let mut log = Log::in_files(Arc::clone(&directory), 1, 0);
+        let stream = StreamId(next.directory.number);
+        let mut log = Log::in_files(Arc::clone(&next.directory), 1, 0);
         let mut orders = Vec::new();
         log.delete();
         log.take_orders(&mut orders);
         debug_assert_eq!(orders.len(), 1, "one order removes a stream");
-        homes.purged.insert(stream, directory);
+        homes.purged.insert(stream, next.purge());
         let home = NO_HOME;
         let works = orders.into_iter().map(|order| FileWork {
             home,
@@ -220,31 +219,54 @@ impl Shard {
 }
 
 impl Sessions {
-    fn restore_stream(
-        &mut self,
-        directory: &Arc<StreamDirectory>,
-        restored: Restored,
-    ) -> Result<Claimed, &'static str> {
-        let accounts = &self.settings.accounts;
-        let has_name = |id: &AccountId| accounts.name(*id) == directory.account;
-        let mut homes = self.members.homes.by_account.iter();
-        let home = homes.find_map(|(id, home)| has_name(id).then_some(*home));
-        let Some(home) = home else {
-            let waiting = self.members.homes.waiting.entry(directory.account.clone());
-            waiting.or_default().push((Arc::clone(directory), restored));
-            return Err("its account has no JetStream");
+    fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
+        let name = &inherited.directory.account;
+        let account = self.settings.accounts.named(name.as_bytes());
+        let Some(home) = account.and_then(|account| self.home_for(account)) else {
+            let has_files = inherited.has_files() || inherited.is_unlisted();
+            let waiting = self.members.homes.waiting.entry(name.clone());
+            waiting.or_default().push(inherited);
+            // The stream's host says it, so that it is said once.
+            return match has_files {
+                true => Err("its account has no JetStream"),
+                false => Ok(Claimed::Alone),
+            };
         };
         let mut result = Ok(Claimed::Alone);
         self.step(home, |session, context| {
-            result = session.restore_stream(directory, restored, context);
+            if let Session::Home(home) = session {
+                result = home.inherit(inherited, context);
+            }
             Ok(())
         });
         self.enqueue(home);
         result
     }
 
-    fn restore_stream_or_warn(&mut self, directory: &Arc<StreamDirectory>, restored: Restored) {
-        let what = match self.restore_stream(directory, restored) {
+    /// Takes a letter that the account's home on another shard has sent.
+    #[cold]
+    pub(super) fn take_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
+        let letter = letter.downcast().expect("only homes send letters");
+        self.give_letter(account, *letter);
+    }
+
+    fn give_letter(&mut self, account: AccountId, letter: Letter) {
+        let Some(home) = self.home_for(account) else {
+            let early = self.members.homes.early_letters.entry(account);
+            return early.or_default().push(letter);
+        };
+        self.step(home, |session, context| {
+            if let Session::Home(home) = session {
+                home.take_letter(letter, context);
+            }
+            Ok(())
+        });
+        self.enqueue(home);
+    }
+
+    fn inherit_or_warn(&mut self, inherited: Inherited) {
+        let directory = Arc::clone(&inherited.directory);
+        let what = match self.inherit(inherited) {
             Ok(Claimed::Alone) => return,
             Ok(Claimed::Shared) => {
                 "shares subjects with another stream: update or delete one of them".to_owned()
@@ -265,44 +287,57 @@ impl Sessions {
         let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
         for id in ids {
             let account = self.settings.accounts.get(id);
-            let wanted = account.filter(|account| self.is_home_of(&account.name));
-            let wanted = wanted.and_then(|account| {
-                let terms = (account.jetstream?, server.clone()?);
-                Some((&account.name, terms))
-            });
-            match (wanted, self.members.homes.by_account.get(&id).copied()) {
-                (Some((name, (limits, server))), None) => {
-                    let seed = self.members.homes.secrets.next_u64();
-                    let home = Home::new(name, server, limits, seed);
-                    self.begin_home(id, home);
-                }
-                (wanted, Some(home)) => {
-                    let terms = wanted.map(|(_, terms)| terms);
-                    self.step(home, |session, context| {
-                        session.serve_account(terms, context);
-                        Ok(())
-                    });
-                    self.enqueue(home);
-                }
-                (None, None) => {}
+            let homes = &self.members.homes;
+            if let Some(home) = homes.by_account.get(&id).copied() {
+                let terms = account.and_then(|account| Some((account.jetstream?, server.clone()?)));
+                self.step(home, |session, context| {
+                    session.serve_account(terms, context);
+                    Ok(())
+                });
+                self.enqueue(home);
+            } else if account.is_some_and(|account| {
+                let location = self.location_of(&account.name);
+                location.shard == location.front
+                    || homes.waiting.contains_key(&*account.name)
+                    || homes.early_letters.contains_key(&id)
+            }) {
+                self.home_for(id);
             }
         }
     }
 
-    fn begin_home(&mut self, account: AccountId, home: Home) {
+    /// The home of an account here. It begins now if there is none. `None` if the account has
+    /// never had JetStream here, and has none now.
+    fn home_for(&mut self, account: AccountId) -> Option<ConnectionId> {
+        if let Some(id) = self.members.homes.by_account.get(&account) {
+            return Some(*id);
+        }
+        let known = self.settings.accounts.get(account)?;
+        let (limits, server) = (known.jetstream?, Rc::new(server_of(&self.settings)?));
+        let (name, location) = (known.name.to_string(), self.location_of(&known.name));
+        let seed = self.members.homes.secrets.next_u64();
+        let home = Home::new(&name, server, limits, location, seed);
         let id = self.add(|id, context| Session::home(id, account, home, context));
         self.members.homes.by_account.insert(account, id);
         self.router.watch_account(account, true);
         self.enqueue(id);
-        let name = self.settings.accounts.name(account);
-        for (directory, restored) in self.members.homes.waiting.remove(name).unwrap_or_default() {
-            self.restore_stream_or_warn(&directory, restored);
+        for inherited in self.members.homes.waiting.remove(&name).unwrap_or_default() {
+            self.inherit_or_warn(inherited);
         }
+        let early = self.members.homes.early_letters.remove(&account);
+        for letter in early.unwrap_or_default() {
+            self.give_letter(account, letter);
+        }
+        Some(id)
     }
 
-    fn is_home_of(&self, account: &str) -> bool {
-        let lanes = &self.router.lanes;
-        home_of(account, lanes.peers().count() + 1) == lanes.shard()
+    fn location_of(&self, account: &str) -> Location {
+        let shards = self.router.lanes.peers().count() + 1;
+        Location {
+            shard: self.router.lanes.shard(),
+            front: home_of(account, shards),
+            shards,
+        }
     }
 
     /// Tells homes that clients of their accounts have begun or ended subscriptions.
@@ -353,8 +388,13 @@ fn server_of(settings: &Settings) -> Option<Server> {
     })
 }
 
-/// The shard on which the streams of an account live. A restart must find the same answer, so the
-/// hash has no secret.
+/// What each shard gets of the streams of a store, for [`Shard::inherit`].
+pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
+    spread(found, shards, |account| home_of(account, shards))
+}
+
+/// The shard of an account's front. All threads must find the same answer, so the hash has no
+/// secret.
 pub fn home_of(account: &str, shards: usize) -> ShardId {
     let hash = fnv_1a_64(account.as_bytes());
     let shard = (hash >> 32) % shards as u64;

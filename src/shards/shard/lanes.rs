@@ -112,7 +112,7 @@ impl Shard {
     fn unpack(&mut self, unpacking: Unpacking) {
         let Unpacking {
             from: peer,
-            parcel,
+            mut parcel,
             left,
             mut delivered,
         } = unpacking;
@@ -188,6 +188,12 @@ impl Shard {
                     self.sessions.router.outboxes.set_source(this_shard);
                     self.sessions.resume(publisher);
                     self.sessions.router.outboxes.set_source(peer);
+                }
+                Item::Letter(account, place) => {
+                    let left = items.left();
+                    self.sessions
+                        .take_letter(account, parcel.take_letter(place));
+                    items = parcel.items_left(left);
                 }
                 Item::Move(moved) => self.sessions.note_move(peer, moved),
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::jetstream::home::superseded;
 use trunkline::session::settings::Settings;
-use trunkline::shard::{Shard, home_of};
+use trunkline::shard::{Shard, place};
 
 #[derive(Debug)]
 pub(super) struct Server {
@@ -55,7 +55,7 @@ impl Server {
         let count = *pick(&mut rngs.faults, &[1, 2, 2, 3]);
         self.host.begin(&self.settings, count, now, rngs);
         self.host.set_wall_clock(wall);
-        refused.extend(found.into_iter().filter_map(|found| self.restore(found)));
+        refused.extend(self.restore(found));
         // The server accepts clients when every shard has had a turn.
         let is_busy = |shard: &Shard| shard.has_chores() && !shard.is_congested();
         for index in 0..self.host.shards.len() {
@@ -79,11 +79,16 @@ impl Server {
         }
     }
 
-    fn restore(&mut self, (directory, restored): Found) -> Option<String> {
-        let home = home_of(&directory.account, self.host.shards.len()).index();
-        let result = self.host.shards[home].restore_stream(&directory, restored);
-        let why = result.err()?;
-        Some(format!("{} is left out: {why}", directory.stream))
+    fn restore(&mut self, found: Vec<Found>) -> Vec<String> {
+        let (placed, mut refused) = (place(found, self.host.shards.len()), Vec::new());
+        for (shard, streams) in self.host.shards.iter_mut().zip(placed) {
+            for inherited in streams {
+                let name = inherited.directory.stream.clone();
+                let why = shard.inherit(inherited).err();
+                refused.extend(why.map(|why| format!("{name} is left out: {why}")));
+            }
+        }
+        refused
     }
 
     /// Connects a client, or connects it again. `says` are its first words.

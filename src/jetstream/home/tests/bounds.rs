@@ -674,7 +674,7 @@ fn a_time_is_taken_only_if_it_can_be_read_again() {
 fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream(r#","max_msgs":1"#);
-    let held = world.home.streams.get_mut(0).expect("the stream");
+    let held = world.home.host.streams[0].held_mut().expect("the stream");
     held.stream.log_mut().put_state(b"odd.", b"no JSON");
     world.ask("a.1", "");
     world.restart();

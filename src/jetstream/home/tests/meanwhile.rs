@@ -114,7 +114,7 @@ fn streams_that_a_crash_has_left_with_the_same_subjects_are_both_there() {
         number: 1,
     };
     let mut world = World::with_many("");
-    let claimed = world.home.restore(&directory, opened, world.time);
+    let claimed = world.home.restore(&Arc::new(directory), opened, world.time);
     assert_eq!(claimed, Ok(Claimed::Shared));
     assert_eq!(world.answer("STREAM.NAMES", &json!({}))["total"], 2);
 

@@ -2,11 +2,12 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing,
-    SHOWN, TRACED, Ticket, WANTS, narrow,
+    LETTER, MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER, RESUME, Report,
+    Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
+use std::any::Any;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::protocol::message::Run;
 
@@ -168,6 +169,13 @@ impl Parcel {
         self.put_number(report.told);
         self.put_number(report.omitted);
         self.put_number(report.hops);
+    }
+
+    pub fn put_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
+        self.packed.push(LETTER);
+        self.put_number(account.0);
+        self.put_number(narrow(self.letters.len()));
+        self.letters.push(Some(letter));
     }
 
     pub fn put_move(&mut self, moved: Move) {

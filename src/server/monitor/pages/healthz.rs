@@ -252,7 +252,10 @@ async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Fa
     if consumer.is_empty() {
         return Ok(None);
     }
-    let consumers = scan.consumers(found.shard, id, stream).await?;
+    let consumers = match found.shards.get(stream) {
+        Some(shard) => scan.consumers(*shard, id, stream).await?,
+        None => Vec::new(),
+    };
     if consumers.iter().any(|info| info.name == consumer) {
         return Ok(None);
     }

@@ -364,7 +364,7 @@ impl<'a> AccountDetail<'a> {
         let mut stream_detail = Vec::new();
         if wanted.streams {
             for stream in of_account.streams {
-                let shard = of_account.shard;
+                let shard = of_account.shards[&stream.config.name];
                 let consumer_detail = match wanted.consumers && stream.state.consumer_count > 0 {
                     true => consumers(scan, shard, id, &stream.config.name, wanted).await?,
                     false => Vec::new(),

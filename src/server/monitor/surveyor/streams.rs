@@ -14,10 +14,10 @@ use trunkline_shards::shard::home_of;
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 
 /// The streams of one account, by name.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::monitor) struct StreamsOfAccount {
-    /// Where they live.
-    pub(in crate::monitor) shard: ShardId,
+    /// Where each one lives.
+    pub(in crate::monitor) shards: BTreeMap<String, ShardId>,
     /// Requests to the JetStream API since the start.
     pub(in crate::monitor) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
@@ -28,16 +28,22 @@ pub(in crate::monitor) struct StreamsOfAccount {
 }
 
 impl Surveyor {
-    /// Has the shard of an account do the next step of deleting all its streams.
+    /// Has the shards do the next step of deleting all streams of an account.
     pub(in crate::monitor) async fn purge_some(
         &self,
         account: Arc<str>,
     ) -> Result<Purging, Refusal> {
-        let shard = home_of(&account, self.shards().count());
-        let (sender, receiver) = oneshot::channel();
-        self.send_directive(shard, Directive::PurgeAccount(account, sender))
-            .await?;
-        receive(shard, receiver).await
+        // The front comes first: when it is done, all hosts have begun their deletions.
+        let front = home_of(&account, self.shards().count());
+        let others = self.shards().filter(|shard| *shard != front);
+        let mut all = Purging::Done;
+        for shard in std::iter::once(front).chain(others) {
+            let (sender, receiver) = oneshot::channel();
+            let directive = Directive::PurgeAccount(Arc::clone(&account), sender);
+            self.send_directive(shard, directive).await?;
+            all = all.max(receive(shard, receiver).await?);
+        }
+        Ok(all)
     }
 }
 
@@ -67,6 +73,7 @@ impl Scan<'_> {
         let mut all: BTreeMap<AccountId, StreamsOfAccount> = BTreeMap::new();
         for shard in self.surveyor.shards() {
             let mut from = Some(StreamCursor::default());
+            let mut counted = None;
             while let Some(next) = from.take() {
                 let query = SurveyQuery::Streams { from: next };
                 let page = self.surveyor.ask(shard, query).await?;
@@ -74,18 +81,24 @@ impl Scan<'_> {
                     break;
                 };
                 for found in accounts {
-                    let of_account = all.entry(found.account);
-                    let of_account = of_account.or_insert_with(|| StreamsOfAccount {
-                        shard,
-                        requests: found.requests,
-                        is_restoring: found.is_restoring,
-                        unhealthy: found.unhealthy,
-                        streams: Vec::new(),
-                    });
+                    let of_account = all.entry(found.account).or_default();
+                    // An account may go on over several pages.
+                    if counted.replace(found.account) != Some(found.account) {
+                        of_account.requests.level = found.requests.level;
+                        of_account.requests.total += found.requests.total;
+                        of_account.requests.errors += found.requests.errors;
+                        of_account.is_restoring |= found.is_restoring;
+                        of_account.unhealthy.extend(found.unhealthy);
+                    }
+                    let names = found.streams.iter().map(|info| info.config.name.clone());
+                    of_account.shards.extend(names.map(|name| (name, shard)));
                     of_account.streams.extend(found.streams);
                 }
                 from = next;
             }
+        }
+        for StreamsOfAccount { streams, .. } in all.values_mut() {
+            streams.sort_by(|one, other| one.config.name.cmp(&other.config.name));
         }
         Ok(all)
     }

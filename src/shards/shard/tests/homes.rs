@@ -1,4 +1,4 @@
-//! Streams of an account, which live on one shard and serve clients on all.
+//! Streams of an account, which spread over the shards and serve clients on all.
 
 use super::{Driven, QUIET};
 use crate::session::settings::Settings;

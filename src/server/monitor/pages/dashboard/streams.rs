@@ -17,7 +17,7 @@ pub(in crate::monitor::pages) async fn streams(context: &MonitorContext) -> Resu
     let accounts = scan.streams().await?;
     let streams = accounts.iter().flat_map(|(id, account)| {
         let streams = account.streams.iter();
-        streams.map(move |stream| (*id, account.shard, stream))
+        streams.map(move |stream| (*id, account.shards[&stream.config.name], stream))
     });
     let mut streams: Vec<_> = streams.collect();
     let total = streams.len();

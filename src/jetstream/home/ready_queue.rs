@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct ReadyQueue {
     keys: VecDeque<u32>,
-    /// By key, whether it is in the line.
+    /// By key, whether it is in the queue.
     is_in: Vec<bool>,
 }
 
-impl Line {
+impl ReadyQueue {
     #[inline]
     pub(super) fn add(&mut self, key: u32) {
         let index = key as usize;

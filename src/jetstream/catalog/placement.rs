@@ -1,0 +1,102 @@
+//! On which shard each stream of an account lives. *Control path.*
+//!
+//! A new stream goes to the shard with the fewest streams of its account, the front's shard first.
+//! So an account with one stream uses one shard, and a shard without streams has no host. The place
+//! is not stored: each start chooses anew.
+
+use crate::home::StreamId;
+use std::collections::BTreeMap;
+use trunkline_configuration::base::ids::ShardId;
+
+/// The hosts of an account's streams.
+#[derive(Debug)]
+pub(crate) struct Placement {
+    streams: BTreeMap<String, Placed>,
+    front: ShardId,
+    /// By shard, the number of streams. `None`: it has never had one.
+    counts: Vec<Option<usize>>,
+}
+
+/// Where a stream is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placed {
+    pub(crate) id: StreamId,
+    pub(crate) host: ShardId,
+    /// Whether the catalog has the configuration of the open stream.
+    pub(crate) is_open: bool,
+    /// Requests for the catalog that wait at the host until the stream has loaded.
+    pub(crate) requests_away: usize,
+}
+
+impl Placement {
+    pub(crate) fn new(front: ShardId, shards: usize) -> Placement {
+        assert!(front.index() < shards, "the front is on a shard");
+        Placement {
+            streams: BTreeMap::new(),
+            front,
+            counts: vec![None; shards],
+        }
+    }
+
+    /// The shard for a new stream.
+    pub(crate) fn choose(&self) -> ShardId {
+        let shards = || (0..=u8::MAX).take(self.counts.len()).map(ShardId);
+        let from_front = shards().skip(self.front.index()).chain(shards());
+        let emptiest = from_front.min_by_key(|shard| self.counts[shard.index()].unwrap_or(0));
+        emptiest.unwrap_or(self.front)
+    }
+
+    pub(crate) fn insert(&mut self, name: &str, id: StreamId, host: ShardId, is_open: bool) {
+        let placed = Placed {
+            id,
+            host,
+            is_open,
+            requests_away: 0,
+        };
+        *self.counts[host.index()].get_or_insert(0) += 1;
+        let before = self.streams.insert(name.to_owned(), placed);
+        assert!(before.is_none(), "two streams have one name");
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) -> Option<Placed> {
+        let placed = self.streams.remove(name)?;
+        *self.counts[placed.host.index()].get_or_insert(0) -= 1;
+        Some(placed)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<Placed> {
+        self.streams.get(name).copied()
+    }
+
+    /// The stream of this name, unless it is another one than `id`.
+    pub(crate) fn get_mut(&mut self, name: &str, id: StreamId) -> Option<&mut Placed> {
+        self.streams.get_mut(name).filter(|placed| placed.id == id)
+    }
+
+    /// The shards that have had a stream.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = ShardId> {
+        let shards = (0..=u8::MAX).map(ShardId).zip(&self.counts);
+        shards.filter_map(|(shard, count)| count.map(|_| shard))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_spread_from_the_front_and_fill_gaps() {
+        let mut placement = Placement::new(ShardId(2), 3);
+        let add = |placement: &mut Placement, name: &str| {
+            let host = placement.choose();
+            placement.insert(name, StreamId(0), host, true);
+            host.0
+        };
+        assert_eq!(add(&mut placement, "A"), 2);
+        assert_eq!(placement.hosts().collect::<Vec<_>>(), [ShardId(2)]);
+        let hosts = ["B", "C", "D"].map(|name| add(&mut placement, name));
+        assert_eq!(hosts, [0, 1, 2]);
+        placement.remove("C");
+        assert_eq!(add(&mut placement, "E"), 1);
+    }
+}

@@ -1,0 +1,90 @@
+//! Messages that wait in order: for a stream that loads, or for the front. *Control path.*
+
+use crate::stream::Publication;
+use std::collections::VecDeque;
+use trunkline_configuration::subject::Subject;
+
+/// A queue that knows the bytes of its items.
+#[derive(Debug)]
+pub(super) struct Backlog<T> {
+    items: VecDeque<(T, usize)>,
+    bytes: usize,
+}
+
+/// A copy of a message.
+#[derive(Debug)]
+pub(super) struct QueuedMessage {
+    bytes: Box<[u8]>,
+    /// The lengths of the subject, the reply subject and the headers.
+    lengths: [usize; 3],
+}
+
+/// Bytes in one backlog. Publishers are paused long before, so only those that cannot be paused
+/// fill it.
+pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
+
+/// What a message costs beside its content.
+const MESSAGE_BYTES: usize = 200;
+
+impl<T> Default for Backlog<T> {
+    fn default() -> Backlog<T> {
+        Backlog {
+            items: VecDeque::new(),
+            bytes: 0,
+        }
+    }
+}
+
+impl<T> Backlog<T> {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn push(&mut self, item: T, bytes: usize) {
+        self.bytes += bytes;
+        self.items.push_back((item, bytes));
+    }
+
+    /// The oldest item, with its bytes.
+    pub(super) fn pop(&mut self) -> Option<(T, usize)> {
+        let (item, bytes) = self.items.pop_front()?;
+        self.bytes -= bytes;
+        if self.items.is_empty() {
+            self.items = VecDeque::new();
+        }
+        Some((item, bytes))
+    }
+}
+
+impl QueuedMessage {
+    pub(super) fn new(message: &Publication<'_>) -> QueuedMessage {
+        let (subject, reply, headers) =
+            (message.subject.as_bytes(), message.reply, message.headers);
+        QueuedMessage {
+            bytes: [subject, reply, headers, message.payload].concat().into(),
+            lengths: [subject.len(), reply.len(), headers.len()],
+        }
+    }
+
+    pub(super) fn get(&self) -> Publication<'_> {
+        let (subject, rest) = self.bytes.split_at(self.lengths[0]);
+        let (reply, rest) = rest.split_at(self.lengths[1]);
+        let (headers, payload) = rest.split_at(self.lengths[2]);
+        Publication {
+            subject: Subject::new(subject).expect("it was copied from a subject"),
+            reply,
+            headers,
+            payload,
+        }
+    }
+
+    /// The memory that it takes in a queue.
+    pub(super) fn size(&self) -> usize {
+        MESSAGE_BYTES + self.bytes.len()
+    }
+}

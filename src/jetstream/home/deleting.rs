@@ -1,0 +1,193 @@
+//! Deleted streams. The client is told when no restart can bring the stream back. The memory of a
+//! large one is freed in slices. *Control path.*
+
+use super::host::Host;
+use super::interests::Role;
+use super::slot::{State, StreamSlot};
+use super::{Purging, StreamId};
+use crate::answers::Answers;
+use crate::consumer::Status;
+use crate::store::{FileOp, FileResult, Log, Storage, Ticket};
+use crate::stream::Consumers;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+/// A stream whose files are being removed.
+#[derive(Debug)]
+pub(super) struct Deleting {
+    log: Log,
+    /// What the stream has not sent yet: above all to those who have published before the deletion.
+    answers: [Answers; 2],
+    farewell: Farewell,
+    /// When the removal is tried again, if it has failed.
+    retry_at: Option<Now>,
+}
+
+/// The answer for the client that has deleted a stream.
+#[derive(Debug, Default)]
+pub(super) struct Farewell {
+    pub(super) to: Box<[u8]>,
+    pub(super) payload: Vec<u8>,
+}
+
+/// Memory of deleted streams that is not freed yet.
+#[derive(Debug, Default)]
+pub(super) struct Remains {
+    logs: Vec<Log>,
+    consumers: Vec<Consumers>,
+}
+
+/// How long a file system gets to recover.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Deletions that one step of a purge looks at. The others follow when these are done.
+const PURGED_A_STEP: usize = 64;
+
+impl Deleting {
+    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
+        self.log.take_orders(orders);
+    }
+}
+
+impl Remains {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.logs.is_empty() && self.consumers.is_empty()
+    }
+
+    pub(super) fn free_some(&mut self) {
+        self.logs.pop_if(Log::free_some);
+        self.consumers.pop_if(Consumers::free_some);
+    }
+}
+
+impl Host {
+    /// Ends a stream in any state. Its name and its subjects are free at once.
+    pub(super) fn delete(&mut self, key: u32, farewell: Farewell) {
+        let slot = &mut self.streams[key];
+        self.by_name.remove(&slot.name);
+        self.damaged.remove(&slot.name);
+        self.scheduler.set_wake(key, &mut slot.wake, Now::NEVER);
+        let (log, answers) = match slot.take_state() {
+            State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
+                self.usage.storage_changes(closed.bytes, 0);
+                // This log writes nothing, so it needs no secret.
+                (Log::in_files(closed.directory, 1, 0), Default::default())
+            }
+            State::Open(held) | State::Recovering(held) => {
+                self.usage.forget(key, &held);
+                let (log, consumers, answers, waiting) = held.stream.end();
+                self.remains.consumers.push(consumers);
+                let status = Status::ConsumerDeleted.to_string();
+                for client in waiting {
+                    self.responder.answer(&client, status.as_bytes(), b"");
+                }
+                (log, answers)
+            }
+            State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
+        };
+        self.interests.set((key, Role::Messages), &[]);
+        self.follow_state(key);
+        self.end_start_of(key);
+        self.usage.settle();
+        self.remove_log(key, log, answers, farewell);
+    }
+
+    /// Removes the files of a stream whose creation a crash has cut short.
+    pub(super) fn delete_unfinished(&mut self, id: StreamId, log: Log) {
+        let slot = StreamSlot::new(id, String::new(), State::Deleted);
+        let key = self.streams.insert(slot);
+        self.by_id.insert(id, key);
+        self.remove_log(key, log, Default::default(), Farewell::default());
+    }
+
+    fn remove_log(&mut self, key: u32, log: Log, answers: [Answers; 2], farewell: Farewell) {
+        let mut deleting = Deleting {
+            log,
+            answers,
+            farewell,
+            retry_at: None,
+        };
+        self.scheduler.busy.add(key);
+        if deleting.log.storage() == Storage::Memory {
+            return self.finish_deleting(deleting);
+        }
+        deleting.log.delete();
+        self.streams[key].state = State::Deleting(Box::new(deleting));
+        self.deleting.insert(key);
+        self.scheduler.changed.add(key);
+    }
+
+    /// Some work on the files of a deleted stream is done.
+    pub(super) fn removal_done(&mut self, key: u32, ticket: Ticket, result: FileResult) {
+        let slot = &mut self.streams[key];
+        let State::Deleting(deleting) = &mut slot.state else {
+            // The deleted log has not waited for this read.
+            return;
+        };
+        deleting.log.completed(ticket, result);
+        if deleting.log.durable() == deleting.log.end() {
+            if let State::Deleting(deleting) = slot.take_state() {
+                self.deleting.remove(&key);
+                self.finish_deleting(*deleting);
+            }
+        } else if deleting.log.fault().is_some() {
+            let retry_at = self.responder.time.now.after(RETRY_AFTER);
+            deleting.retry_at = Some(retry_at);
+            self.scheduler.set_wake(key, &mut slot.wake, retry_at);
+        } else {
+            self.scheduler.changed.add(key);
+        }
+    }
+
+    /// Tries a removal again if that is due.
+    pub(super) fn run_deleting(&mut self, key: u32) {
+        let now = self.responder.time.now;
+        if let State::Deleting(deleting) = &mut self.streams[key].state
+            && deleting.retry_at.take_if(|at| *at <= now).is_some()
+        {
+            deleting.log.retry();
+            self.scheduler.changed.add(key);
+        }
+    }
+
+    /// No restart brings the stream back: its last answers leave.
+    fn finish_deleting(&mut self, mut deleting: Deleting) {
+        for answers in &mut deleting.answers {
+            while let Some(answer) = answers.pop(deleting.log.end()) {
+                self.responder
+                    .answer(answer.to, answer.headers, answer.payload);
+            }
+        }
+        let Farewell { to, payload } = deleting.farewell;
+        self.responder.answer(&to, b"", &payload);
+        self.remains.logs.push(deleting.log);
+    }
+
+    /// Nothing is left of a stream.
+    pub(super) fn remove(&mut self, key: u32) {
+        let slot = self.streams.remove(key).expect("it is removed once");
+        self.by_id.remove(&slot.id);
+        self.scheduler.forget(key, slot.wake);
+    }
+
+    /// Goes on with the deletions so far, and says how far they are. It needs no [`Host::run`].
+    pub(super) fn purge_some(&mut self) -> Purging {
+        self.remains.free_some();
+        let (mut waiting, mut failed) = (false, false);
+        let first = self.deleting.iter().take(PURGED_A_STEP);
+        for key in first.copied().collect::<Vec<_>>() {
+            self.run_deleting(key);
+            if let State::Deleting(deleting) = &self.streams[key].state {
+                failed |= deleting.retry_at.is_some();
+                waiting |= deleting.retry_at.is_none();
+            }
+        }
+        match (self.remains.is_empty(), waiting, failed) {
+            (false, ..) => Purging::More,
+            (true, true, _) => Purging::Waiting,
+            (true, false, true) => Purging::Failed,
+            (true, false, false) => Purging::Done,
+        }
+    }
+}

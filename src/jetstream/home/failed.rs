@@ -1,0 +1,231 @@
+//! Streams whose files cannot be opened. *Control path.*
+//!
+//! Such a stream is *offline*. It keeps its name, and its subjects as far as a checkpoint tells
+//! them, so that no new stream takes its place. Requests and publishes get an error, but for the
+//! request that deletes it. Its files are tried again and again, at growing intervals.
+//!
+//! Invariant: an offline stream is never taken for an absent or an empty one.
+
+use super::StreamId;
+use super::host::Host;
+use super::interests::Role;
+use super::letters::{Status, ToFront};
+use super::responder::Responder;
+use super::slot::{Cause, Closed, State};
+use crate::catalog::Entry;
+use crate::config::StreamConfig;
+use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::json::{self, Time};
+use crate::store::StreamDirectory;
+use crate::stream::Publication;
+use serde::Serialize;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+/// Why a stream is offline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The system has refused some work on its files.
+    Unreadable,
+    LostConfig,
+    /// Its files have the name of another stream.
+    NameTaken,
+}
+
+/// What a start knows of a stream whose files it could not open.
+#[derive(Debug)]
+pub struct Unopened {
+    /// The stream as its last checkpoint has it.
+    pub entry: Option<Entry>,
+    /// The length of its files.
+    pub bytes: u64,
+    pub outage: Outage,
+}
+
+/// The attempts to open the files of an offline stream.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) outage: Outage,
+    attempts: u32,
+    failed_at: Now,
+    /// The time of the next one.
+    retry_at: Now,
+}
+
+/// The acknowledgement of a message that has not reached its stream.
+#[derive(Serialize)]
+struct Refusal<'a> {
+    error: ApiError,
+    stream: &'a str,
+    seq: u64,
+}
+
+/// The answer to a pull or a direct get.
+pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
+
+/// The wait after the first failure. It doubles with each further one.
+const WAIT_MIN: Duration = Duration::from_millis(250);
+/// The longest wait for a small stream.
+const WAIT_MAX: Duration = Duration::from_secs(4);
+/// Reading so much takes some milliseconds. A client waits for a stream up to this size, and
+/// each multiple of it makes the longest wait a second longer.
+const SMALL_BYTES: u64 = 4 << 20;
+
+impl Outage {
+    pub fn text(self) -> &'static str {
+        match self {
+            Outage::Unreadable => "its files cannot be opened",
+            Outage::LostConfig => "its configuration is damaged or missing",
+            Outage::NameTaken => "its files have the name of another stream",
+        }
+    }
+}
+
+impl Unopened {
+    /// The stream, or only the name of its directory if it has no checkpoint.
+    pub(super) fn entry_in(&self, directory: &StreamDirectory) -> Entry {
+        self.entry.clone().unwrap_or_else(|| Entry {
+            config: StreamConfig {
+                name: directory.stream.clone(),
+                max_bytes: -1,
+                ..StreamConfig::default()
+            },
+            created: Time::default(),
+        })
+    }
+}
+
+impl Failure {
+    /// The failure of an attempt, after that of so many earlier ones, for a stream of this size.
+    pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
+        let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
+        let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));
+        Failure {
+            outage,
+            attempts: earlier.saturating_add(1),
+            failed_at: now,
+            retry_at: now.after(wait.min(longest)),
+        }
+    }
+
+    pub(super) fn error(&self) -> ApiError {
+        STREAM_OFFLINE.with(self.outage.text())
+    }
+}
+
+impl Closed {
+    /// Whether a client's message should wait while the files are opened.
+    pub(super) fn is_worth_waiting_for(&self, now: Now) -> bool {
+        match &self.cause {
+            Cause::Unloaded(_) => true,
+            Cause::Failed(failure) => {
+                self.bytes <= SMALL_BYTES && failure.failed_at.after(WAIT_MIN) <= now
+            }
+        }
+    }
+}
+
+impl Host {
+    /// An attempt to open the files of a stream has failed. `misnamed` is the stream that they
+    /// have, if its name is another one.
+    pub(super) fn fail(&mut self, key: u32, outage: Outage, misnamed: Option<Entry>) {
+        let slot = &mut self.streams[key];
+        let (earlier, is_known) = match slot.failure() {
+            Some(before) => (before.attempts, before.outage == outage),
+            None => (0, false),
+        };
+        let State::Loading(mut closed, _) = slot.take_state() else {
+            unreachable!("only a stream that loads can fail");
+        };
+        let failure = Failure::new(outage, earlier, closed.bytes, self.responder.time.now);
+        closed.cause = Cause::Failed(failure);
+        slot.state = State::Failed(closed);
+        if !is_known || misnamed.is_some() {
+            self.announce_failure(key, misnamed);
+        }
+        if !is_known {
+            self.report_failure(key);
+        }
+        self.follow_state(key);
+        self.scheduler.busy.add(key);
+        self.end_start_of(key);
+    }
+
+    pub(super) fn announce_failure(&mut self, key: u32, misnamed: Option<Entry>) {
+        let slot = &self.streams[key];
+        let (closed, failure) = (slot.closed().zip(slot.failure())).expect("it has failed");
+        self.letters.push_back(ToFront::Status(Box::new(Status {
+            id: slot.id,
+            name: slot.name.clone(),
+            entry: misnamed.unwrap_or_else(|| closed.entry.clone()),
+            outage: Some(failure.outage.text()),
+        })));
+    }
+
+    pub(super) fn report_failure(&mut self, key: u32) {
+        let slot = &self.streams[key];
+        let why = slot.failure().expect("it has failed").outage.text();
+        let what = format!("is offline, and is tried again: {why}");
+        self.responder.report(&slot.name, &what);
+    }
+
+    /// Begins the next attempt if it is due, or sets the timer for it.
+    pub(super) fn run_failed(&mut self, key: u32) {
+        let slot = &mut self.streams[key];
+        let retry_at = slot.failure().expect("it has failed").retry_at;
+        if retry_at > self.responder.time.now {
+            self.scheduler.set_wake(key, &mut slot.wake, retry_at);
+        } else if !self.scheduler.is_stopping {
+            self.load(key);
+        }
+    }
+
+    /// The catalog has given an offline stream the name that its files have.
+    pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
+        let key = self.by_id[&id];
+        self.serve(key, false, false);
+        let slot = &mut self.streams[key];
+        let (State::Failed(closed) | State::Loading(closed, _)) = &mut slot.state else {
+            unreachable!("a stream under a wrong name does not open");
+        };
+        self.by_name.remove(&slot.name);
+        slot.name.clone_from(&entry.config.name);
+        self.by_name.insert(slot.name.clone(), key);
+        let subjects = &entry.config.subjects;
+        self.interests.set((key, Role::Messages), subjects);
+        closed.entry = entry;
+        self.follow_state(key);
+        self.load(key);
+    }
+
+    /// Tells the publisher that the stream for its message is offline.
+    #[cold]
+    pub(super) fn refuse_offline_message(&mut self, key: u32, message: &Publication<'_>) {
+        let slot = &self.streams[key];
+        if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
+            refuse_message(
+                &mut self.responder,
+                &closed.entry.config,
+                message,
+                failure.error(),
+            );
+        }
+    }
+}
+
+/// Answers a message with an error in the place of its stream.
+pub(super) fn refuse_message(
+    responder: &mut Responder,
+    config: &StreamConfig,
+    message: &Publication<'_>,
+    error: ApiError,
+) {
+    if !config.no_ack {
+        let payload = json::write(&Refusal {
+            error,
+            stream: &config.name,
+            seq: 0,
+        });
+        responder.answer(message.reply, b"", &payload);
+    }
+}

@@ -1,0 +1,408 @@
+//! The front of an account: it takes the requests of the API, and has the catalog. *Control path.*
+//!
+//! It answers what needs no stream, forwards a request about one stream to that stream's host, and
+//! gathers lists from all hosts.
+//!
+//! Invariants
+//! - Requests are decided in the order in which they come. While a host has not confirmed a change,
+//!   later requests wait. A confirmation waits for no disk and no load.
+//! - The catalog decides about a stream only after the stream's files were opened, or have failed.
+//!   Until then, such requests wait at the host. Only a deletion needs no open files.
+
+mod gathering;
+mod status;
+
+use super::backlog::{BACKLOG_BYTES_MAX, Backlog};
+use super::failed::OFFLINE_STATUS;
+use super::interests::{InterestId, Interests, api_patterns};
+use super::letters::{Change, Forwarded, Question, ToFront, ToHost};
+use super::requests::REQUEST_BYTES_MAX;
+use super::responder::Responder;
+use super::{Location, StreamId};
+use crate::api::{Call, Kind, Place, Server};
+use crate::capacity::AccountCapacity;
+use crate::catalog::{Catalog, Decision, Order, Placed, Placement};
+use crate::config::{AccountLimits, StreamConfig};
+use crate::consumer::{Interest, read_ack, read_flow_control};
+use crate::errors::{ApiError, INVALID_JSON, STREAM_OFFLINE, STREAM_TOO_MANY_REQUESTS};
+use crate::stream::{Publication, Request, refusal};
+use gathering::Gathering;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::base::rng::Rng;
+
+#[derive(Debug)]
+pub(super) struct Front {
+    pub(super) responder: Responder,
+    pub(super) interests: Interests<Purpose>,
+    /// For the hosts.
+    pub(super) letters: VecDeque<(ShardId, ToHost)>,
+    pub(super) catalog: Catalog,
+    placement: Placement,
+    /// What the hosts share.
+    pub(super) capacity: Arc<AccountCapacity>,
+    /// For the numbers of streams.
+    rng: Rng,
+    /// The change that a host has yet to confirm.
+    unconfirmed: Option<Unconfirmed>,
+    gatherings: BTreeMap<u64, Gathering>,
+    last_gathering: u64,
+    /// Bytes of requests that hosts have not reported as taken.
+    forwarded_bytes: usize,
+    /// Requests that have come while the front was held up.
+    waiting: Backlog<Waiting>,
+    /// The account may have any streams: its directory could not be listed.
+    is_unlisted: bool,
+}
+
+/// What a subscription of the front is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    Requests,
+    /// Pulls and direct gets, while the streams are not known.
+    Unlisted,
+    /// Those in the newer form. This server does not write it, so they are rare.
+    Acks,
+    FlowControl,
+}
+
+#[derive(Debug)]
+enum Unconfirmed {
+    Create(String),
+    /// With the configuration before it.
+    Update(Box<StreamConfig>),
+    Delete(StreamId),
+}
+
+#[derive(Debug)]
+enum Waiting {
+    New(Purpose, Forwarded),
+    /// It has waited for this stream to load.
+    Returned(StreamId, Forwarded),
+}
+
+/// All requests but pulls and direct gets.
+const REQUESTS: [&str; 7] = [
+    "*",
+    "STREAM.>",
+    "CONSUMER.*.*",
+    "CONSUMER.*.*.*",
+    "CONSUMER.CREATE.*.*.>",
+    "CONSUMER.DURABLE.*.*.*",
+    "CONSUMER.LEADER.*.*.*",
+];
+
+/// A host reports what it has taken in such steps.
+pub(super) const TAKEN_STEP: usize = 16 << 10;
+/// Bytes of requests on their way to hosts. It is more than a step for each shard.
+const FORWARDED_BYTES_MAX: usize = 8 << 20;
+/// Lists that are gathered at once.
+const GATHERINGS_MAX: usize = 1024;
+/// Waiting requests that one slice handles.
+const REQUESTS_A_SLICE: usize = 64;
+
+const UNLISTED: &str = "the directory of its account could not be read at the start";
+
+impl Front {
+    pub(super) fn new(
+        account: &str,
+        server: Rc<Server>,
+        limits: AccountLimits,
+        location: Location,
+        seed: u64,
+    ) -> Front {
+        let mut rng = Rng::from_seed(seed);
+        let mut interests = Interests::new(InterestId(1), rng.next_u64());
+        interests.set(Purpose::Requests, &api_patterns(&server.domain, &REQUESTS));
+        let domain = Some(&*server.domain).filter(|domain| !domain.is_empty());
+        let domain = domain.unwrap_or("_");
+        let acks = format!("$JS.ACK.{domain}.*.*.*.*.*.*.*.>");
+        interests.set(Purpose::Acks, &[acks]);
+        interests.set(Purpose::FlowControl, &[format!("$JS.FC.{domain}.*.*.*.*")]);
+        Front {
+            catalog: Catalog::new(limits, Arc::clone(&server.capacity)),
+            responder: Responder::new(account, server, rng.next_u64()),
+            interests,
+            letters: VecDeque::new(),
+            placement: Placement::new(location.front, location.shards),
+            capacity: Arc::default(),
+            rng,
+            unconfirmed: None,
+            gatherings: BTreeMap::new(),
+            last_gathering: 0,
+            forwarded_bytes: 0,
+            waiting: Backlog::default(),
+            is_unlisted: false,
+        }
+    }
+
+    /// Takes what a subscription has got.
+    pub(super) fn take(
+        &mut self,
+        id: InterestId,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let Some(purpose) = self.interests.get(id) else {
+            return;
+        };
+        let mut audited = None;
+        if matches!(purpose, Purpose::Requests | Purpose::Unlisted) {
+            let subject = self.responder.without_domain(message.subject.as_bytes());
+            let Some(call) = Call::of(&subject) else {
+                return;
+            };
+            if call.is_of_asset() {
+                return self.responder.answer(message.reply, OFFLINE_STATUS, b"");
+            }
+            if message.payload.len() > REQUEST_BYTES_MAX {
+                return self.refuse_large(&call, message.reply);
+            }
+            audited = self.responder.audited_client(&call, message, clients);
+        }
+        let request = Forwarded::new(message, audited);
+        let bytes = request.message.size();
+        if self.waiting.is_empty() && !self.is_held_up() {
+            self.handle(Waiting::New(purpose, request));
+        } else if self.waiting.bytes() + bytes <= BACKLOG_BYTES_MAX {
+            self.waiting.push(Waiting::New(purpose, request), bytes);
+        } else {
+            self.refuse_busy(message);
+        }
+    }
+
+    fn refuse_large(&mut self, call: &Call<'_>, reply: &[u8]) {
+        let text = format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
+        self.responder.requests.total += 1;
+        self.responder.requests.errors += 1;
+        let payload = refusal(call, INVALID_JSON.with(text));
+        self.responder.answer(reply, b"", &payload);
+    }
+
+    /// Refuses a request for which there is no room.
+    pub(super) fn refuse_busy(&mut self, message: &Publication<'_>) {
+        let subject = self.responder.without_domain(message.subject.as_bytes());
+        match Call::of(&subject).filter(|call| !call.is_of_asset()) {
+            Some(call) => {
+                self.responder.requests.total += u64::from(call.is_counted());
+                let error = STREAM_TOO_MANY_REQUESTS;
+                self.responder.refuse(&call, message.reply, error);
+            }
+            None => self.responder.no_responders(message),
+        }
+    }
+
+    /// The bytes of requests that wait.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting.bytes()
+    }
+
+    fn is_held_up(&self) -> bool {
+        self.unconfirmed.is_some()
+            || self.forwarded_bytes > FORWARDED_BYTES_MAX
+            || self.gatherings.len() >= GATHERINGS_MAX
+    }
+
+    /// Whether [`Front::run`] has something to do.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.waiting.is_empty() && !self.is_held_up()
+    }
+
+    /// Handles some of the requests that have waited.
+    pub(super) fn run(&mut self) {
+        let slice = self.responder.meter.after(price::SLICE);
+        for _ in 0..REQUESTS_A_SLICE {
+            if self.is_held_up() || self.responder.meter.has_reached(slice) {
+                return;
+            }
+            let Some((waiting, _)) = self.waiting.pop() else {
+                return;
+            };
+            self.responder.meter.count(price::STREAM_REQUEST);
+            self.handle(waiting);
+        }
+    }
+
+    pub(super) fn take_letter(&mut self, from: ShardId, letter: ToFront) {
+        match letter {
+            ToFront::Changed { is_made } => self.confirm(is_made),
+            ToFront::Status(status) => self.note_status(from, *status),
+            ToFront::Returned(id, request) => {
+                // The host's backlog has limited these.
+                let bytes = request.message.size();
+                self.waiting.push(Waiting::Returned(id, request), bytes);
+            }
+            ToFront::Refused(id, name) => {
+                if let Some(placed) = self.placement.get_mut(&name, id) {
+                    placed.requests_away -= 1;
+                }
+            }
+            ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
+            ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
+        }
+    }
+
+    fn confirm(&mut self, is_made: bool) {
+        let unconfirmed = self.unconfirmed.take();
+        match unconfirmed.expect("a host confirms only the change that it has got") {
+            Unconfirmed::Create(name) if !is_made => {
+                self.catalog.remove(&name);
+                self.placement.remove(&name);
+            }
+            Unconfirmed::Update(old) if !is_made => self.catalog.take_back(*old),
+            _ => {}
+        }
+    }
+
+    fn handle(&mut self, waiting: Waiting) {
+        let (returned, request) = match waiting {
+            Waiting::New(Purpose::Acks, ack) => return self.forward_ack(Question::Ack, ack),
+            Waiting::New(Purpose::FlowControl, answer) => {
+                return self.forward_ack(Question::FlowControl, answer);
+            }
+            Waiting::New(_, request) => (None, request),
+            Waiting::Returned(id, request) => (Some(id), request),
+        };
+        let subject = request.message.get().subject;
+        let subject = self.responder.without_domain(subject.as_bytes());
+        let subject = subject.into_owned();
+        let call = Call::of(&subject).expect("the front keeps only requests that it knows");
+        match returned {
+            None => self.dispatch(&call, request, false),
+            Some(id) => {
+                let placed = self.placement.get_mut(call.stream, id);
+                let is_same = placed.is_some();
+                if let Some(placed) = placed {
+                    placed.requests_away -= 1;
+                }
+                self.dispatch(&call, request, is_same);
+            }
+        }
+        // An answer does not count its own request.
+        self.responder.requests.total += u64::from(returned.is_none() && call.is_counted());
+    }
+
+    fn forward_ack(&mut self, question: Question, ack: Forwarded) {
+        let message = ack.message.get();
+        let address = match question {
+            Question::Ack => read_ack(message.subject.as_bytes()).map(|(address, _)| address),
+            _ => read_flow_control(message.subject.as_bytes()).map(|(address, _)| address),
+        };
+        let name = address.and_then(|address| std::str::from_utf8(address.stream).ok());
+        match name.and_then(|name| self.placement.get(name)) {
+            Some(placed) => self.ask(placed, question, ack),
+            None if question == Question::Ack => self.responder.no_responders(&message),
+            None => {}
+        }
+    }
+
+    fn ask(&mut self, stream: Placed, question: Question, request: Forwarded) {
+        self.forwarded_bytes += request.message.size();
+        let letter = ToHost::Ask(stream.id, question, request);
+        self.letters.push_back((stream.host, letter));
+    }
+
+    /// Passes a request to the part that answers it. `has_waited`: for its stream to load.
+    fn dispatch(&mut self, call: &Call<'_>, request: Forwarded, has_waited: bool) {
+        if self.is_unlisted && call.kind != Kind::AccountInfo {
+            return self.refuse(call, &request, STREAM_OFFLINE.with(UNLISTED));
+        }
+        let Some(placed) = self.placement.get(call.stream) else {
+            return self.decide(call, request);
+        };
+        let needs_files = call.place() == Place::Catalog && call.kind != Kind::StreamDelete;
+        // A request follows those that are away, so that it does not overtake them.
+        let must_wait = placed.requests_away > 0 || (needs_files && !placed.is_open);
+        if must_wait && !has_waited {
+            if let Some(placed) = self.placement.get_mut(call.stream, placed.id) {
+                placed.requests_away += 1;
+            }
+            return self.ask(placed, Question::Load, request);
+        }
+        if call.place() == Place::Host {
+            return self.ask(placed, Question::Request, request);
+        }
+        match self.catalog.offline().get(call.stream) {
+            Some(&why) if needs_files => self.refuse(call, &request, STREAM_OFFLINE.with(why)),
+            _ => self.decide(call, request),
+        }
+    }
+
+    fn decide(&mut self, call: &Call<'_>, forwarded: Forwarded) {
+        let message = forwarded.message.get();
+        let request = Request {
+            call: *call,
+            reply: message.reply,
+            headers: message.headers,
+            body: message.payload,
+        };
+        let old = self.catalog.entry(call.stream);
+        let old = old.filter(|_| call.kind == Kind::StreamUpdate);
+        let old = old.map(|entry| Box::new(entry.config.clone()));
+        let Responder {
+            server,
+            time,
+            meter,
+            ..
+        } = &self.responder;
+        let decision = self.catalog.decide(&request, server, time.wall);
+        meter.count(self.catalog.meter.take() + message.payload.len() * price::JSON_BYTE);
+        match decision {
+            Decision::Answer(payload) => self.answer(&forwarded, &payload),
+            Decision::Refuse(error) => self.refuse(call, &forwarded, error),
+            Decision::List { page, names } => self.gather_list(forwarded, page, &names),
+            Decision::AccountInfo => self.gather_account_info(forwarded),
+            Decision::Order(Order::Create(entry)) => {
+                let (id, host) = (StreamId(self.rng.next_u64()), self.placement.choose());
+                self.placement.insert(call.stream, id, host, true);
+                let change = Change::Create(entry, Arc::clone(&self.capacity), forwarded);
+                let unconfirmed = Unconfirmed::Create(call.stream.to_owned());
+                self.change(self.placed(call.stream), change, unconfirmed);
+            }
+            Decision::Order(Order::Show(name)) => {
+                self.ask(self.placed(&name), Question::Show, forwarded);
+            }
+            Decision::Order(Order::Update(config)) => {
+                let unconfirmed = Unconfirmed::Update(old.expect("the catalog has the stream"));
+                let change = Change::Update(config, forwarded);
+                self.change(self.placed(call.stream), change, unconfirmed);
+            }
+            Decision::Order(Order::Delete(name)) => self.delete(&name, Some(forwarded)),
+        }
+    }
+
+    fn placed(&self, name: &str) -> Placed {
+        let placed = self.placement.get(name);
+        placed.expect("each stream of the catalog has a host")
+    }
+
+    fn change(&mut self, stream: Placed, change: Change, unconfirmed: Unconfirmed) {
+        let before = self.unconfirmed.replace(unconfirmed);
+        assert!(before.is_none(), "one change at a time");
+        let letter = ToHost::Change(stream.id, change);
+        self.letters.push_back((stream.host, letter));
+    }
+
+    /// Has a stream deleted that the catalog has forgotten.
+    fn delete(&mut self, name: &str, request: Option<Forwarded>) {
+        let placed = self.placed(name);
+        self.placement.remove(name);
+        let unconfirmed = Unconfirmed::Delete(placed.id);
+        self.change(placed, Change::Delete(request), unconfirmed);
+    }
+
+    fn answer(&mut self, request: &Forwarded, payload: &[u8]) {
+        let (message, audited) = (request.message.get(), request.audited.as_deref());
+        let to = self.responder.reply_to(&message, audited);
+        self.responder.answer(&to, b"", payload);
+    }
+
+    fn refuse(&mut self, call: &Call<'_>, request: &Forwarded, error: ApiError) {
+        self.responder.count_refusals(call, 1);
+        self.answer(request, &refusal(call, error));
+    }
+}

@@ -1,0 +1,115 @@
+//! What the front of an account and its hosts tell each other. *Control path.*
+//!
+//! Letters are plain values, and those between two shards stay in order. They name a stream by its
+//! number, so a late letter never meets a new stream of the same name.
+
+use super::StreamId;
+use super::backlog::QueuedMessage;
+use crate::api::{ApiCounts, StreamInfo};
+use crate::capacity::AccountCapacity;
+use crate::catalog::{Entry, Used};
+use crate::config::StreamConfig;
+use crate::stream::Publication;
+use std::sync::Arc;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_protocols::events::client_info::ClientInfo;
+
+/// A message for the home of the same account on another shard.
+#[derive(Debug)]
+pub struct Letter(pub(super) Content);
+
+#[derive(Debug)]
+pub(super) enum Content {
+    ToHost(ToHost),
+    ToFront(ShardId, ToFront),
+}
+
+/// A client's request that has passed the front.
+#[derive(Debug)]
+pub(super) struct Forwarded {
+    pub(super) message: QueuedMessage,
+    /// Who asks, if the request is reported with its answer.
+    pub(super) audited: Option<Box<ClientInfo>>,
+}
+
+#[derive(Debug)]
+pub(super) enum ToHost {
+    /// Confirmed with [`ToFront::Changed`].
+    Change(StreamId, Change),
+    /// The host answers the client.
+    Ask(StreamId, Question, Forwarded),
+    /// The stream gets the name that its files have.
+    Rename(StreamId, Box<Entry>),
+    /// Answered with [`ToFront::Surveyed`].
+    Survey { number: u64, streams: Vec<StreamId> },
+}
+
+/// What the catalog has decided. The host answers the client.
+#[derive(Debug)]
+pub(super) enum Change {
+    Create(Box<Entry>, Arc<AccountCapacity>, Forwarded),
+    Update(Box<StreamConfig>, Forwarded),
+    /// Without a request, the whole account is purged.
+    Delete(Option<Forwarded>),
+}
+
+/// Why a request goes to the host of a stream. It waits there while the stream loads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Question {
+    /// The stream answers it.
+    Request,
+    /// It is an ack in the newer form.
+    Ack,
+    /// It is an answer to flow control in the newer form.
+    FlowControl,
+    /// It would create the stream as it is.
+    Show,
+    /// The catalog must know what the files say first. It comes back as [`ToFront::Returned`].
+    Load,
+}
+
+#[derive(Debug)]
+pub(super) enum ToFront {
+    /// The host has made the change, or has refused it.
+    Changed {
+        is_made: bool,
+    },
+    Status(Box<Status>),
+    /// The stream is open or has failed, and its [`Status`] has said which.
+    Returned(StreamId, Forwarded),
+    /// The host has refused such a request for the stream of this name, and does not return it.
+    Refused(StreamId, String),
+    Surveyed(u64, Box<Figures>),
+    /// The host has taken so many bytes of [`ToHost::Ask`].
+    Taken(usize),
+}
+
+/// What has become of a stream that was there before a restart.
+#[derive(Debug)]
+pub(super) struct Status {
+    pub(super) id: StreamId,
+    /// The name under which the host has it.
+    pub(super) name: String,
+    /// The best that the host knows. If its name is another one, the stream is offline until the
+    /// catalog has given it that name.
+    pub(super) entry: Entry,
+    /// Why it is offline. `None`: it is open.
+    pub(super) outage: Option<&'static str>,
+}
+
+/// A host's part of a list, or of the information about an account.
+#[derive(Debug, Default)]
+pub(super) struct Figures {
+    pub(super) streams: Vec<StreamInfo>,
+    pub(super) used: Used,
+    pub(super) requests: ApiCounts,
+}
+
+impl Forwarded {
+    pub(super) fn new(message: &Publication<'_>, audited: Option<Box<ClientInfo>>) -> Forwarded {
+        Forwarded {
+            message: QueuedMessage::new(message),
+            audited,
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! What a front or a host says to clients itself: answers that wait for no disk, and advisories.
+//! *Control path.*
+
+use super::audit::{self, Audits};
+use crate::advisory::{Advisory, Origin};
+use crate::answers::{Answer, Answers};
+use crate::api::{ApiCounts, Call, Kind, Server};
+use crate::consumer::{Interest, Moment};
+use crate::errors::ApiError;
+use crate::json::Time;
+use crate::store::Position;
+use crate::stream::{Outgoing, Publication, refusal};
+use std::borrow::Cow;
+use std::rc::Rc;
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_protocols::protocol::reply::no_responders_headers;
+
+#[derive(Debug)]
+pub(super) struct Responder {
+    pub(super) account: Box<str>,
+    pub(super) server: Rc<Server>,
+    /// Of the present call.
+    pub(super) time: Moment,
+    /// For names that clients see.
+    names: Secrets,
+    answers: Answers,
+    pub(super) audits: Audits,
+    /// Its part of the account's counts.
+    pub(super) requests: ApiCounts,
+    /// What an operator should know.
+    pub(super) troubles: Vec<String>,
+    /// The work of its owner.
+    pub(super) meter: Meter,
+}
+
+impl Responder {
+    pub(super) fn new(account: &str, server: Rc<Server>, seed: u64) -> Responder {
+        Responder {
+            account: account.into(),
+            server,
+            time: Moment {
+                now: Now::ZERO,
+                wall: 0,
+            },
+            names: Secrets::from_seed(seed),
+            answers: Answers::default(),
+            audits: Audits::default(),
+            requests: ApiCounts::default(),
+            troubles: Vec::new(),
+            meter: Meter::default(),
+        }
+    }
+
+    /// The usual subject of a request, which may name the server's domain.
+    pub(super) fn without_domain<'a>(&self, subject: &'a [u8]) -> Cow<'a, [u8]> {
+        let domain = self.server.domain.as_bytes();
+        let rest = subject.strip_prefix(b"$JS.").filter(|_| !domain.is_empty());
+        match rest.and_then(|rest| rest.strip_prefix(domain)?.strip_prefix(b".API.")) {
+            Some(asked) => [b"$JS.API.", asked].concat().into(),
+            None => subject.into(),
+        }
+    }
+
+    /// Answers a client. Without a reply subject it wants no answer.
+    pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        if to.is_empty() {
+            return;
+        }
+        if audit::is_ticket(to) {
+            return self.end_audit(to, payload);
+        }
+        let answer = Answer {
+            to,
+            headers,
+            payload,
+        };
+        self.meter.count(answer.price());
+        self.answers.push(Position::default(), answer);
+    }
+
+    /// Answers as if nothing had subscribed to the subject of a message.
+    pub(super) fn no_responders(&mut self, message: &Publication<'_>) {
+        let headers = no_responders_headers(message.subject.as_bytes());
+        self.answer(message.reply, &headers, b"");
+    }
+
+    /// Answers a request to the API with an error.
+    pub(super) fn refuse(&mut self, call: &Call<'_>, to: &[u8], error: ApiError) {
+        self.count_refusals(call, 1);
+        self.answer(to, b"", &refusal(call, error));
+    }
+
+    pub(super) fn count_refusals(&mut self, call: &Call<'_>, count: u64) {
+        self.requests.errors += count;
+        // Of gets, only refused ones count as requests.
+        self.requests.total += u64::from(call.kind == Kind::MessageGet && count > 0);
+    }
+
+    /// Publishes an advisory if it has a subscriber.
+    pub(super) fn tell(&mut self, advisory: &Advisory<'_>, clients: &mut dyn Interest) {
+        if clients.exists(advisory.subject().as_bytes()) {
+            self.send_advisory(advisory);
+        }
+    }
+
+    pub(super) fn send_advisory(&mut self, advisory: &Advisory<'_>) {
+        let id = self.names.name();
+        let payload = advisory.payload(&Origin {
+            id: &id,
+            time: Time::since_epoch(self.time.wall),
+            domain: &self.server.domain,
+        });
+        self.answer(advisory.subject().as_bytes(), b"", &payload);
+    }
+
+    /// Tells the operator something about a stream.
+    pub(super) fn report(&mut self, stream: &str, what: &str) {
+        let text = format!("Stream {stream:?} of account {:?} {what}", self.account);
+        self.troubles.push(text);
+    }
+
+    /// Whether [`Responder::next_message`] has one. If not, its buffer shrinks.
+    #[inline]
+    pub(super) fn prepare_message(&mut self) -> bool {
+        self.answers.is_ready(Position::default()) || {
+            self.answers.shrink();
+            false
+        }
+    }
+
+    pub(super) fn next_message(&mut self) -> Option<Outgoing<'_>> {
+        self.answers.pop(Position::default()).map(Outgoing::from)
+    }
+}

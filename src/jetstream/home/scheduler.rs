@@ -1,0 +1,73 @@
+//! What the streams of a host have to do next. *Hot path.*
+
+use super::StreamId;
+use super::ready_queue::ReadyQueue;
+use crate::store::FileOp;
+use std::collections::{BTreeSet, VecDeque};
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    /// Streams with work to do.
+    pub(super) busy: ReadyQueue,
+    /// When the others have some.
+    wakes: BTreeSet<(Now, u32)>,
+    /// Streams that may have messages to send.
+    pub(super) speaking: ReadyQueue,
+    /// Streams that may have file orders.
+    pub(super) changed: ReadyQueue,
+    /// Those that were taken out of a stream, and not given out yet.
+    pub(super) orders: VecDeque<(StreamId, FileOp)>,
+    /// Streams with push consumers that have no subscriber.
+    pub(super) unheard: ReadyQueue,
+    /// The server stops, so no change waits for more to write with it.
+    pub(super) is_stopping: bool,
+    /// The stream that has sent the last message.
+    pub(super) last_speaker: Option<u32>,
+}
+
+impl Scheduler {
+    /// Moves the timer of a stream from `wake`, which the stream keeps, to `at`.
+    #[inline]
+    pub(super) fn set_wake(&mut self, key: u32, wake: &mut Now, at: Now) {
+        if *wake < Now::NEVER {
+            self.wakes.remove(&(*wake, key));
+        }
+        *wake = at;
+        if at < Now::NEVER {
+            self.wakes.insert((at, key));
+        }
+    }
+
+    /// The streams whose timers are due become busy.
+    pub(super) fn wake_due(&mut self, now: Now) {
+        while let Some((wake, key)) = self.wakes.first().copied()
+            && wake <= now
+        {
+            self.wakes.pop_first();
+            self.busy.add(key);
+        }
+    }
+
+    /// When a stream has something to do.
+    pub(super) fn next_time(&self) -> Now {
+        match self.busy.is_empty() {
+            true => self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake),
+            false => Now::ZERO,
+        }
+    }
+
+    /// A stream is gone, and another one may get its key.
+    pub(super) fn forget(&mut self, key: u32, wake: Now) {
+        self.wakes.remove(&(wake, key));
+        for queue in [
+            &mut self.busy,
+            &mut self.speaking,
+            &mut self.changed,
+            &mut self.unheard,
+        ] {
+            queue.remove(key);
+        }
+        self.last_speaker.take_if(|last| *last == key);
+    }
+}

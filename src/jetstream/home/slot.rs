@@ -1,0 +1,170 @@
+//! The life cycle of a stream in its host.
+//!
+//! ```text
+//! Unloaded ──► Loading ──► Recovering ──► Open        a new stream begins as Open
+//!               ▲   │
+//!               │   ▼                     any of them ──► Deleting
+//!               Failed
+//! ```
+//!
+//! What comes for a stream that is not open waits in its own backlog, so it holds up no other
+//! stream. The backlog is handled in order when the stream is open, has failed or is deleted.
+
+use super::backlog::{Backlog, QueuedMessage};
+use super::deleting::Deleting;
+use super::failed::Failure;
+use super::held::Held;
+use super::letters::{Forwarded, Question};
+use super::unloaded::Unloaded;
+use super::{InterestId, StreamId};
+use crate::catalog::Entry;
+use crate::store::{Opening, StreamDirectory};
+use std::sync::Arc;
+use trunkline_configuration::base::clock::Now;
+
+/// A stream in any state.
+#[derive(Debug)]
+pub(super) struct StreamSlot {
+    pub(super) id: StreamId,
+    pub(super) name: String,
+    pub(super) state: State,
+    pub(super) backlog: Backlog<Queued>,
+    /// Its timer.
+    pub(super) wake: Now,
+    /// File work of the last [`Opening`] that is not done. No other work begins before it is.
+    pub(super) opening_orders: usize,
+    /// It loads because the server starts, and not because a client asks.
+    pub(super) is_starting: bool,
+    /// Whether the front knows that it is open.
+    pub(super) is_announced: bool,
+    /// Whether it subscribes to pulls and acks.
+    pub(super) serves_consumers: bool,
+    pub(super) serves_direct_gets: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum State {
+    /// Its files have not been needed since the start.
+    Unloaded(Box<Closed>),
+    /// Its files are read.
+    Loading(Box<Closed>, Box<Opening>),
+    /// The second part of loading: it reads its message ids, and counts for its consumers.
+    Recovering(Box<Held>),
+    Open(Box<Held>),
+    /// Its files could not be opened, and are tried again. Clients know it as offline.
+    Failed(Box<Closed>),
+    /// Its files are removed.
+    Deleting(Box<Deleting>),
+    /// Only its backlog is left.
+    Deleted,
+}
+
+/// What is known of a stream whose files are not open.
+#[derive(Debug)]
+pub(super) struct Closed {
+    pub(super) directory: Arc<StreamDirectory>,
+    pub(super) entry: Entry,
+    /// What it counts for the limits of storage.
+    pub(super) bytes: u64,
+    pub(super) cause: Cause,
+}
+
+/// Why the files of a stream are not open.
+#[derive(Debug)]
+pub(super) enum Cause {
+    Unloaded(Unloaded),
+    Failed(Failure),
+}
+
+/// What waits for a stream.
+#[derive(Debug)]
+pub(super) enum Queued {
+    /// One of its subscriptions has got it.
+    Message(InterestId, QueuedMessage),
+    Forwarded(Question, Forwarded),
+}
+
+impl StreamSlot {
+    pub(super) fn new(id: StreamId, name: String, state: State) -> StreamSlot {
+        StreamSlot {
+            id,
+            name,
+            state,
+            backlog: Backlog::default(),
+            wake: Now::NEVER,
+            opening_orders: 0,
+            is_starting: false,
+            is_announced: false,
+            serves_consumers: false,
+            serves_direct_gets: false,
+        }
+    }
+
+    /// The stream, if its files are open.
+    #[inline]
+    pub(super) fn held(&self) -> Option<&Held> {
+        match &self.state {
+            State::Open(held) | State::Recovering(held) => Some(held),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn held_mut(&mut self) -> Option<&mut Held> {
+        match &mut self.state {
+            State::Open(held) | State::Recovering(held) => Some(held),
+            _ => None,
+        }
+    }
+
+    pub(super) fn closed(&self) -> Option<&Closed> {
+        match &self.state {
+            State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
+                Some(closed)
+            }
+            _ => None,
+        }
+    }
+
+    /// What the checkpoint says, until the files are open or have failed.
+    pub(super) fn unloaded(&self) -> Option<&Unloaded> {
+        match &self.closed()?.cause {
+            Cause::Unloaded(unloaded) => Some(unloaded),
+            Cause::Failed(_) => None,
+        }
+    }
+
+    /// Why the stream is offline, if it is.
+    pub(super) fn failure(&self) -> Option<&Failure> {
+        match &self.closed()?.cause {
+            Cause::Unloaded(_) => None,
+            Cause::Failed(failure) => Some(failure),
+        }
+    }
+
+    /// Whether a message goes to the stream at once.
+    #[inline]
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.state, State::Open(_)) && self.backlog.is_empty()
+    }
+
+    /// Whether a message can be answered now: by the stream, or with an error.
+    pub(super) fn is_settled(&self) -> bool {
+        !matches!(
+            self.state,
+            State::Unloaded(_) | State::Loading(..) | State::Recovering(_)
+        )
+    }
+
+    /// Takes the state out, for a transition.
+    pub(super) fn take_state(&mut self) -> State {
+        std::mem::replace(&mut self.state, State::Deleted)
+    }
+
+    pub(super) fn consumers(&self) -> usize {
+        match (self.held(), self.unloaded()) {
+            (Some(held), _) => held.stream.consumers().len(),
+            (None, unloaded) => unloaded.map_or(0, Unloaded::consumers),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! What a checkpoint tells of a stream whose files were not read. Lists and the monitor show the
+//! stream from it. *Control path.*
+
+use crate::api::{ConsumerInfo, Server, StreamState};
+use crate::catalog::Entry;
+use crate::consumer::Moment;
+use crate::store::{Checkpoint, Log, Opening, StreamDirectory};
+use crate::stream::{Resting, Stream};
+use std::rc::Rc;
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Unloaded {
+    checkpoint: Checkpoint,
+    consumers: usize,
+    loads_at_once: bool,
+}
+
+impl Unloaded {
+    pub(super) fn new(checkpoint: Checkpoint, resting: Resting) -> (Unloaded, Entry) {
+        let unloaded = Unloaded {
+            checkpoint,
+            consumers: resting.consumers,
+            loads_at_once: false,
+        };
+        let entry = Entry {
+            config: resting.config,
+            created: resting.created,
+        };
+        (unloaded, entry)
+    }
+
+    /// Whether the stream has something to do before a client asks for it.
+    pub(super) fn loads_at_once(&self) -> bool {
+        self.loads_at_once
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.checkpoint.state.bytes
+    }
+
+    pub(super) fn consumers(&self) -> usize {
+        self.consumers
+    }
+
+    pub(super) fn state(&self) -> StreamState {
+        StreamState::new(&self.checkpoint.state, self.consumers)
+    }
+
+    /// Begins to read its files.
+    pub(super) fn opening(&self, directory: Arc<StreamDirectory>, seed: u64) -> Opening {
+        Opening::new(directory, self.checkpoint.files.clone(), 1, seed).of_durable_files()
+    }
+
+    /// The next consumers by name, after the one called `after`.
+    pub(super) fn consumers_after(
+        &self,
+        after: &str,
+        max: usize,
+        server: &Rc<Server>,
+        time: Moment,
+    ) -> Vec<ConsumerInfo> {
+        let (state, states) = (&self.checkpoint.state, self.checkpoint.states());
+        // No key of a client comes into the tables of this stream, which has no messages.
+        let seed = 0;
+        let log = Log::in_memory(state.last + 1, seed);
+        let Some(stream) = Stream::restored(Rc::clone(server), log, &states, seed, time) else {
+            return Vec::new();
+        };
+        let names = stream.consumers().names_after(after).take(max);
+        let infos = names.filter_map(|name| {
+            let mut info = stream.consumer_info_at(name, time)?;
+            info.num_pending = Resting::left_for(name, state, &states)?;
+            Some(info)
+        });
+        infos.collect()
+    }
+}
