@@ -58,7 +58,6 @@ mod opening;
 mod orders;
 mod ranges;
 mod reading;
-mod rebuilding;
 mod record;
 mod saving;
 mod scan;

@@ -98,7 +98,7 @@ impl Run {
         let (mut before, mut left) = (from, back as u64);
         self.wait(|log| log.go_back(&mut before, &mut left, &filter).then_some(()));
         let wanted = earlier.iter().rev().nth(back - 1).copied();
-        assert_eq!(before, wanted.unwrap_or(self.log.state().first));
+        assert_eq!(before, wanted.unwrap_or_else(|| self.log.state().first));
         let at_time = self.wait(|log| log.find_time(near.time));
         let wanted = self.model.messages.iter().find(|one| one.time >= near.time);
         assert_eq!(Some(at_time), wanted.map(|one| one.sequence));

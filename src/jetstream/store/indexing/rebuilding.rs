@@ -4,11 +4,11 @@
 //! Invariant: a read that fails says nothing about a message, and is tried again. A message counts
 //! as damaged only if the bytes were read, and its record is not among them.
 
-use super::head;
-use super::orders::Work;
-use super::record::{self, Record, length};
-use super::segment::{Entry, Segment};
-use super::subjects::Subjects;
+use super::super::head;
+use super::super::orders::Work;
+use super::super::record::{self, Record, length};
+use super::super::segment::{Entry, Segment};
+use super::super::subjects::Subjects;
 
 #[derive(Debug)]
 pub(super) struct Rebuild {
@@ -16,7 +16,7 @@ pub(super) struct Rebuild {
     offset: u32,
     bytes: u32,
     pub(super) found: Vec<Entry>,
-    /// Reads that have failed since the last [`super::Log::retry`].
+    /// Reads that have failed since the last [`super::super::Log::retry`].
     pub(super) failures: u32,
 }
 
