@@ -64,8 +64,9 @@ impl Consumer {
                 }
             }
             Ack::Progress => {
-                self.pending.progress(sequence, time.now, &self.waits);
-                self.notes.changed(time.now);
+                if self.pending.progress(sequence, time.now, &self.waits) {
+                    self.notes.changed(time.now);
+                }
             }
             Ack::Terminate(reason) => {
                 self.settle(numbers, false, time.now, outputs);
@@ -137,20 +138,11 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
-        if let Some(given_up) = self
-            .given_up
-            .first()
-            .filter(|given_up| *given_up <= sequence)
-        {
-            let ranges = self.given_up.ranges();
-            for (first, last) in ranges.take_while(|(first, _)| *first <= sequence) {
-                self.release(first, last.min(sequence), outputs);
-            }
-            self.given_up.remove_range(given_up, sequence);
-            self.notes.changes.given_up.remove_range(given_up, sequence);
-            self.notes.changes.settled.insert_range(given_up, sequence);
-            self.notes.changed(now);
+        let ranges = self.given_up.ranges();
+        for (first, last) in ranges.take_while(|(first, _)| *first <= sequence) {
+            self.release(first, last.min(sequence), outputs);
         }
+        self.forget_given_up_through(sequence, now);
         if sequence > self.floor.stream_sequence {
             let acked = self.pending.get(sequence);
             let before = self.floor.consumer_sequence;
@@ -163,25 +155,23 @@ impl Consumer {
         }
     }
 
-    /// Whether [`Consumer::drop_below_floor`] has work.
-    pub(super) fn is_settling(&self) -> bool {
-        let first = self.pending.first();
-        first.is_some_and(|first| first.sequence <= self.floor.stream_sequence)
+    /// The first pending message, if an ack for a later one has settled it.
+    pub(super) fn first_settled(&self) -> Option<Sequence> {
+        let first = self.pending.first().map(|entry| entry.sequence);
+        first.filter(|first| *first <= self.floor.stream_sequence)
     }
 
     /// Takes some of the messages out that an ack for a later one has settled. Returns whether
     /// these were all.
     pub(super) fn drop_below_floor(&mut self, outputs: &mut Vec<Output>) -> bool {
         for _ in 0..SETTLED_AT_ONCE {
-            let first = self.pending.first().map(|entry| entry.sequence);
-            let Some(first) = first.filter(|first| *first <= self.floor.stream_sequence) else {
+            let Some(first) = self.first_settled() else {
                 return true;
             };
-            if let Some(entry) = self.pending.remove(first) {
-                let floor = &mut self.floor.consumer_sequence;
-                *floor = entry.consumer_sequence.max(*floor);
-                self.release(first, first, outputs);
-            }
+            let entry = self.pending.remove(first).expect("it is pending");
+            let floor = &mut self.floor.consumer_sequence;
+            *floor = entry.consumer_sequence.max(*floor);
+            self.release(first, first, outputs);
         }
         false
     }
@@ -252,6 +242,16 @@ impl Consumer {
             self.notes.changed(now);
         }
         was_given_up
+    }
+
+    /// The same for all messages up to `last`.
+    pub(super) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
+        if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
+            self.given_up.remove_range(first, last);
+            self.notes.changes.given_up.remove_range(first, last);
+            self.notes.changes.settled.insert_range(first, last);
+            self.notes.changed(now);
+        }
     }
 
     /// Tells the stream that it need not keep these messages for this consumer.

@@ -22,7 +22,8 @@ pub(super) struct Activity {
     last_ack: Option<Now>,
 }
 
-const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
+/// How often a consumer looks for its clients at most.
+pub const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
 
 impl Activity {
     pub(super) fn new(created: Moment) -> Activity {

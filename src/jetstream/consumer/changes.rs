@@ -8,7 +8,7 @@ use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
 use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
-use crate::store::{Log, Sequence};
+use crate::store::{Leading, Log, Sequence};
 use std::time::Duration;
 
 /// Why a message is gone.
@@ -53,6 +53,22 @@ impl Consumer {
     ) {
         self.cursor.removed(sequence);
         self.forget(sequence, why, time, outputs);
+    }
+
+    /// The leading segment of the log is gone, with so many messages that match the filter.
+    pub fn dropped(
+        &mut self,
+        segment: &Leading,
+        matching: u64,
+        why: Removal,
+        time: Moment,
+        outputs: &mut Vec<Output>,
+    ) {
+        self.cursor.dropped(segment, matching);
+        self.forget_given_up_through(segment.last, time.now);
+        for sequence in self.pending_up_to(segment.last).collect::<Vec<_>>() {
+            self.forget(sequence, why, time, outputs);
+        }
     }
 
     /// A message was removed that the consumer may have delivered. It need not match the filter.
@@ -171,36 +187,38 @@ impl Consumer {
         *self.config = config;
     }
 
-    /// Begins again: behind the ack floor, or at `from` where the deliver policy allows it. Returns
-    /// the next sequence.
+    /// Where a reset begins again: behind the ack floor, or at `from`. `None` while an index is on
+    /// its way.
     ///
     /// # Errors
-    /// If the policy does not allow it.
-    pub fn reset(
-        &mut self,
+    /// If the deliver policy does not allow `from`.
+    pub fn place_after_reset(
+        &self,
         from: Option<Sequence>,
         log: &Log,
-        time: Moment,
-    ) -> Result<Sequence, ApiError> {
+    ) -> Result<Option<Sequence>, ApiError> {
         let refuse = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
-        let next = match (from, self.config.deliver_policy) {
-            (None, _) => self.floor.stream_sequence + 1,
-            (Some(from), DeliverPolicy::All) => from,
-            (Some(from), DeliverPolicy::ByStartSequence) => {
-                if from < self.config.opt_start_seq {
-                    return refuse("below start seq");
-                }
-                from
-            }
-            (Some(from), DeliverPolicy::ByStartTime) => {
-                let start = self.config.opt_start_time.map_or(0, Time::nanos);
-                if from < log.at_time(u64::try_from(start).unwrap_or(0)) {
-                    return refuse("below start time");
-                }
-                from
-            }
-            (Some(_), _) => return refuse("not allowed"),
+        let start_time = self.config.opt_start_time.map_or(0, Time::nanos);
+        let Some(from) = from else {
+            return Ok(Some(self.floor.stream_sequence + 1));
         };
+        match self.config.deliver_policy {
+            DeliverPolicy::ByStartSequence if from < self.config.opt_start_seq => {
+                refuse("below start seq")
+            }
+            DeliverPolicy::All | DeliverPolicy::ByStartSequence => Ok(Some(from)),
+            DeliverPolicy::ByStartTime => {
+                match log.find_time(u64::try_from(start_time).unwrap_or(0)) {
+                    Some(start) if from < start => refuse("below start time"),
+                    start => Ok(start.map(|_| from)),
+                }
+            }
+            _ => refuse("not allowed"),
+        }
+    }
+
+    /// Forgets all deliveries, and begins again at `next`.
+    pub fn reset(&mut self, next: Sequence, time: Moment) {
         self.pending = Default::default();
         self.inherited = Vec::new();
         self.given_up.clear();
@@ -214,6 +232,5 @@ impl Consumer {
         };
         self.floor = self.delivered;
         self.notes.begin(time.now);
-        Ok(next)
     }
 }

@@ -1,7 +1,7 @@
 //! What clients do beside acknowledging: they ask for messages, come and go. *Once per batch.*
 
 use super::config::AckPolicy;
-use super::output::{Delivery, Output, ReplySubject};
+use super::output::{Output, ReplySubject};
 use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
@@ -41,7 +41,10 @@ impl Consumer {
         {
             return say_status(outputs, reply, Status::PinMismatch);
         }
-        if let Some(status) = refusal(&request, requests, ahead, interest) {
+        // Until the messages are counted, a request that does not wait learns its fate in its turn.
+        if self.cursor.is_prepared()
+            && let Some(status) = refusal(&request, requests, ahead, interest)
+        {
             return say_status(outputs, reply, status);
         }
         if !requests.make_room(time.now, interest)
@@ -141,12 +144,12 @@ impl Consumer {
 
     /// A delivery has not reached any client. The message is delivered again at once, or lost if
     /// the consumer wants no acks.
-    pub fn undelivered(&mut self, delivery: &Delivery) {
+    pub fn undelivered(&mut self, to: &[u8], sequence: Sequence) {
         match &mut self.side {
-            Side::Pull(requests) => requests.give_up(&delivery.to),
+            Side::Pull(requests) => requests.give_up(to),
             Side::Push(receiver) => receiver.is_listening = false,
         }
-        self.pending.undelivered(delivery.numbers.stream_sequence);
+        self.pending.undelivered(sequence);
     }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! Invariants
 //! - The number of messages left is exact as soon as [`Cursor::prepare`] is done. Appends, removals
-//!   and deliveries keep it so, and nothing is counted again.
+//!   and deliveries keep it so. It is counted again only if the segment of the cursor is dropped.
 //! - With the policy "last per subject", the cursor has a list of the last messages at the time of
 //!   its creation. After these it goes on like any other.
 
+use super::Rest;
 use super::config::DeliverPolicy;
-use crate::store::{Count, Filter, Found, Log, Sequence, SubjectId};
+use crate::store::{Count, Filter, Found, Leading, Log, Sequence, SubjectId};
 
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -24,6 +25,8 @@ pub(super) struct Cursor {
 /// What is left to do before the first delivery.
 #[derive(Debug)]
 enum Work {
+    /// Find the first message that is not older than this time.
+    Time(u64),
     /// Look at the subjects: for their last messages, or only for the last one of all.
     Subjects {
         at: u32,
@@ -50,6 +53,8 @@ struct Lasts {
     len_max: usize,
     /// Messages that were removed before the list was complete and in order.
     removed_early: Vec<Sequence>,
+    /// All messages up to this one were.
+    dropped_early: Sequence,
 }
 
 /// The next message, if there is one.
@@ -81,11 +86,16 @@ impl Cursor {
             }
             // A start in the future stays.
             DeliverPolicy::ByStartSequence => start,
-            DeliverPolicy::ByStartTime => log.at_time(start),
+            DeliverPolicy::ByStartTime => log.find_time(start).unwrap_or_else(|| {
+                work = Work::Time(start);
+                state.first
+            }),
         };
         let mut cursor = Cursor::at(filter, next.max(state.first));
         if let Work::Subjects { .. } = work {
             cursor.lasts = Some(Lasts::before(end));
+        }
+        if !matches!(work, Work::Done) {
             cursor.work = work;
         }
         cursor
@@ -148,15 +158,33 @@ impl Cursor {
         matches!(self.work, Work::Done)
     }
 
-    /// Does one slice of the work before the first delivery. Returns whether all is done.
-    pub(super) fn prepare(&mut self, log: &Log) -> bool {
-        match &mut self.work {
-            Work::Done => return true,
-            Work::Count(count) => {
-                if let Some(found) = log.count(count, &self.filter) {
-                    self.left = found;
-                    self.work = Work::Done;
+    /// Whether it is known where the deliver policy begins.
+    pub(super) fn is_placed(&self) -> bool {
+        !matches!(
+            self.work,
+            Work::Time(_)
+                | Work::Subjects {
+                    only_last: true,
+                    ..
                 }
+        )
+    }
+
+    /// Does one slice of the work before the first delivery. [`Rest::Idle`]: all is done.
+    #[inline]
+    pub(super) fn prepare(&mut self, log: &Log) -> Rest {
+        match &mut self.work {
+            Work::Done => return Rest::Idle,
+            Work::Time(time) => match log.find_time(*time) {
+                Some(first) => self.restart(first.max(self.next)),
+                None => return Rest::Reading,
+            },
+            Work::Count(count) => {
+                let Some(found) = log.count(count, &self.filter) else {
+                    return Rest::of_search(log);
+                };
+                (self.left, self.work) = (found, Work::Done);
+                return Rest::Idle;
             }
             Work::Subjects { at, only_last } => {
                 let only_last = *only_last;
@@ -170,7 +198,7 @@ impl Cursor {
                 }
             }
         }
-        matches!(self.work, Work::Done)
+        Rest::More
     }
 
     fn end_subjects(&mut self, only_last: bool) {
@@ -256,6 +284,28 @@ impl Cursor {
         }
     }
 
+    /// The leading segment is gone, with so many messages that match.
+    pub(super) fn dropped(&mut self, segment: &Leading, matching: u64) {
+        let counted_from = self.lasts.as_ref().map_or(self.next, |lasts| lasts.end);
+        match &mut self.work {
+            Work::Time(_) => return,
+            Work::Subjects { .. } => {
+                let lasts = self.lasts.as_mut().expect("it lists the last messages");
+                lasts.dropped_early = segment.last;
+                return;
+            }
+            _ if counted_from > segment.last => {}
+            Work::Done if counted_from <= segment.first => {
+                self.left = self.left.saturating_sub(matching);
+            }
+            work => *work = Work::Count(Count::new(counted_from)),
+        }
+        if let Some(lasts) = &mut self.lasts {
+            lasts.remove_up_to(segment.last);
+            self.leave_lasts_if_over();
+        }
+    }
+
     /// Whether a message that matches will be delivered for the first time.
     pub(super) fn will_deliver(&self, sequence: Sequence) -> bool {
         let is_listing = matches!(self.work, Work::Subjects { .. });
@@ -278,7 +328,15 @@ impl Cursor {
 
     /// Looks for other messages from here on.
     pub(super) fn set_filter(&mut self, filter: Filter) {
-        *self = Cursor::among_lasts(filter, self.next, self.lasts_end());
+        let new = Cursor::among_lasts(filter, self.next, self.lasts_end());
+        let before = std::mem::replace(self, new);
+        match (before.work, &mut self.work) {
+            (Work::Time(time), work) => *work = Work::Time(time),
+            (Work::Subjects { only_last, .. }, Work::Subjects { only_last: new, .. }) => {
+                *new = only_last
+            }
+            _ => {}
+        }
     }
 }
 
@@ -309,6 +367,18 @@ impl Lasts {
         self.sequences.sort_unstable();
         for sequence in std::mem::take(&mut self.removed_early) {
             self.removed(sequence);
+        }
+        self.remove_up_to(self.dropped_early);
+    }
+
+    fn remove_up_to(&mut self, last: Sequence) {
+        while self
+            .sequences
+            .get(self.at)
+            .is_some_and(|next| *next <= last)
+        {
+            self.left -= u64::from(!std::mem::replace(&mut self.are_gone[self.at], true));
+            self.at += 1;
         }
     }
 

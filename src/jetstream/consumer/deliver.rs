@@ -28,6 +28,16 @@ pub enum Rest {
     Idle,
 }
 
+impl Rest {
+    /// Why a search of the log has ended without a result.
+    pub(super) fn of_search(log: &Log) -> Rest {
+        match log.awaits_index() {
+            true => Rest::Reading,
+            false => Rest::More,
+        }
+    }
+}
+
 /// One slice of work: the messages and their bytes.
 const MESSAGES_A_SLICE: usize = 256;
 const BYTES_A_SLICE: u64 = 64 * 1024;
@@ -43,6 +53,42 @@ struct Candidate {
     size: u64,
     /// The message, if a newer one has displaced it.
     copy: Option<Rc<MessageCopy>>,
+}
+
+/// What all deliveries of a slice have in common.
+#[derive(Clone, Copy)]
+struct Manner {
+    headers_only: bool,
+    releases: bool,
+}
+
+impl Manner {
+    /// Adds a delivery to the outputs of the slice, if possible as a part of the last one.
+    #[inline]
+    fn say(
+        self,
+        new: &Candidate,
+        to: &ReplySubject,
+        pin: Option<Rc<str>>,
+        outputs: &mut Vec<Output>,
+    ) {
+        if let Some(Action::Deliver(last)) = outputs.last_mut().map(|output| &mut output.action)
+            && (last.copy.is_none() && new.copy.is_none() && last.pin == pin)
+            && (Rc::ptr_eq(&last.to, to) || last.to == *to)
+        {
+            return last.further.push(new.numbers);
+        }
+        let delivery = Delivery {
+            to: ReplySubject::clone(to),
+            numbers: new.numbers,
+            further: Vec::new(),
+            headers_only: self.headers_only,
+            pin,
+            releases: self.releases,
+            copy: new.copy.clone(),
+        };
+        say(outputs, Action::Deliver(delivery));
+    }
 }
 
 /// Why no message can be delivered now.
@@ -64,11 +110,23 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Rest {
         self.notes.origin = Origin::of(time);
-        if !self.prepare(log) || !self.drop_below_floor(outputs) {
+        self.not_before = None;
+        let prepared = match self.prepare(log) {
+            Rest::Idle if !self.early_acks.is_empty() => {
+                self.take_early_acks(log, time, interest, outputs)
+            }
+            rest => rest,
+        };
+        if prepared == Rest::More || !self.drop_below_floor(outputs) {
             return Rest::More;
         }
+        // Requests expire and heartbeats go on while the count waits for a read.
         let has_more_due = self.do_due(time, interest, outputs);
-        let rest = match self.deliver(time, log, interest, outputs) {
+        let stop = match prepared {
+            Rest::Idle => self.deliver(time, log, interest, outputs),
+            rest => Stop::Rest(rest),
+        };
+        let rest = match stop {
             Stop::Rest(Rest::Idle) if has_more_due => Rest::More,
             Stop::Rest(rest) => rest,
             stop => {
@@ -99,8 +157,14 @@ impl Consumer {
         let mut bytes = 0;
         let mut steps = REQUESTS_A_SLICE;
         let mut ended = Vec::new();
-        self.not_before = None;
         let slice = log.slice();
+        let manner = Manner {
+            headers_only: self.config.headers_only,
+            releases: self.terms.releases && !self.awaits_acks(),
+        };
+        if let Side::Pull(requests) = &mut self.side {
+            requests.begin_slice();
+        }
         for _ in 0..MESSAGES_A_SLICE {
             let has_receiver = match &self.side {
                 Side::Pull(requests) => !requests.is_empty(),
@@ -115,9 +179,8 @@ impl Consumer {
             };
             let size = candidate.size;
             let ack_pending = self.pending.len();
-            let mut pin = None;
-            let to = match &mut self.side {
-                Side::Push(receiver) => ReplySubject::clone(&receiver.subject),
+            match &mut self.side {
+                Side::Push(receiver) => manner.say(&candidate, &receiver.subject, None, outputs),
                 Side::Pull(requests) => {
                     let size = i64::try_from(size).unwrap_or(i64::MAX);
                     let has = (candidate.numbers.pending + 1, ack_pending);
@@ -132,20 +195,12 @@ impl Consumer {
                     if let Some(pinned) = requests.pin(request, time) {
                         say(outputs, Action::Event(pinned));
                     }
-                    pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                    requests.serve(request, size, time.now, &mut ended)
+                    let pin = requests.pins.as_ref().and_then(|pins| pins.id());
+                    manner.say(&candidate, requests.reply(request), pin, outputs);
+                    requests.serve(request, size, time.now, &mut ended);
                 }
-            };
+            }
             self.note_delivery(&candidate, time.now);
-            let delivery = Delivery {
-                to,
-                numbers: candidate.numbers,
-                headers_only: self.config.headers_only,
-                pin,
-                releases: self.terms.releases && !self.awaits_acks(),
-                copy: candidate.copy,
-            };
-            say(outputs, Action::Deliver(delivery));
             say_ended(&mut ended, outputs);
             self.ask_if_half_full(size, time.now, outputs);
             bytes += size;
@@ -262,7 +317,7 @@ impl Consumer {
                 Err(Stop::Rest(Rest::Undurable))
             }
             Next::Message(sequence) => Ok(sequence),
-            Next::Searching => Err(Stop::Rest(Rest::More)),
+            Next::Searching => Err(Stop::Rest(Rest::of_search(log))),
             Next::End => Err(Stop::End),
         }
     }

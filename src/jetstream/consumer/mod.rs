@@ -7,7 +7,7 @@
 //! How to use a [`Consumer`]
 //! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
 //!   [`Consumer::appended`] and [`Consumer::removed`].
-//! - Clients talk to it through [`Consumer::ack`], [`Consumer::request`] and
+//! - Clients talk to it through [`Consumer::handle_ack`], [`Consumer::request`] and
 //!   [`Consumer::flow_control_answered`]; subscriptions through [`Consumer::set_listening`].
 //! - [`Consumer::run`] does one slice of all other work: it delivers, and does what is due. It is
 //!   called after each of these events, again while it returns [`Rest::More`], and at
@@ -48,12 +48,14 @@ mod state;
 mod status;
 
 pub use ack_subject::{ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
+pub use activity::LOOK_EVERY_MIN;
 pub use changes::Removal;
 pub use deliver::Rest;
 pub use displaced::MessageCopy;
 pub use output::{Action, Delivery, Event, Output, ReplySubject};
 pub use ranges::SequenceSet;
 pub use requests::Interest;
+pub use restart::ClientAck;
 pub use state::{ConsumerState, Malformed, Progress};
 pub use status::{Status, Unfilled};
 
@@ -67,6 +69,7 @@ use pending::{AckWaits, Pending};
 use push::Receiver;
 use replay::Replay;
 use requests::Requests;
+use restart::EarlyAcks;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::subject::Pattern;
@@ -137,6 +140,7 @@ pub struct Consumer {
     unnoted_before: Sequence,
     /// Clients may still have messages before this one, from before a reset.
     reset_from: Sequence,
+    early_acks: EarlyAcks,
     displaced: Displaced,
     notes: Notes,
     side: Side,
@@ -251,6 +255,7 @@ impl Consumer {
             filtered_since: 0,
             unnoted_before: 0,
             reset_from: 0,
+            early_acks: EarlyAcks::default(),
             displaced: Displaced::default(),
             notes: Notes::default(),
             side,
@@ -271,15 +276,21 @@ impl Consumer {
         }
     }
 
-    /// Finds out where to begin, and how many messages there are. Returns whether this is known;
-    /// if not, call again in a later slice. The answer to a create request waits for it.
-    pub fn prepare(&mut self, log: &Log) -> bool {
+    /// Finds out where to begin, and how many messages there are. [`Rest::Idle`]: this is known.
+    /// Answers that show the consumer wait for it.
+    #[inline]
+    pub fn prepare(&mut self, log: &Log) -> Rest {
         let before = self.cursor.next();
-        let is_ready = self.cursor.prepare(log);
+        let rest = self.cursor.prepare(log);
         if self.cursor.next() != before && self.notes.is_new() {
             self.set_start();
         }
-        is_ready
+        rest
+    }
+
+    /// Whether [`Consumer::prepare`] is done.
+    pub fn is_prepared(&self) -> bool {
+        self.cursor.is_prepared()
     }
 
     pub fn name(&self) -> &str {
@@ -297,7 +308,8 @@ impl Consumer {
             Side::Push(_) => 0,
         };
         let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
-        OWN_BYTES + self.config_bytes + requests + messages + self.displaced.bytes()
+        let copies = self.displaced.bytes() + self.early_acks.bytes;
+        OWN_BYTES + self.config_bytes + requests + messages + copies
     }
 
     /// The messages that the consumer wants to hear of.
@@ -311,6 +323,19 @@ impl Consumer {
         self.cursor.will_deliver(sequence)
             || self.given_up.contains(sequence)
             || (sequence > self.floor.stream_sequence && self.pending.get(sequence).is_some())
+    }
+
+    /// Whether it needs no message up to `last`, of any subject.
+    pub fn is_past(&self, last: Sequence) -> bool {
+        let pending = self.pending.first().map(|entry| entry.sequence);
+        let firsts = [pending, self.given_up.first(), Some(self.cursor.next())];
+        firsts.into_iter().flatten().all(|first| first > last)
+    }
+
+    /// The pending messages up to `last`, ascending.
+    pub fn pending_up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
+        let all = self.pending.iter().map(|entry| entry.sequence);
+        all.take_while(move |sequence| *sequence <= last)
     }
 
     /// Whether it may have delivered messages that its filter no longer lets through. It must hear
@@ -408,7 +433,11 @@ fn say_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
 }
 
 /// Tells clients that their requests have ended.
+#[inline]
 fn say_ended(ended: &mut Vec<requests::Ended>, outputs: &mut Vec<Output>) {
+    if ended.is_empty() {
+        return;
+    }
     for (to, status) in ended.drain(..) {
         say_status(outputs, to, status);
     }

@@ -105,8 +105,11 @@ impl Consumer {
     /// When [`Consumer::note`] has to be called at the latest. It may be called earlier, if the log
     /// is about to write anyway.
     pub fn note_due(&self) -> Option<Now> {
-        if self.is_settling() {
+        if self.first_settled().is_some() {
             // After a crash, the rest would never be released.
+            return None;
+        }
+        if !self.cursor.is_placed() {
             return None;
         }
         let is_much =
@@ -142,7 +145,8 @@ impl Consumer {
 
     /// What has changed since the last record, if anything has.
     pub(super) fn take_record(&mut self) -> Option<Record> {
-        self.notes.due.take()?;
+        // Without a record, a restart looks for the start of the deliver policy again.
+        self.notes.due.take_if(|_| self.cursor.is_placed())?;
         Some(match std::mem::take(&mut self.notes.is_whole) {
             true => Record::Whole(self.whole_state()),
             false => Record::Change(self.change()),

@@ -42,20 +42,38 @@ pub enum Action {
     DeleteInactive,
 }
 
-/// A message for one client. Its subject is the message's own, and its reply subject is that of
-/// `numbers`.
+/// Messages for one client. The subject of each is its own, and its reply subject is that of its
+/// numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     pub to: ReplySubject,
     pub numbers: DeliveryNumbers,
+    /// Those of the messages that follow the first one. Most deliveries are a part of such a run.
+    pub further: Vec<DeliveryNumbers>,
     /// Send the headers only, and the size of the payload as one of them.
     pub headers_only: bool,
     /// The pin that the client shall name in its next request.
     pub pin: Option<Rc<str>>,
-    /// The message, if it is no longer in the log.
+    /// The only message, if it is no longer in the log.
     pub copy: Option<Rc<MessageCopy>>,
-    /// No ack follows: the message is released when this delivery has left.
+    /// No ack follows: the messages are released when they have left.
     pub releases: bool,
+}
+
+impl Delivery {
+    /// The numbers of its messages, in order.
+    pub fn all_numbers(&self) -> impl Iterator<Item = &DeliveryNumbers> {
+        std::iter::once(&self.numbers).chain(&self.further)
+    }
+
+    /// The numbers of one of its messages.
+    #[inline]
+    pub fn numbers_at(&self, index: usize) -> Option<&DeliveryNumbers> {
+        match index.checked_sub(1) {
+            None => Some(&self.numbers),
+            Some(further) => self.further.get(further),
+        }
+    }
 }
 
 /// What other clients may want to know.

@@ -195,7 +195,9 @@ impl Pending {
         now: Now,
         waits: &AckWaits,
     ) {
-        let slot = match self.slot(sequence) {
+        let last = self.order.last().map(|last| self.entries[last].sequence);
+        let known = (last >= Some(sequence)).then(|| self.slot(sequence));
+        let slot = match known.flatten() {
             Some(slot) => {
                 self.leave(slot);
                 slot
@@ -288,14 +290,16 @@ impl Pending {
     }
 
     /// The client still works on a message: its wait begins anew. A message that is about to be
-    /// delivered again will be.
-    pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) {
+    /// delivered again will be. Returns whether anything has changed.
+    pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {
         let slot = self.slot(sequence);
-        if let Some(slot) = slot.filter(|slot| self.entries[*slot].place != Place::Delivery) {
+        let slot = slot.filter(|slot| self.entries[*slot].place != Place::Delivery);
+        if let Some(slot) = slot {
             self.leave(slot);
             self.add_to_news(slot);
             self.await_ack(slot, nanos(now), waits);
         }
+        slot.is_some()
     }
 
     /// A delivery has not reached its client. It does not count, and the message is the next one to
@@ -447,7 +451,12 @@ impl Pending {
     #[inline]
     fn slot(&self, sequence: Sequence) -> Option<u32> {
         let is_it = |slot: u32| self.entries[slot].sequence == sequence;
-        self.slots.find(self.hasher.hash_one(sequence), is_it)
+        // Most acks come in order.
+        let first = self.order.first()?;
+        match is_it(first) {
+            true => Some(first),
+            false => self.slots.find(self.hasher.hash_one(sequence), is_it),
+        }
     }
 }
 

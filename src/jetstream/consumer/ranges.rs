@@ -20,7 +20,7 @@ impl SequenceSet {
         self.ranges.len() * 2 * size_of::<(Sequence, Sequence)>()
     }
 
-    pub(super) fn first(&self) -> Option<Sequence> {
+    pub fn first(&self) -> Option<Sequence> {
         self.ranges.first_key_value().map(|(first, _)| *first)
     }
 

@@ -53,6 +53,8 @@ pub(super) struct Request {
     line: u8,
     /// Its entry in `wakes`: not after what has to be done next.
     wake: Now,
+    /// The last slice in which its client was known to listen.
+    heard_in: u64,
     turn: Links,
     impatient: Links,
 }
@@ -73,6 +75,8 @@ pub(super) struct Requests {
     len_max: usize,
     /// Requests that did not want the next message, one after the other.
     passed_over: usize,
+    /// The number of the present slice of deliveries, from 1. No subscription ends in a slice.
+    slice: u64,
     /// When a request that finds no room may next cause a look at all others.
     next_sweep: Now,
     policy: PriorityPolicy,
@@ -183,6 +187,7 @@ impl Requests {
             reply_bytes: 0,
             wanted: 0,
             passed_over: 0,
+            slice: 0,
             next_sweep: Now::ZERO,
             len_max: max_waiting.min(REQUESTS_MAX),
             policy: config.priority_policy,
@@ -276,6 +281,7 @@ impl Requests {
             priority,
             line,
             wake: Now::ZERO,
+            heard_in: 0,
             turn: Links::UNLINKED,
             impatient: Links::UNLINKED,
         });
@@ -285,6 +291,11 @@ impl Requests {
             self.impatient.push(&mut self.entries, key);
         }
         self.set_wake(key, now);
+    }
+
+    /// To be called before the first [`Requests::choose`] of a slice.
+    pub(super) fn begin_slice(&mut self) {
+        self.slice += 1;
     }
 
     /// The request that gets the next message. Requests that have ended on the way go to `ended`.
@@ -328,10 +339,11 @@ impl Requests {
             } else if request.bytes > 0 && size > request.bytes {
                 let status = Status::MessageTooLarge(request.unfilled());
                 self.end(key, status, ended);
-            } else if !interest.exists(&request.reply) {
+            } else if request.heard_in != self.slice && !interest.exists(&request.reply) {
                 self.remove(key);
             } else {
                 self.passed_over = 0;
+                self.entries[key].heard_in = self.slice;
                 return Ok(key);
             }
         }
@@ -349,14 +361,12 @@ impl Requests {
         Some(event)
     }
 
-    /// Notes that a request got a message. Returns its reply subject.
-    pub(super) fn serve(
-        &mut self,
-        key: u32,
-        size: i64,
-        now: Now,
-        ended: &mut Vec<Ended>,
-    ) -> ReplySubject {
+    pub(super) fn reply(&self, key: u32) -> &ReplySubject {
+        &self.entries[key].reply
+    }
+
+    /// Notes that a request got a message.
+    pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
         let request = &mut self.entries[key];
         let was_impatient = request.is_impatient();
         let wanted = request.wanted();
@@ -370,20 +380,20 @@ impl Requests {
         if request.heartbeat > Duration::ZERO {
             request.next_heartbeat = now.after(request.heartbeat);
         }
-        let reply = ReplySubject::clone(&request.reply);
         let (left, unfilled) = (request.wanted(), request.unfilled());
         self.wanted -= wanted - left;
         if !was_impatient && self.entries[key].is_impatient() {
             self.impatient.push(&mut self.entries, key);
         }
         if left > 0 {
-            self.requeue(key);
+            if self.len() > 1 {
+                self.requeue(key);
+            }
         } else if unfilled.bytes > 0 {
             self.end(key, Status::BatchCompleted(unfilled), ended);
         } else {
             self.remove(key);
         }
-        reply
     }
 
     /// A message did not reach its client: ends the request in silence, if it still waits. Its

@@ -4,12 +4,74 @@
 use super::cursor::Next;
 use super::pending::{Wait, nanos};
 use super::state::{ConsumerState, NotedWait};
-use super::{Consumer, DeliveryNumbers, Moment};
-use crate::store::{Log, Sequence};
+use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
+use crate::store::{Filter, Log, Sequence};
+use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 
 /// Deliveries that one ack can bring back. A client that gets no answer repeats its ack.
 const RECALLED_AT_ONCE: usize = 8192;
+
+/// Bytes of the acks that wait. Further ones are dropped, and their messages are delivered again.
+const EARLY_BYTES_MAX: usize = 1 << 20;
+
+/// An ack as a client has sent it.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientAck<'a> {
+    pub numbers: DeliveryNumbers,
+    pub body: &'a [u8],
+    /// Empty unless the client wants an answer.
+    pub reply: &'a [u8],
+}
+
+/// Acks that have come after a restart, before the consumer could look at their messages.
+#[derive(Debug, Default)]
+pub(super) struct EarlyAcks {
+    acks: VecDeque<EarlyAck>,
+    pub(super) bytes: usize,
+}
+
+#[derive(Debug)]
+struct EarlyAck {
+    numbers: DeliveryNumbers,
+    body: Box<[u8]>,
+    reply: Box<[u8]>,
+}
+
+impl EarlyAck {
+    fn bytes(&self) -> usize {
+        size_of::<EarlyAck>() + self.body.len() + self.reply.len()
+    }
+}
+
+impl EarlyAcks {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.acks.is_empty()
+    }
+
+    fn push(&mut self, ack: &ClientAck<'_>) {
+        if self.bytes < EARLY_BYTES_MAX {
+            let ack = EarlyAck {
+                numbers: ack.numbers,
+                body: ack.body.into(),
+                reply: ack.reply.into(),
+            };
+            self.bytes += ack.bytes();
+            self.acks.push_back(ack);
+        }
+    }
+
+    fn pop(&mut self) -> EarlyAck {
+        let ack = self.acks.pop_front().expect("an ack waits");
+        self.bytes -= ack.bytes();
+        if self.acks.is_empty() {
+            self.acks = VecDeque::new();
+        }
+        ack
+    }
+}
 
 impl Consumer {
     /// Takes over the pending messages of a state, as far as they still exist.
@@ -44,8 +106,8 @@ impl Consumer {
         self.unnoted_before = log.state().last + 1;
     }
 
-    /// Whether a message that was delivered is in the log. Notes that it is gone, or that it is one
-    /// of an earlier filter.
+    /// Whether a message that was delivered is in the log. Notes that it is gone, or that it may
+    /// be one of an earlier filter.
     fn check_stored(
         &mut self,
         sequence: Sequence,
@@ -53,33 +115,83 @@ impl Consumer {
         now: Now,
         name: &mut Vec<u8>,
     ) -> bool {
-        let Some(subject) = log.subject_of(sequence) else {
+        if !log.contains(sequence) {
             self.notes.changes.settled.insert(sequence);
             self.notes.changed(now);
             return false;
-        };
-        if !self.filter().is_all() {
-            log.subject_name(subject, name);
-            if !self.filter().matches(name) {
-                self.filtered_since = self.filtered_since.max(sequence + 1);
-            }
+        }
+        if !self.filter().is_all() && !matches(self.filter(), sequence, log, name) {
+            self.filtered_since = self.filtered_since.max(sequence + 1);
         }
         true
     }
 
-    /// To be called before [`Consumer::ack`]. An ack for a message that the consumer has yet to
-    /// deliver shows that the message was delivered just before a crash, and so were those before
-    /// it. They are pending again, so that their acks count. An ack from before a reset shows
-    /// nothing.
-    pub fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) {
+    /// [`Consumer::ack`] for an ack that may be from before a crash. It waits, in order, until the
+    /// consumer can tell which deliveries it shows.
+    #[inline]
+    pub fn handle_ack(
+        &mut self,
+        ack: &ClientAck<'_>,
+        log: &Log,
+        time: Moment,
+        interest: &mut dyn Interest,
+        outputs: &mut Vec<Output>,
+    ) {
+        let ClientAck {
+            numbers,
+            body,
+            reply,
+        } = *ack;
+        if self.early_acks.is_empty() && self.recall_delivery(&numbers, log, time) == Rest::Idle {
+            self.ack(&numbers, body, reply, time, interest, outputs);
+        } else {
+            self.early_acks.push(ack);
+        }
+    }
+
+    /// Does one slice of the acks that wait.
+    pub(super) fn take_early_acks(
+        &mut self,
+        log: &Log,
+        time: Moment,
+        interest: &mut dyn Interest,
+        outputs: &mut Vec<Output>,
+    ) -> Rest {
+        let slice = log.slice();
+        while let Some(numbers) = self.early_acks.acks.front().map(|ack| ack.numbers) {
+            if log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            match self.recall_delivery(&numbers, log, time) {
+                Rest::Idle => {}
+                rest => return rest,
+            }
+            let EarlyAck { body, reply, .. } = self.early_acks.pop();
+            log.meter
+                .count(price::LOOK_UP + body.len() * price::JSON_BYTE);
+            self.ack(&numbers, &body, &reply, time, interest, outputs);
+        }
+        Rest::Idle
+    }
+
+    /// An ack for a message that the consumer has yet to deliver shows that the message was
+    /// delivered just before a crash, and so were those before it. They are pending again, so that
+    /// their acks count. An ack from before a reset shows nothing. [`Rest::Idle`]: it is done.
+    #[inline]
+    fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) -> Rest {
         let acked = numbers.stream_sequence;
         if acked < self.cursor.next().max(self.reset_from) || acked >= self.unnoted_before {
-            return;
+            return Rest::Idle;
         }
-        let is_other = log.time_of(acked).is_some_and(|at| at != numbers.time);
-        if is_other || !self.prepare(log) {
-            return;
+        match self.prepare(log) {
+            Rest::Idle if !log.is_indexed(acked) => Rest::Reading,
+            Rest::Idle if log.time_of(acked).is_some_and(|at| at != numbers.time) => Rest::Idle,
+            Rest::Idle => self.recall_through(acked, log, time),
+            rest => rest,
         }
+    }
+
+    fn recall_through(&mut self, acked: Sequence, log: &Log, time: Moment) -> Rest {
         let slice = log.slice();
         for _ in 0..RECALLED_AT_ONCE {
             match self.cursor.peek(log) {
@@ -92,9 +204,25 @@ impl Consumer {
                         .delivered(sequence, first, 1, time.now, &self.waits);
                     self.notes.changed(time.now);
                 }
-                Next::Searching if !log.meter.has_reached(slice) => {}
-                _ => return,
+                Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
+                    return match self.cursor.next() > acked {
+                        true => Rest::Idle,
+                        false => Rest::of_search(log),
+                    };
+                }
+                Next::Searching => {}
+                Next::Message(_) | Next::End => break,
             }
         }
+        Rest::Idle
     }
+}
+
+/// Whether a stored message is known to match, without a read. `name` is a buffer.
+fn matches(filter: &Filter, sequence: Sequence, log: &Log, name: &mut Vec<u8>) -> bool {
+    let subject = log.is_indexed(sequence).then(|| log.subject_of(sequence));
+    subject.flatten().is_some_and(|subject| {
+        log.subject_name(subject, name);
+        filter.matches(name)
+    })
 }

@@ -5,7 +5,7 @@
 
 use super::host::Host;
 use super::requests::REQUEST_BYTES_MAX;
-use crate::consumer::{Interest, read_ack, read_flow_control};
+use crate::consumer::{ClientAck, Interest, read_ack, read_flow_control};
 use crate::stream::Publication;
 use trunkline_configuration::base::budget::price;
 use trunkline_protocols::protocol::headers;
@@ -37,14 +37,12 @@ impl Host {
                 let steps = price::STREAM_REQUEST + len * price::JSON_BYTE;
                 self.responder.meter.count(steps);
             }
-            (held.stream).tell_consumer(name, time, |consumer, log, outputs| {
-                is_taken = consumer.takes_acks();
-                if is_taken {
-                    let (body, reply) = (message.payload, message.reply);
-                    consumer.recall_delivery(&numbers, log, time);
-                    consumer.ack(&numbers, body, reply, time, clients, outputs);
-                }
-            });
+            let ack = ClientAck {
+                numbers,
+                body: message.payload,
+                reply: message.reply,
+            };
+            is_taken = held.stream.ack(name, &ack, time, clients);
             self.touch(key);
         }
         if !is_taken {

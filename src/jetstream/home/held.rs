@@ -62,10 +62,10 @@ impl Held {
             false => Now::NEVER,
         };
         if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
-            return true;
+            return has_renewed || has_more || self.stream.can_go_on_with_change();
         }
         let consumers_have_more = self.stream.run_consumers(time, clients) == Rest::More;
-        has_renewed || has_more || consumers_have_more || self.stream.is_amid_change()
+        has_renewed || has_more || consumers_have_more || self.stream.can_go_on_with_change()
     }
 
     /// What an operator should know about damage that reads have found.

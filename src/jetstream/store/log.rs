@@ -254,11 +254,6 @@ impl Log {
         }
     }
 
-    /// [`Log::find_time`] for a log whose entries are all in memory.
-    pub fn at_time(&self, time: u64) -> Sequence {
-        self.find_time(time).expect("no entries are evicted")
-    }
-
     // ---------------------------------------------------------------------------------------------
     // Subjects
 

@@ -3,7 +3,7 @@
 mod compaction;
 mod crashes;
 #[allow(dead_code, reason = "the simulator of the server uses the rest")]
-mod disk;
+pub(crate) mod disk;
 mod eviction;
 mod model;
 mod reading;

@@ -12,7 +12,7 @@
 
 use super::Stream;
 use super::job::Job;
-use super::purge::TrimSubjects;
+use super::retention::TrimSubjects;
 use super::saved::{STREAM, config_of};
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
@@ -125,7 +125,8 @@ impl Stream {
         self.damage.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
         if std::mem::take(&mut self.damage.is_unconfirmed) {
             let trim = TrimSubjects::default();
-            self.jobs.extend([Job::TrimSubjects(trim), Job::Trim]);
+            self.jobs.push(Job::TrimSubjects(trim));
+            self.jobs.push(Job::Trim);
             self.interest_ended(Filter::all());
         }
     }

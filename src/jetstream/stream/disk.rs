@@ -1,4 +1,4 @@
-//! A stream and the space on its disk. *Hot path.*
+//! A stream and its disk: the space there, and what waits to be written. *Hot path.*
 //!
 //! What would take more space is refused while the disk is full. Acks, purges, expiry and deletions
 //! go on: the disk has a reserve for their records, and then they free space.
@@ -9,16 +9,41 @@ use crate::consumer::config::ConsumerConfig;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
 use crate::store::Storage;
 
+/// Bytes of messages that wait for the disk.
+const WAITING_BYTES_MAX: u64 = 64 << 20;
+
+/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
+const WAITING_BYTES_MIN: u64 = 64 << 10;
+
+/// So many are written even if no client waits for them.
+const WAVE_DUE_BYTES: u64 = 1 << 20;
+
 impl Stream {
     /// Whether the stream has files, and these are on a full disk.
     pub fn is_disk_full(&self) -> bool {
         self.log.storage() == Storage::File && self.server.capacity.disk.is_full()
     }
 
+    /// Bytes of the messages that wait for the disk: to be written, or for a read before they can
+    /// be stored.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.log.waiting_bytes() + self.admission.backlog.bytes() as u64
+    }
+
+    /// Whether a wave is due: something that it wants to say waits until the log is durable, or
+    /// much waits to be written.
+    pub fn awaits_log(&self) -> bool {
+        self.replies.bytes() > 0
+            || self.consumers.await_log()
+            || self.log.waiting_bytes() > WAVE_DUE_BYTES
+    }
+
+    /// Whether so much waits to be written that nothing more is taken.
     #[inline]
-    pub(super) fn has_disk_for(&self, bytes: u64) -> bool {
-        self.log.storage() == Storage::Memory
-            || bytes + self.log.room_for_copies() <= self.server.capacity.disk.room()
+    pub(super) fn is_disk_behind(&self) -> bool {
+        let waiting = self.log.waiting_bytes();
+        waiting > WAITING_BYTES_MIN
+            && (waiting > WAITING_BYTES_MAX || self.server.capacity.disk.is_behind())
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.

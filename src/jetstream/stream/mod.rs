@@ -10,77 +10,62 @@
 //!   it returns [`Rest::More`], and at [`Stream::next_time`].
 //! - [`Stream::next_message`] has what may leave.
 //!
+//! Its parts
+//! - [`admission`] decides whether a message is taken: checks, ids, batches, counters.
+//! - The [`Log`] has the messages, and [`retention`] removes them.
+//! - [`timers`] know which messages end or publish at a time of their own.
+//! - [`Consumers`] deliver messages, and [`readers`] answer gets.
+//! - [`replies`] wait for the log, and [`job`]s for further slices.
+//!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
 //!   disk takes nothing, refusals and reports show what is in memory.
 //! - One call does a limited amount of work. Removing many messages goes on in the next slices.
-//! - Only `Stream::remove` removes messages.
 
-mod ageing;
-mod batches;
-mod checked;
-mod checks;
-mod consumer_requests;
+mod admission;
 mod consumers;
-mod counters;
 mod damage;
-mod direct;
 mod disk;
-mod displaced;
-mod fast;
-mod get;
-mod headers;
 mod ids;
-mod info;
 mod job;
-mod lifetimes;
 mod outgoing;
 mod publish;
-mod purge;
 mod readers;
+mod replies;
 mod request;
 mod resting;
-mod rewrites;
-mod room;
+mod retention;
 mod saved;
-mod schedules;
 mod subject_walk;
-mod timetable;
+mod timers;
 mod traced;
 mod update;
-mod view;
 
-use super::answers::{Answer, Answers};
+use super::answers::Answers;
 use super::api::Server;
 use super::capacity::{Shortage, Shortages};
-use super::config::{AccountLimits, Retention, StreamConfig, memory_of};
-use super::consumer::{Action, Moment, Removal as Why, ReplySubject};
+use super::config::{AccountLimits, StreamConfig, memory_of};
+use super::consumer::{Moment, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
-use super::json::{self, Time};
-use super::store::{Log, LogState, Position, Removal, Sequence};
-use batches::Batches;
-use counters::Waiting;
+use super::json::Time;
+use super::store::{Log, LogState};
+use admission::Admission;
 use damage::Damage;
-use direct::Copies;
-use fast::FastBatches;
-use ids::MessageIds;
-use info::Show;
-use job::Job;
-use lifetimes::Lifetimes;
-use outgoing::Draft;
-use rewrites::Rewrites;
-use schedules::Schedules;
-use std::collections::VecDeque;
+use job::Jobs;
+use readers::Reader;
+use replies::Replies;
+use retention::Ageing;
 use std::rc::Rc;
+use timers::Timers;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::subject::Subject;
 
-pub use consumers::{Consumers, FromConsumer};
+pub use admission::{BATCHES_BYTES_MAX, Quota};
+pub use consumers::Consumers;
 pub use job::Rest;
 pub use outgoing::Outgoing;
-pub use publish::{BATCHES_BYTES_MAX, Quota};
 pub use request::{Request, refusal};
 pub use resting::Resting;
 pub use saved::{has_open_damage, is_readable};
@@ -101,44 +86,28 @@ pub struct Stream {
     server: Rc<Server>,
     /// The limits of its account.
     account: AccountLimits,
-    /// For consumers without a name.
-    names: Secrets,
+    /// For transforms, and for consumers without a name.
+    random: Secrets,
     config: StreamConfig,
     /// The memory that it takes.
     config_bytes: usize,
     /// What it and its consumers may take in addition.
     allowance: u64,
     created: Time,
+    damage: Damage,
+    admission: Admission,
     log: Log,
-    ids: MessageIds,
-    lifetimes: Lifetimes,
-    rewrites: Rewrites,
-    schedules: Schedules,
-    batches: Batches,
-    fast_batches: FastBatches,
-    /// Messages for counters.
-    waiting: Waiting,
-    /// The id of the last message; empty if it had none.
-    last_id: Vec<u8>,
-    /// What acknowledgements begin with, up to the sequence.
-    ack_start: Box<[u8]>,
-    answers: Answers,
-    /// Answers that have a durable message only. They overtake the others.
-    reads: Answers,
-    copies: Copies,
-    jobs: VecDeque<Job>,
-    /// Answers with long lists. Only the first one is worked on.
-    listings: VecDeque<Show>,
+    ageing: Ageing,
+    timers: Timers,
+    consumers: Consumers,
+    replies: Replies,
+    jobs: Jobs,
     /// Whether a job still reads what was there before a restart.
     is_remembering: bool,
-    consumers: Consumers,
-    damage: Damage,
     /// Of the present call.
     time: Moment,
-    /// The name of a subject, for a moment.
-    name: Vec<u8>,
-    draft: Draft,
-    refusals: u64,
+    /// Messages refused as too busy, of which the home has not heard.
+    busy_refusals: u64,
     /// The limits that have made it refuse something. The home reports them.
     pub shortages: Shortages,
 }
@@ -164,36 +133,20 @@ impl Stream {
         log: Log,
         seed: u64,
     ) -> Stream {
-        let name = json::write(&config.name);
-        let mut ack_start = [b"{\"stream\":", &name[..]].concat();
-        if !server.domain.is_empty() {
-            ack_start.extend_from_slice(b",\"domain\":");
-            ack_start.extend_from_slice(&json::write(&server.domain));
-        }
-        ack_start.extend_from_slice(b",\"seq\":");
-        Stream {
+        let mut stream = Stream {
+            admission: Admission::new(&config, &server, seed),
             server,
             account: AccountLimits::default(),
-            names: Secrets::from_seed(seed),
-            rewrites: Rewrites::new(&config),
+            random: Secrets::from_seed(seed),
             config_bytes: memory_of(&config),
             allowance: u64::MAX,
             config,
             created,
             log,
-            ids: MessageIds::new(seed),
-            lifetimes: Lifetimes::default(),
-            schedules: Schedules::default(),
-            batches: Batches::default(),
-            fast_batches: FastBatches::default(),
-            waiting: Waiting::default(),
-            last_id: Vec::new(),
-            ack_start: ack_start.into(),
-            answers: Answers::default(),
-            reads: Answers::default(),
-            copies: Copies::default(),
-            jobs: VecDeque::new(),
-            listings: VecDeque::new(),
+            ageing: Ageing::default(),
+            timers: Timers::default(),
+            replies: Replies::default(),
+            jobs: Jobs::default(),
             is_remembering: false,
             consumers: Consumers::default(),
             damage: Damage::default(),
@@ -201,11 +154,11 @@ impl Stream {
                 now: Now::ZERO,
                 wall: 0,
             },
-            name: Vec::new(),
-            draft: Draft::default(),
-            refusals: 0,
+            busy_refusals: 0,
             shortages: Shortages::default(),
-        }
+        };
+        stream.pin_index();
+        stream
     }
 
     /// Sets the limits of the stream's account, and of the server. Without this, the account has
@@ -225,27 +178,19 @@ impl Stream {
 
     /// How many requests it has refused.
     pub fn refusals(&self) -> u64 {
-        self.refusals
-    }
-
-    /// Whether something that it wants to say waits until the log is durable.
-    pub fn awaits_log(&self) -> bool {
-        self.answers.bytes() > 0 || self.consumers.await_log()
+        self.replies.refusals
     }
 
     /// The stream is deleted. Returns what is left of it, its answers that have not left yet, and
     /// the reply subjects of the pull requests that wait.
     pub fn end(mut self) -> (Log, Consumers, [Answers; 2], Vec<ReplySubject>) {
-        let mut outputs = Vec::new();
-        self.consumers.end(&mut outputs);
-        let waiting = outputs
-            .into_iter()
-            .filter_map(|output| match output.action {
-                Action::Status { to, .. } => Some(to),
-                _ => None,
-            });
-        let answers = [self.reads, self.answers];
-        (self.log, self.consumers, answers, waiting.collect())
+        let waiting = self.consumers.end();
+        (
+            self.log,
+            self.consumers,
+            self.replies.into_queues(),
+            waiting,
+        )
     }
 
     pub fn log(&self) -> &Log {
@@ -254,14 +199,14 @@ impl Stream {
 
     /// For file orders, their results, and the store's own work.
     pub fn log_mut(&mut self) -> &mut Log {
+        self.consumers.outputs.unprepare();
         &mut self.log
     }
 
     /// About the memory for what it knows of its messages. The limits of a stream do not bound
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
-        let times = self.lifetimes.bytes() + self.schedules.bytes();
-        self.log.memory().index + (self.ids.bytes() + self.last_id.len() + times) as u64
+        self.log.memory().index + (self.admission.ids_bytes() + self.timers.bytes()) as u64
     }
 
     /// About the memory for the stream itself and its consumers.
@@ -308,42 +253,37 @@ impl Stream {
         Ok(())
     }
 
-    /// Does one slice of the work that is left. `room` is for the messages that it stores.
-    pub fn run(&mut self, room: &Quota, time: Moment) -> Rest {
+    /// Does one slice of the work that is left. `quota` is for the messages that it stores.
+    pub fn run(&mut self, quota: &Quota, time: Moment) -> Rest {
         self.time = time;
-        if self.consumers.has_deliveries() && !self.draft.is_behind {
+        if self.consumers.outputs.has_deliveries() {
             // They leave first: this work may remove their messages.
             return Rest::More;
         }
-        let rest = self.run_slice(room);
+        let rest = self.run_slice(quota);
         if rest == Rest::More {
             self.log.meter.count(price::SLICE);
         }
         rest
     }
 
-    fn run_slice(&mut self, room: &Quota) -> Rest {
-        let time = self.time;
-        self.ids.forget_old(self.config.duplicate_window, time.wall);
-        self.batches.forget_old(time.wall);
-        self.fast_batches.forget_old(time.wall);
+    fn run_slice(&mut self, quota: &Quota) -> Rest {
+        self.admission.forget_old(&self.config, self.time.wall);
+        let changes = self.run_atomic_jobs();
         if !self.is_ready() {
             // Which messages never end, and when others are due, is not known yet.
-            return self.run_jobs();
+            return changes.or(self.run_jobs());
         }
-        let rests = [
-            self.trim(),
-            self.publish_scheduled(room),
-            self.publish_waiting(room),
-        ];
-        if rests[0] == Rest::More {
-            return Rest::More;
-        }
+        let trimmed = self.trim();
         // Schedules may never be done, and each of their messages may add a job.
-        match self.run_jobs() {
-            _ if rests.contains(&Rest::More) => Rest::More,
-            Rest::Idle if rests.contains(&Rest::Reading) => Rest::Reading,
-            rest => rest,
+        let mut rest = changes.or(trimmed).or(self.publish_scheduled(quota));
+        rest = rest.or(self.publish_backlog(quota));
+        if trimmed != Rest::More {
+            rest = rest.or(self.run_jobs());
+        }
+        match changes == Rest::Idle && self.jobs.has_atomic() {
+            true => Rest::More,
+            false => rest,
         }
     }
 
@@ -352,80 +292,34 @@ impl Stream {
         if !self.is_ready() {
             return None;
         }
-        let id = self.ids.next_time(self.config.duplicate_window);
         let times = [
             self.next_end(),
-            self.schedules.next_time(),
-            self.batches.next_time(),
-            self.fast_batches.next_time(),
-            id,
+            self.timers.schedules.next_time(),
+            self.admission.next_time(&self.config),
         ];
         times.into_iter().flatten().min()
-    }
-
-    fn max_age(&self) -> Option<u64> {
-        u64::try_from(self.config.max_age.0)
-            .ok()
-            .filter(|age| *age > 0 && !self.damage.is_unconfirmed)
-    }
-
-    /// Whether a consumer wants messages of this subject. Streams with interest retention keep no
-    /// others.
-    fn has_interest(&self, subject: &[u8]) -> bool {
-        self.config.retention != Retention::Interest
-            || self.consumers.want(subject, &self.log.meter)
-            || self.has_unknown_interest()
-    }
-
-    /// Removes a message, and tells the consumers. Returns whether it was there.
-    fn remove(&mut self, sequence: Sequence, how: Removal, why: Why) -> bool {
-        if why.is_displacement() && !self.consumers.is_empty() {
-            self.copy_for_consumers(sequence);
-        }
-        let Some(removed) = self.log.remove(sequence, how) else {
-            return false;
-        };
-        self.lifetimes.removed(sequence);
-        self.schedules.removed(sequence);
-        if !self.consumers.is_empty() {
-            self.log.subject_name(removed.subject, &mut self.name);
-            self.consumers
-                .removed(&self.name, sequence, why, self.time, &self.log.meter);
-        }
-        true
     }
 
     fn state(&self) -> LogState {
         self.log.state()
     }
 
-    /// Says something to a client that rests on everything so far. A request that finds its change
-    /// made already rests on the earlier one, so it waits too.
-    fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        let answer = Answer {
-            to,
-            headers,
-            payload,
-        };
-        self.log.meter.count(answer.price());
-        if !to.is_empty() {
-            self.answers.push(self.log.end(), answer);
+    fn reader(&mut self) -> Reader<'_> {
+        Reader {
+            name: &self.config.name,
+            log: &mut self.log,
+            replies: &mut self.replies,
         }
     }
 
-    /// The same for a refusal or a report, which promises nothing. It does not wait for a disk that
-    /// takes nothing: clients should learn of the fault, and see the stream.
+    /// See [`Replies::answer`].
+    fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies.answer(&self.log, to, headers, payload);
+    }
+
+    /// See [`Replies::inform`].
     fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if self.log.fault().is_none() || to.is_empty() {
-            return self.answer(to, headers, payload);
-        }
-        let answer = Answer {
-            to,
-            headers,
-            payload,
-        };
-        self.log.meter.count(answer.price());
-        self.reads.push(Position::default(), answer);
+        self.replies.inform(&self.log, to, headers, payload);
     }
 }
 

@@ -1,59 +1,28 @@
-//! A publish: its checks in nats-server's order, and its acknowledgement. *Hot path.*
+//! The way of a message into a stream: admission checks it, the log stores it, timers and consumers
+//! hear of it, and its client gets the acknowledgement. *Hot path.*
 //!
-//! A client learns of the first mistake only, so the order is a part of the protocol.
+//! Invariant: messages are stored in the order in which they come. While one waits for a read, the
+//! later ones wait behind it.
 
-use super::checks::SEARCH_STEPS;
-use super::checks::{Examination, Origin};
-use super::headers::{self, Name, PublishHeaders};
+use super::admission::{
+    Accepted, Batch, Checked, Declined, End, Name, Next, Notifier, Origin, Place, PublishHeaders,
+    Quota, Rollup, Target, Verdict, reply_of, without_level,
+};
+use super::job::{Job, Rest};
 use super::request::TOO_MANY_REQUESTS;
+use super::retention::Purge;
 use super::{Publication, Stream};
-use super::{counters, fast};
-use crate::capacity::Shortage;
-use crate::config;
+use crate::advisory::Abandonment;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
-use crate::json;
-use crate::store::{FileError, MESSAGE_BYTES_MAX, NewMessage, Position, Sequence, Storage};
-use serde::Serialize;
-use std::borrow::Cow;
-use trunkline_configuration::base::bytes::write_decimal;
+use crate::store::{Filter, Sequence};
 use trunkline_configuration::subject::Subject;
-
-/// Bytes of the open atomic batches of one account. nats-server has them on the disk.
-pub const BATCHES_BYTES_MAX: usize = 64 << 20;
 
 /// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
 const STORED_TOKENS_MAX: usize = 256;
 
-/// What the account and the server have left for messages of this stream's storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quota {
-    pub account: u64,
-    pub server: u64,
-    /// Whether the index may grow. Displaced messages give no room there: their ids stay.
-    pub has_index: bool,
-    /// For the messages of this stream's open batches.
-    pub batches: usize,
-}
-
-impl Quota {
-    pub const UNLIMITED: Quota = Quota {
-        account: u64::MAX,
-        server: u64::MAX,
-        has_index: true,
-        batches: BATCHES_BYTES_MAX,
-    };
-
-    /// What is left when a stream has grown from `before` bytes to `now`.
-    pub(super) fn after(&self, before: u64, now: u64) -> Quota {
-        let grown = now.saturating_sub(before);
-        Quota {
-            account: self.account.saturating_sub(grown),
-            server: self.server.saturating_sub(grown),
-            ..*self
-        }
-    }
-}
+/// Messages of the backlog that one slice publishes.
+const PUBLISHED_AT_ONCE: usize = 256;
 
 impl<'a> Publication<'a> {
     /// The message with the result of a transform, if there is one and it is a subject.
@@ -66,296 +35,376 @@ impl<'a> Publication<'a> {
     }
 }
 
-/// What has become of a message that was not refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Accepted {
-    Stored(Sequence),
-    /// A message with the same id was stored before.
-    Duplicate(Sequence),
-    /// The new value of its counter.
-    Counted(Sequence, String),
-    /// It waits for the rest of its batch.
-    Waiting,
-    /// The client has had its answers, or gets none.
-    Told,
-    /// Nothing has happened yet: the value of a counter is on its way into memory.
-    Unread,
-    /// It was the last one of a batch, which is stored.
-    Batch {
-        sequence: Sequence,
-        id: String,
-        count: u64,
-        /// Its only message was stored before.
-        is_duplicate: bool,
-    },
-}
-
-/// The acknowledgement of a refused message.
-#[derive(Serialize)]
-struct Refusal<'a> {
-    error: &'a ApiError,
-    stream: &'a str,
-    seq: u64,
-}
-
-/// Bytes of a message in a file: nats-server's limit.
-const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
-
-/// Bytes of messages that wait for the disk.
-const WAITING_BYTES_MAX: u64 = 64 << 20;
-
-/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
-const WAITING_BYTES_MIN: u64 = 64 << 10;
-
-/// nats-server's limit of headers.
-pub(super) const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
-
 impl Stream {
     /// Stores a message, and answers the client. What the stream must remove for it may go on in
     /// [`Stream::run`].
-    pub fn publish(&mut self, message: &Publication<'_>, room: &Quota, time: Moment) {
+    pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
         self.time = time;
-        if self.is_disk_behind() {
+        if self.is_overloaded() {
             return self.refuse_busy(message);
         }
-        if !self.waiting.letters.is_empty() || !self.publish_now(message, room) {
-            self.wait_for_value(message);
+        if self.has_queue() || !self.publish_now(message, quota) {
+            self.enqueue(message, quota);
         }
-    }
-
-    /// Whether so much waits to be written that no message is taken.
-    pub(super) fn is_disk_behind(&self) -> bool {
-        let waiting = self.log.waiting_bytes();
-        waiting > WAITING_BYTES_MIN
-            && (waiting > WAITING_BYTES_MAX || self.server.capacity.disk.is_behind())
-    }
-
-    /// Returns `false` if the message must wait for the value of a counter.
-    pub(super) fn publish_now(&mut self, message: &Publication<'_>, room: &Quota) -> bool {
-        let result = self.accept(message, room, Origin::Client);
-        if matches!(result, Ok(Accepted::Unread)) {
-            return false;
-        }
-        self.acknowledge(message.reply, result);
-        true
-    }
-
-    /// Ends a publish, and tells the client what has become of its message.
-    pub(super) fn acknowledge(&mut self, reply: &[u8], result: Result<Accepted, ApiError>) {
-        self.waiting.forget_values();
-        if reply.is_empty() || self.config.no_ack || matches!(result, Ok(Accepted::Told)) {
-            return;
-        }
-        let is_stored = match &result {
-            Ok(accepted) => *accepted != Accepted::Waiting,
-            Err(_) => self.log.fault().is_none(),
-        };
-        let (answers, rests_on) = match is_stored {
-            true => (&mut self.answers, self.log.end()),
-            false => (&mut self.reads, Position::default()),
-        };
-        let (ack_start, name) = (&self.ack_start, &self.config.name);
-        let acknowledge = |bytes: &mut Vec<u8>, sequence, end: &[u8]| {
-            bytes.extend_from_slice(ack_start);
-            write_decimal(sequence, bytes);
-            bytes.extend_from_slice(end);
-        };
-        answers.write(rests_on, reply, b"", |bytes| match result {
-            Ok(Accepted::Stored(sequence)) => acknowledge(bytes, sequence, b"}"),
-            Ok(Accepted::Duplicate(sequence)) => {
-                acknowledge(bytes, sequence, b",\"duplicate\": true}");
-            }
-            Ok(Accepted::Counted(sequence, value)) => {
-                acknowledge(
-                    bytes,
-                    sequence,
-                    format!(",\"val\":\"{value}\"}}").as_bytes(),
-                );
-            }
-            Ok(Accepted::Waiting | Accepted::Told | Accepted::Unread) => {}
-            Ok(Accepted::Batch {
-                sequence,
-                id,
-                count,
-                is_duplicate,
-            }) => {
-                let duplicate = if is_duplicate {
-                    ",\"duplicate\": true"
-                } else {
-                    ""
-                };
-                let id = String::from_utf8_lossy(&json::write(&id)).into_owned();
-                let end = format!("{duplicate},\"batch\":{id},\"count\":{count}}}");
-                acknowledge(bytes, sequence, end.as_bytes());
-            }
-            Err(error) => bytes.extend_from_slice(&json::write(&Refusal {
-                error: &error,
-                stream: name,
-                seq: 0,
-            })),
-        });
     }
 
     /// Refuses a message because too many wait for the stream. A client reads the status or the
     /// payload, so the answer has both.
     pub fn refuse_busy(&mut self, message: &Publication<'_>) {
-        if message.reply.is_empty() {
-            return;
+        self.busy_refusals += 1;
+        if !message.reply.is_empty() {
+            let error = errors::STREAM_TOO_MANY_REQUESTS;
+            let payload = self.admission.acks.refusal(&error);
+            self.inform(message.reply, TOO_MANY_REQUESTS, &payload);
         }
-        let refusal = Refusal {
-            error: &errors::STREAM_TOO_MANY_REQUESTS,
-            stream: &self.config.name,
-            seq: 0,
-        };
-        let payload = json::write(&refusal);
-        self.inform(message.reply, TOO_MANY_REQUESTS, &payload);
     }
 
+    /// How many messages it has refused as too busy since the last call.
+    pub fn take_busy_refusals(&mut self) -> u64 {
+        std::mem::take(&mut self.busy_refusals)
+    }
+
+    /// Bytes of the messages that wait for the end of their batch.
+    pub fn batches_bytes(&self) -> usize {
+        self.admission.atomic.bytes()
+    }
+
+    /// The next batch that was given up: its id, and why.
+    pub fn next_abandoned_batch(&mut self) -> Option<(String, Abandonment)> {
+        self.admission.atomic.next_abandoned()
+    }
+
+    /// Whether so much waits for the disk that no message is taken.
+    #[inline]
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.is_disk_behind() || self.jobs.awaits_read() && self.jobs.is_too_busy_for(0)
+    }
+
+    /// Whether a new message must wait behind others, or for their removals.
+    #[inline]
+    pub(super) fn has_queue(&self) -> bool {
+        !self.admission.backlog.is_empty() || self.awaits_removals()
+    }
+
+    /// Whether a change waits for a read. The checks of a message must not see it half done.
+    #[inline]
+    pub(super) fn awaits_removals(&self) -> bool {
+        self.jobs.awaits_read() && self.is_amid_change()
+    }
+
+    /// Adds a message to the backlog.
+    pub(super) fn enqueue(&mut self, message: &Publication<'_>, quota: &Quota) {
+        self.admission.backlog.quota = *quota;
+        match self.admission.backlog.is_full() {
+            true => self.refuse_busy(message),
+            false => self.admission.backlog.push(message),
+        }
+    }
+
+    /// Does one slice of the backlog.
+    pub(super) fn publish_backlog(&mut self, quota: &Quota) -> Rest {
+        let bytes = self.log.bytes();
+        for _ in 0..PUBLISHED_AT_ONCE {
+            if self.admission.backlog.is_empty() {
+                return Rest::Idle;
+            }
+            if self.awaits_removals() {
+                return Rest::Reading;
+            }
+            let queued = self.admission.backlog.pop().expect("it is not empty");
+            let quota = quota.after(bytes, self.log.bytes());
+            self.admission.backlog.quota = quota;
+            let message = queued.publication();
+            if !self.publish_now(&message, &quota) {
+                self.admission.backlog.put_back(queued);
+                return Rest::Reading;
+            }
+        }
+        Rest::More
+    }
+
+    /// Returns `false` if the message must wait for a read.
+    #[inline]
+    fn publish_now(&mut self, message: &Publication<'_>, quota: &Quota) -> bool {
+        let result = match self.accept(message, quota, Origin::Client) {
+            // The value of a counter is worth any wait.
+            Err(Declined::Unread)
+                if self.config.allow_msg_counter || !self.log.index_has_failed() =>
+            {
+                return false;
+            }
+            result => result.map_err(Declined::into_error),
+        };
+        self.acknowledge(message.reply, &result);
+        true
+    }
+
+    /// Ends a publish, and tells the client what has become of its message.
+    #[inline]
+    pub(super) fn acknowledge(&mut self, reply: &[u8], result: &Result<Accepted, ApiError>) {
+        self.admission.counters.forget_values();
+        if reply.is_empty() || self.config.no_ack {
+            return;
+        }
+        let acks = &self.admission.acks;
+        match result {
+            Ok(Accepted::Told) => {}
+            Ok(Accepted::Waiting) => self.replies.write_early(reply, b"", |_| ()),
+            Ok(accepted) => {
+                let write = |bytes: &mut Vec<u8>| acks.write(accepted, bytes);
+                self.replies.write(self.log.end(), reply, b"", write);
+            }
+            Err(error) => self
+                .replies
+                .inform(&self.log, reply, b"", &acks.refusal(error)),
+        }
+    }
+
+    /// Checks a message, and stores it.
+    #[inline]
     pub(super) fn accept(
         &mut self,
         message: &Publication<'_>,
-        room: &Quota,
+        quota: &Quota,
         origin: Origin,
-    ) -> Result<Accepted, ApiError> {
+    ) -> Result<Accepted, Declined> {
         let stored = match origin {
             Origin::Marker => None,
             _ => self.transformed(message.subject),
         };
-        self.accept_transformed(&message.stored_as(stored.as_deref()), room, origin)
+        self.accept_transformed(&message.stored_as(stored.as_deref()), quota, origin)
     }
 
     /// The subject that a message is stored under, if it is another one.
     #[inline]
     pub(super) fn transformed(&mut self, subject: Subject<'_>) -> Option<Vec<u8>> {
-        self.log.meter.count(self.rewrites.price(subject));
-        self.rewrites.stored(subject, &mut self.names)
+        let rewrites = &self.admission.rewrites;
+        rewrites.stored(subject, &mut self.random, &self.log.meter)
     }
 
     /// [`Stream::accept`] for a message that has the subject that it is stored under.
     pub(super) fn accept_transformed(
         &mut self,
         message: &Publication<'_>,
-        room: &Quota,
+        quota: &Quota,
         origin: Origin,
-    ) -> Result<Accepted, ApiError> {
-        let is_long = message.subject.as_bytes().len() > STORED_TOKENS_MAX;
+    ) -> Result<Accepted, Declined> {
+        let subject = message.subject.as_bytes();
+        let is_long = subject.len() > STORED_TOKENS_MAX;
         if is_long && message.subject.tokens().nth(STORED_TOKENS_MAX).is_some() {
             let text = format_args!("subject has more than {STORED_TOKENS_MAX} tokens");
-            return Err(errors::STREAM_STORE_FAILED.with(text));
+            return Err(errors::STREAM_STORE_FAILED.with(text).into());
         }
-        if self.config.allow_msg_counter && !self.load_value(message.subject.as_bytes()) {
-            return Ok(Accepted::Unread);
+        if self.config.allow_msg_counter {
+            self.admission.counters.load(&mut self.log, subject)?;
         }
-        // Batches have checks of their own, of which this is the first.
         let publish_headers = PublishHeaders::of(message.headers);
-        let now = self.time.wall;
         if origin.is_client() {
-            if let Some(reply) = fast::reply_of(message, &publish_headers) {
-                return self.take_fast(message, &reply, &publish_headers, room, origin);
+            if let Some(reply) = reply_of(message, &publish_headers) {
+                return self.accept_fast(message, &reply, &publish_headers, quota, origin);
             }
-            if publish_headers.has(Name::BatchId) {
-                return self.take_batched(message, &publish_headers, room, origin);
+            if let Some(id) = publish_headers.get(Name::BatchId) {
+                let place = self
+                    .target(quota)
+                    .place_in_batch(message, &publish_headers)?;
+                return match origin {
+                    Origin::Trace => Ok(Accepted::Told),
+                    _ => self.accept_atomic(message, id, &place, quota),
+                };
             }
         }
-        let bytes_max = match self.config.storage {
-            config::Storage::File => FILE_RECORD_BYTES_MAX,
-            config::Storage::Memory => MESSAGE_BYTES_MAX,
-        };
-        if message.headers.len() + message.payload.len() > bytes_max {
-            return Err(errors::STREAM_STORE_FAILED.with("message too large"));
-        }
-        if self.config.sealed {
-            return Err(errors::STREAM_SEALED);
-        }
-        // What the server has added to a message through an import does not count.
-        let own = publish_headers
-            .requester
-            .map(|_| headers::stored(message.headers, &publish_headers).len());
-        self.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
-        let examination = Examination {
-            message,
-            publish_headers: &publish_headers,
-            config: &self.config,
-            log: &self.log,
-            schedules: &self.schedules,
-            search_end: self.log.meter.after(SEARCH_STEPS),
-        };
-        let has_schedule = origin.is_client() && examination.check()?;
-        let id = publish_headers.get(Name::Id);
-        let window = self.config.duplicate_window;
-        if let Some(first) = id.and_then(|id| self.ids.find(id, window, now)) {
-            return Ok(Accepted::Duplicate(first));
-        }
-        if publish_headers
-            .get(Name::ExpectedLastId)
-            .is_some_and(|last| last != self.last_id)
-        {
-            let last = String::from_utf8_lossy(&self.last_id);
-            return Err(errors::STREAM_WRONG_LAST_MSG_ID.with(last));
-        }
-        let rollup = examination.rollup(origin)?;
-        let value = self.counted(message.subject.as_bytes(), &publish_headers, None)?;
-        let value = value.map(|value| value.text());
-        let mut checked = self.checked(message, &publish_headers, rollup, has_schedule);
-        if let Some(value) = &value {
-            checked.payload = Cow::Owned(counters::payload(value, &self.log.meter));
-        }
-        let new = checked.message(now.max(self.state().last_time));
-        self.check_stored_size(&new)?;
-        if new.headers.len() > HEADERS_BYTES_MAX {
-            return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM);
-        }
-        let arrival = checked.arrival(Storage::from(self.config.storage));
-        self.admit(arrival.as_slice(), room)?;
-        if let Some(arrival) = arrival {
-            if checked.lifetime.is_none() {
-                return Err(errors::MESSAGE_TTL_INVALID);
+        let target = self.target(quota);
+        let verdict = self
+            .admission
+            .check(&target, message, &publish_headers, origin);
+        Ok(match verdict? {
+            Verdict::Duplicate(first) => Accepted::Duplicate(first),
+            Verdict::Store(_) if origin == Origin::Trace => Accepted::Told,
+            Verdict::Store(checked) => {
+                let sequence = self.store(&checked);
+                match checked.value {
+                    Some(value) => Accepted::Counted(sequence, value),
+                    None => Accepted::Stored(sequence),
+                }
             }
-            self.check_room(&new, arrival.bytes, rollup.is_some())?;
-        }
-        if origin == Origin::Trace {
-            return Ok(Accepted::Told);
-        }
-        let sequence = self.store(&checked, &new);
-        Ok(match value {
-            Some(value) => Accepted::Counted(sequence, value),
-            None => Accepted::Stored(sequence),
         })
     }
 
-    /// Refuses a message with too many bytes of headers and payload.
+    /// The stream as the checks of a message see it.
     #[inline]
-    pub(super) fn check_size(&self, bytes: usize) -> Result<(), ApiError> {
-        match usize::try_from(self.config.max_msg_size) {
-            Ok(max) if bytes > max => Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM),
-            _ => Ok(()),
+    pub(super) fn target<'a>(&'a self, quota: &'a Quota) -> Target<'a> {
+        Target {
+            server: &self.server,
+            config: &self.config,
+            damage: &self.damage,
+            log: &self.log,
+            schedules: &self.timers.schedules,
+            consumers: &self.consumers,
+            shortages: &self.shortages,
+            quota,
+            now: self.time.wall,
         }
     }
 
-    /// The same for a message as it is stored. The value of a counter may outgrow what clients
-    /// take.
-    #[inline]
-    pub(super) fn check_stored_size(&self, new: &NewMessage<'_>) -> Result<(), ApiError> {
-        let bytes = new.headers.len() + new.payload.len();
-        if self.config.allow_msg_counter && bytes > self.server.max_payload {
-            return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
-        }
-        self.check_size(bytes)
+    /// Takes a message of an atomic batch. A refusal ends the batch.
+    fn accept_atomic(
+        &mut self,
+        message: &Publication<'_>,
+        id: &[u8],
+        place: &Place,
+        quota: &Quota,
+    ) -> Result<Accepted, Declined> {
+        let batches = &mut self.admission.atomic;
+        let mut batch = batches.batch_for(&self.server, message, id, place)?;
+        let result = if place.end == End::No {
+            batch.add(message);
+            if batches.bytes() + batch.bytes() > quota.batches {
+                return Err(errors::ATOMIC_PUBLISH_TOO_MANY.into());
+            }
+            Ok(Accepted::Waiting)
+        } else {
+            batch.close(message, place.end);
+            let result = self.store_batch(&batch, id, quota);
+            if result != Err(Declined::Unread) {
+                return result;
+            }
+            batch.reopen(place.end);
+            result
+        };
+        let batches = &mut self.admission.atomic;
+        batches.put(id, batch, &self.server, self.time.wall);
+        result
     }
 
-    /// Refuses messages that the disk or the index cannot take, whatever they displace.
-    pub(super) fn check_server(&self, counted: u64, room: &Quota) -> Result<(), ApiError> {
-        match self.log.fault() {
-            Some(FileError::Failed) => {
-                Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
-            }
-            Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
-            None if !self.has_disk_for(counted) => Err(errors::INSUFFICIENT_RESOURCES),
-            None if !room.has_index => {
-                self.shortages.note(Shortage::Server);
-                Err(errors::INSUFFICIENT_RESOURCES)
-            }
-            None => Ok(()),
+    /// Checks all messages, then stores all of them. The log writes them in one wave, so a crash
+    /// does not leave a part.
+    fn store_batch(
+        &mut self,
+        batch: &Batch,
+        id: &[u8],
+        quota: &Quota,
+    ) -> Result<Accepted, Declined> {
+        if self.config.allow_msg_counter {
+            self.admission.counters.load_all(&mut self.log, batch)?;
         }
+        let (target, headers) = (self.target(quota), batch.headers());
+        let all = self.admission.check_atomic(&target, batch, &headers)?;
+        let mut sequence = 0;
+        for checked in &all {
+            sequence = self.store(checked);
+        }
+        Ok(Accepted::Batch {
+            sequence,
+            id: String::from_utf8_lossy(id).into_owned(),
+            count: all.len() as u64,
+            is_duplicate: false,
+        })
+    }
+
+    /// Takes a message of a fast batch. `reply` is from [`reply_of`].
+    fn accept_fast(
+        &mut self,
+        message: &Publication<'_>,
+        reply: &[u8],
+        publish_headers: &PublishHeaders<'_>,
+        quota: &Quota,
+        origin: Origin,
+    ) -> Result<Accepted, Declined> {
+        let target = self.target(quota);
+        let tag = target.tag_of(message, reply, publish_headers)?;
+        if origin == Origin::Trace {
+            return Ok(Accepted::Told);
+        }
+        // Before the batch moves on, the message can still wait for a read.
+        let stored = Publication {
+            headers: &without_level(message.headers),
+            ..*message
+        };
+        let checked = match self.admission.check_fast(&target, &stored, publish_headers) {
+            Err(Declined::Unread) => return Err(Declined::Unread),
+            checked => checked.map_err(Declined::into_error),
+        };
+        let original = self.admission.original(&target, publish_headers);
+        let mut batch = self.admission.fast.batch_for(&self.server, message, &tag)?;
+        let to = if self.config.no_ack {
+            b""
+        } else {
+            message.reply
+        };
+        let (replies, log) = (&mut self.replies, &self.log);
+        let client = &mut Notifier { replies, log, to };
+        let next = match self.admission.fast.advance(&mut batch, &tag, client) {
+            Some(next) => next,
+            None => {
+                let stored = checked.map(|checked| self.store(&checked));
+                let (replies, log) = (&mut self.replies, &self.log);
+                let client = &mut Notifier { replies, log, to };
+                let batches = &self.admission.fast;
+                batches.settle(&mut batch, &tag, stored, original, client)?
+            }
+        };
+        let (sequence, is_duplicate) = match next {
+            Next::Open => {
+                let batches = &mut self.admission.fast;
+                batches.put(tag.batch, batch, &self.server, self.time.wall);
+                return Ok(Accepted::Told);
+            }
+            Next::Over => (batch.stored, false),
+            Next::Duplicate(first) => (first, true),
+        };
+        Ok(Accepted::Batch {
+            sequence,
+            id: String::from_utf8_lossy(tag.batch).into_owned(),
+            count: batch.last,
+            is_duplicate,
+        })
+    }
+
+    /// Stores a message, and does what follows from it.
+    fn store(&mut self, checked: &Checked<'_>) -> Sequence {
+        let new = checked.message();
+        let (subject, publish_headers) = (new.subject.as_bytes(), checked.publish_headers);
+        let (copy, sequence) = match checked.is_wanted {
+            true => {
+                let rewrites = &self.admission.rewrites;
+                let copy = rewrites.republished(new.subject, &mut self.random, &self.log);
+                (copy, self.log.append(&new))
+            }
+            // The client is answered as if it were stored, and removed at once.
+            false => (None, self.log.skip()),
+        };
+        let window = self.config.duplicate_window;
+        self.admission.note_stored(checked, sequence, window);
+        if checked.is_wanted {
+            if let Some(lifetime) = checked.lifetime {
+                self.timers.lifetimes.insert(sequence, new.time, lifetime);
+            }
+            self.consumers.appended(subject, sequence, &self.log.meter);
+            self.make_room(subject);
+        }
+        if let Some(rollup) = checked.rollup {
+            let filter = match rollup {
+                Rollup::Subject => Filter::only(subject),
+                Rollup::All => Filter::all(),
+            };
+            self.begin(Job::Purge(Box::new(Purge::before(sequence, filter))));
+        }
+        if let Some(scheduler) = publish_headers.ended_schedule() {
+            // The schedule has published its last message, or a client ends it.
+            let purge = Purge::before(sequence + 1, Filter::only(scheduler));
+            self.begin(Job::Purge(Box::new(purge)));
+        }
+        if checked.is_wanted {
+            let schedules = &mut self.timers.schedules;
+            match checked.has_schedule {
+                true => schedules.begin(&self.log, sequence, &new, self.time.wall),
+                false => schedules.supersede(&self.log, subject, publish_headers),
+            }
+        }
+        if let Some(copy) = copy {
+            let stream = &self.config.name;
+            copy.send(&mut self.replies, &self.log, stream, &new, sequence);
+        }
+        sequence
     }
 }

@@ -1,17 +1,15 @@
 //! Requests to a stream: their checks in nats-server's order. *Control path, but for direct gets.*
 
 use super::Stream;
-use super::direct::DirectGet;
-use super::get::{Get, Search, filter};
-use super::info::Show;
 use super::job::Job;
-use super::purge::Purge;
+use super::readers::{DirectGet, Get, Search, Show, filter};
+use super::retention::{Delete, Purge};
 use crate::api::{
     self, Call, DeletionRequest, InfoRequest, Kind, MessageRequest, PurgeRequest, Purged, Success,
     needs_higher_level,
 };
 use crate::config::Storage;
-use crate::consumer::{Interest, Moment, Removal as Why};
+use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::store::{Filter, Removal, Sequence};
@@ -33,13 +31,15 @@ impl Stream {
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.time = time;
         let kind = request.call.kind;
-        let is_too_busy = self.is_too_busy_for(request.reply.len() + request.body.len());
+        let is_too_busy = self
+            .jobs
+            .is_too_busy_for(request.reply.len() + request.body.len());
         let result = match kind {
             Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
                 return self.inform(request.reply, TOO_MANY_REQUESTS, b"");
             }
             Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
-            _ if is_too_busy && may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
+            _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
             _ if saves_state(kind) && self.is_disk_behind() => {
                 Err(errors::STREAM_TOO_MANY_REQUESTS)
             }
@@ -51,11 +51,20 @@ impl Stream {
             _ => self.consumer_request(request, interest),
         };
         if let Err(error) = result {
-            // nats-server does not count this one.
-            self.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
-            let payload = refusal(&request.call, error);
-            self.inform(request.reply, b"", &payload);
+            self.refuse(request.reply, error, |error| refusal(&request.call, error));
         }
+    }
+
+    /// Refuses a request with the payload that `write` makes.
+    pub(super) fn refuse(
+        &mut self,
+        to: &[u8],
+        error: ApiError,
+        write: impl FnOnce(ApiError) -> Vec<u8>,
+    ) {
+        // nats-server does not count this one.
+        self.replies.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
+        self.inform(to, b"", &write(error));
     }
 
     /// Answers the client whose request has created or updated the stream.
@@ -94,7 +103,7 @@ impl Stream {
             Some(filter) => (filter, options.sequence),
             None => (Filter::all(), 1),
         };
-        let purge = Purge::new(self, filter, sequence, options.keep, to);
+        let purge = Purge::new(&mut self.log, filter, sequence, options.keep, to);
         self.begin(Job::Purge(Box::new(purge)));
         Ok(())
     }
@@ -107,7 +116,7 @@ impl Stream {
             return Err(errors::BAD_REQUEST);
         }
         let get = Get {
-            search: Search::new(&wanted, &self.log),
+            search: Search::new(&wanted),
             no_headers: wanted.no_headers,
             to: request.reply.into(),
             answer: request.call.answer,
@@ -128,16 +137,17 @@ impl Stream {
             true => Removal::Plain,
             false => Removal::Erase,
         };
-        if !self.remove(unwanted.sequence, how, Why::Single) {
-            return Err(self.nothing_to_delete(unwanted.sequence));
-        }
-        let payload = api::answer(request.call.answer, Ok(Success::DONE));
-        self.answer(request.reply, b"", &payload);
+        self.begin(Job::Delete(Box::new(Delete {
+            sequence: unwanted.sequence,
+            how,
+            to: request.reply.into(),
+            answer: request.call.answer,
+        })));
         Ok(())
     }
 
     /// Why a message cannot be deleted. nats-server has other errors beyond the ends of its files.
-    fn nothing_to_delete(&self, sequence: Sequence) -> ApiError {
+    pub(super) fn nothing_to_delete(&self, sequence: Sequence) -> ApiError {
         let (state, failed) = (self.state(), errors::STREAM_MSG_DELETE_FAILED);
         match self.config.storage {
             Storage::File if sequence > state.last => failed.with("stream store EOF"),
@@ -149,7 +159,7 @@ impl Stream {
     fn get_directly(&mut self, request: &Request<'_>) {
         match direct_request(request) {
             Ok(wanted) => {
-                let get = DirectGet::new(request.reply, &wanted, self);
+                let get = DirectGet::new(request.reply, &wanted, &self.log);
                 self.begin(Job::DirectGet(Box::new(get)));
             }
             Err(status) => {
@@ -183,15 +193,20 @@ impl Stream {
     pub(super) fn read<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, ApiError> {
         json::read(body, self.server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
     }
-}
 
-/// Whether a request may become a job.
-fn may_wait(request: &Request<'_>) -> bool {
-    match request.call.kind {
-        Kind::StreamInfo => json::has_options(request.body),
-        Kind::StreamPurge | Kind::MessageGet | Kind::ConsumerReset => true,
-        Kind::ConsumerCreate | Kind::DurableCreate => true,
-        _ => false,
+    /// Whether a request may become a job.
+    fn may_wait(&self, request: &Request<'_>) -> bool {
+        match request.call.kind {
+            Kind::StreamInfo => json::has_options(request.body),
+            Kind::StreamPurge | Kind::MessageGet | Kind::MessageDelete => true,
+            Kind::ConsumerCreate | Kind::DurableCreate | Kind::ConsumerReset => true,
+            Kind::ConsumerInfo => {
+                let consumer = self.consumers.get(request.call.consumer);
+                consumer.is_some_and(|consumer| !consumer.is_prepared())
+            }
+            Kind::ConsumerList => !self.consumers.iter().all(Consumer::is_prepared),
+            _ => false,
+        }
     }
 }
 
@@ -203,7 +218,7 @@ fn saves_state(kind: Kind) -> bool {
     )
 }
 
-fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
+pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     match needs_higher_level(request.headers) {
         true => Err(errors::REQUIRED_API_LEVEL),
         false => Ok(()),

@@ -9,12 +9,11 @@
 //!
 //! No name of a consumer has a dot.
 
+use super::admission::{Name, PublishHeaders};
 use super::damage::{Damage, safe_progress};
-use super::headers::{Name, PublishHeaders};
 use super::job::{Job, Rest};
-use super::lifetimes::Lifetime;
-use super::purge::TrimSubjects;
-use super::room::REMOVED_AT_ONCE;
+use super::retention::{REMOVED_AT_ONCE, TrimSubjects};
+use super::timers::Lifetime;
 use super::{Moment, Stream};
 use crate::api::Server;
 use crate::config::StreamConfig;
@@ -73,29 +72,20 @@ impl Stream {
             }
         }
         let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
-        let ids_from = stream.log.at_time(time.wall.saturating_sub(window));
-        // The id of the last message is needed however old it is.
-        let ids_from = ids_from.min(stream.state().last);
-        let config = &stream.config;
-        let next = match config.allow_msg_ttl || config.allow_msg_schedules {
-            true => stream.state().first.min(ids_from),
-            false => ids_from,
-        };
         let consumers = stream.consumers.iter();
         let consumers = consumers.map(|consumer| consumer.name().into()).collect();
         let remember = Remember {
-            next,
-            ids_from,
+            window_start: Some(time.wall.saturating_sub(window)),
+            next: 0,
+            ids_from: 0,
             consumers,
         };
-        stream.jobs.push_back(Job::Remember(remember));
+        stream.jobs.push(Job::Remember(remember));
         stream.is_remembering = true;
         // The server may have ended while it applied this limit. But damage may have brought
         // messages back, and that must not cost other messages.
         if stream.config.max_msgs_per_subject > 0 && stream.log.damage().is_none() {
-            stream
-                .jobs
-                .push_back(Job::TrimSubjects(TrimSubjects::default()));
+            stream.jobs.push(Job::TrimSubjects(TrimSubjects::default()));
         }
         Some(stream)
     }
@@ -111,7 +101,7 @@ impl Stream {
         // A full disk needs its reserve for the records that free space.
         if self.log.wants_checkpoint() && !self.is_disk_full() {
             self.log.take_checkpoint(&[]);
-            self.log.take_orders(orders);
+            self.log_mut().take_orders(orders);
         }
     }
 
@@ -251,6 +241,8 @@ pub(super) fn progress(saved: &SavedState) -> Option<ConsumerState> {
 /// schedules of all messages that may have one. Then counts the messages for each consumer.
 #[derive(Debug)]
 pub(super) struct Remember {
+    /// When the window for duplicates begins, until `next` and `ids_from` are found.
+    window_start: Option<u64>,
     next: Sequence,
     /// Of earlier messages only the lifetimes and schedules are needed.
     ids_from: Sequence,
@@ -260,15 +252,30 @@ pub(super) struct Remember {
 
 impl Remember {
     pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+        if let Some(time) = self.window_start {
+            let Some(ids_from) = stream.log.find_time(time) else {
+                return Rest::Reading;
+            };
+            // The id of the last message is needed however old it is.
+            self.ids_from = ids_from.min(stream.state().last);
+            self.next = match stream.config.allow_msg_ttl || stream.config.allow_msg_schedules {
+                true => stream.state().first.min(self.ids_from),
+                false => self.ids_from,
+            };
+            self.window_start = None;
+        }
         for _ in 0..REMOVED_AT_ONCE {
             let sequence = match stream.log.next_with_headers(self.next) {
                 Found::Message(sequence) => sequence,
                 Found::More(next) => {
                     self.next = next;
-                    return Rest::More;
+                    return Rest::of_search(&stream.log);
                 }
                 Found::End => return self.count(stream),
             };
+            if !stream.log.is_indexed(sequence) {
+                return Rest::Reading;
+            }
             match stream.log.get(sequence) {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Ready(stored) => {
@@ -276,17 +283,18 @@ impl Remember {
                     let (publish_headers, time) = (PublishHeaders::of(&headers), stored.time);
                     if let Some(lifetime) = publish_headers.get(Name::Ttl).and_then(Lifetime::read)
                     {
-                        stream.lifetimes.insert(sequence, time, lifetime);
+                        stream.timers.lifetimes.insert(sequence, time, lifetime);
                     }
                     let id = publish_headers.get(Name::Id).unwrap_or_default();
                     if !id.is_empty() && sequence >= self.ids_from {
-                        stream.ids.insert(id, sequence, time);
+                        stream.admission.ids.insert(id, sequence, time);
                     }
                     let is_last = || stream.log.next(sequence + 1, &Filter::all()) == Found::End;
                     if !id.is_empty() && is_last() {
-                        stream.last_id = id.to_vec();
+                        stream.admission.last_id = id.to_vec();
                     }
-                    stream.remember_schedule(sequence, &headers, &publish_headers, time);
+                    let schedules = &mut stream.timers.schedules;
+                    schedules.remember(&stream.log, sequence, &headers, &publish_headers, time);
                 }
                 _ => {}
             }
@@ -300,8 +308,9 @@ impl Remember {
             stream.is_remembering = false;
             return Rest::Idle;
         };
-        if stream.consumers.prepare(name, &stream.log) {
-            self.consumers.pop();
+        match stream.consumers.prepare(name, &stream.log) {
+            Rest::Idle => _ = self.consumers.pop(),
+            rest => return rest,
         }
         Rest::More
     }

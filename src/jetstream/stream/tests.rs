@@ -1,18 +1,24 @@
 //! What single dialogues with nats-server cannot show: time, slices, and all limits together.
 
+mod eviction;
+
 use super::*;
 use crate::api::Call;
 use crate::config::{self, AccountLimits, ServerLimits};
-use crate::consumer::{Action, DeliveryNumbers, Event, Interest};
-use crate::json::UnknownFields;
+use crate::consumer::{DeliveryNumbers, Event, Interest, read_ack};
+use crate::json::{self, UnknownFields};
 use crate::store::SavedState;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::time::Duration;
 
 fn stream(fields: &str) -> Stream {
+    stream_in(Log::in_memory(1, 1), "memory", fields)
+}
+
+fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
     let limits = ServerLimits::default();
-    let request = format!(r#"{{"name":"S","subjects":["a.>"],"storage":"memory"{fields}}}"#);
+    let request = format!(r#"{{"name":"S","subjects":["a.>"],"storage":"{storage}"{fields}}}"#);
     let config = json::read(request.as_bytes(), UnknownFields::Refuse).expect("a configuration");
     let config = config::check(config, &AccountLimits::default(), &limits).expect("a valid one");
     let server = Rc::new(Server {
@@ -24,7 +30,7 @@ fn stream(fields: &str) -> Stream {
         limits,
         capacity: Arc::default(),
     });
-    Stream::new(server, config, Time::default(), Log::in_memory(1, 1), 2)
+    Stream::new(server, config, Time::default(), log, 2)
 }
 
 /// The next answer. There is one.
@@ -258,10 +264,10 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
     assert!(stream.next_messages(&request, at(1), &mut Everybody));
     while stream.run_consumers(at(1), &mut Everybody) != Rest::Idle {}
     let mut deliveries = Vec::new();
-    while let Some(FromConsumer { consumer, output }) = stream.next_output() {
-        assert_eq!(&*consumer, name);
-        if let Action::Deliver(delivery) = output.action {
-            deliveries.push(delivery.numbers);
+    while let Some(message) = stream.next_message() {
+        if let Some((address, numbers)) = read_ack(message.reply) {
+            assert_eq!(address.consumer, name.as_bytes());
+            deliveries.push(numbers);
         }
     }
     assert_eq!(deliveries.len(), count);

@@ -1,8 +1,6 @@
 //! A publish whose message is traced. *Off the hot path.*
 
-use super::checks::Origin;
-use super::headers::{Name, PublishHeaders};
-use super::publish::{Accepted, Quota};
+use super::admission::{Accepted, Declined, Name, Origin, PublishHeaders, Quota};
 use super::{Publication, Stream};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
@@ -16,7 +14,7 @@ impl Stream {
         &mut self,
         message: &Publication<'_>,
         is_only: bool,
-        room: &Quota,
+        quota: &Quota,
         time: Moment,
     ) -> StreamStep {
         self.time = time;
@@ -24,7 +22,7 @@ impl Stream {
             stream: self.config.name.clone(),
             ..StreamStep::default()
         };
-        if self.is_disk_behind() {
+        if self.is_overloaded() {
             self.refuse_busy(message);
             step.error = self.trace_text(&errors::STREAM_TOO_MANY_REQUESTS, message);
             return step;
@@ -32,26 +30,29 @@ impl Stream {
         let subject = self.transformed(message.subject);
         let stored = message.stored_as(subject.as_deref());
         let result = match is_only {
-            true => self.accept_transformed(&stored, room, Origin::Trace),
-            false if !self.waiting.letters.is_empty() => Ok(Accepted::Unread),
-            false => self.accept_transformed(&stored, room, Origin::Client),
+            true => self.accept_transformed(&stored, quota, Origin::Trace),
+            false if self.has_queue() => Err(Declined::Unread),
+            false => self.accept_transformed(&stored, quota, Origin::Client),
+        };
+        let result = match result {
+            // The trace does not wait for a read.
+            Err(Declined::Unread) if is_only => return step,
+            Err(Declined::Unread) => {
+                self.enqueue(message, quota);
+                return step;
+            }
+            result => result.map_err(Declined::into_error),
         };
         match &result {
             Err(error) => step.error = self.trace_text(error, message),
             Ok(Accepted::Duplicate(_)) => "msgid is duplicate".clone_into(&mut step.error),
-            // The trace does not wait for the value of a counter.
-            Ok(Accepted::Unread) if is_only => return step,
-            Ok(Accepted::Unread) => {
-                self.wait_for_value(message);
-                return step;
-            }
             Ok(_) => {
                 let subject = stored.subject.as_bytes();
                 step.subject = String::from_utf8_lossy(subject).into_owned();
-                step.has_no_interest = !self.has_interest(subject);
+                step.has_no_interest = !self.target(quota).has_interest(subject);
             }
         }
-        self.acknowledge(message.reply, result);
+        self.acknowledge(message.reply, &result);
         step
     }
 
@@ -76,7 +77,7 @@ impl Stream {
         }
         if is(errors::STREAM_WRONG_LAST_MSG_ID) {
             let expected = go_quote(&text(Name::ExpectedLastId));
-            let found = go_quote(&String::from_utf8_lossy(&self.last_id));
+            let found = go_quote(&String::from_utf8_lossy(&self.admission.last_id));
             return format!("last msgid mismatch: {expected} vs {found}");
         }
         if is(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM) || is(errors::STREAM_HEADER_EXCEEDS_MAXIMUM) {

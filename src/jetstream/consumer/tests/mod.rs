@@ -109,7 +109,7 @@ impl World {
             answered: BTreeSet::new(),
             released: BTreeSet::new(),
         };
-        while !world.consumer.prepare(&world.log) {}
+        while world.consumer.prepare(&world.log) != Rest::Idle {}
         world.note();
         world
     }
@@ -134,7 +134,7 @@ impl World {
         let (config, time) = (self.config.clone(), moment(self.millis));
         self.consumer = Consumer::restored("c", config, &STREAM, &self.state, &self.log, time);
         self.consumer.terms = TERMS;
-        while !self.consumer.prepare(&self.log) {}
+        while self.consumer.prepare(&self.log) != Rest::Idle {}
         self.asked.clear();
     }
 
@@ -158,25 +158,26 @@ impl World {
     fn hear(&mut self, action: Action) {
         match action {
             Action::Deliver(delivery) => {
-                let numbers = delivery.numbers;
-                let sequence = numbers.stream_sequence;
-                // J5 and J6.
-                assert!(
-                    self.log.subject_of(sequence).is_some(),
-                    "{sequence} is not stored"
-                );
-                assert!(
-                    !self.answered.contains(&sequence),
-                    "{sequence} was acknowledged"
-                );
-                self.seen.push((
-                    number_of(&delivery.to),
-                    sequence,
-                    numbers.consumer_sequence,
-                    numbers.deliveries,
-                    numbers.pending,
-                ));
-                self.deliveries.push(numbers);
+                for numbers in delivery.all_numbers().copied() {
+                    let sequence = numbers.stream_sequence;
+                    // J5 and J6.
+                    assert!(
+                        self.log.subject_of(sequence).is_some(),
+                        "{sequence} is not stored"
+                    );
+                    assert!(
+                        !self.answered.contains(&sequence),
+                        "{sequence} was acknowledged"
+                    );
+                    self.seen.push((
+                        number_of(&delivery.to),
+                        sequence,
+                        numbers.consumer_sequence,
+                        numbers.deliveries,
+                        numbers.pending,
+                    ));
+                    self.deliveries.push(numbers);
+                }
             }
             Action::Status { to, status, .. } => {
                 let text = status.to_string();

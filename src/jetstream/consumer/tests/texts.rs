@@ -25,7 +25,7 @@ impl Client {
         };
         change(&mut config);
         let mut consumer = Consumer::new("c", config, &STREAM, &log, moment(0));
-        while !consumer.prepare(&log) {}
+        while consumer.prepare(&log) != Rest::Idle {}
         Client {
             log,
             consumer,
@@ -79,9 +79,18 @@ impl Client {
         {}
         let texts = outputs.drain(..).filter_map(|output| match output.action {
             Action::Deliver(delivery) => {
-                let mut subject = Vec::new();
-                delivery.numbers.write("S", "c", &mut subject);
-                Some(format!("{} {}", text(&delivery.to), text(&subject)))
+                let line = |numbers: &DeliveryNumbers| {
+                    let mut subject = Vec::new();
+                    numbers.write("S", "c", &mut subject);
+                    format!("{} {}", text(&delivery.to), text(&subject))
+                };
+                Some(
+                    delivery
+                        .all_numbers()
+                        .map(line)
+                        .collect::<Vec<_>>()
+                        .join("\n"),
+                )
             }
             Action::Status { to, reply, status } => {
                 let status = status.to_string();
@@ -98,7 +107,12 @@ impl Client {
             Action::Release(..) | Action::ReleaseIfMatching(_) => None,
             Action::DeleteInactive => Some("delete".to_owned()),
         });
-        texts.collect()
+        let texts: Vec<String> = texts.collect();
+        texts
+            .iter()
+            .flat_map(|text| text.lines())
+            .map(str::to_owned)
+            .collect()
     }
 }
 

@@ -21,7 +21,7 @@ const FAILS: Work = Work::Read {
 };
 
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     pub(super) rng: Rng,
     files: BTreeMap<FileNumber, SimFile>,
     /// Index files, by their segment.
@@ -48,7 +48,7 @@ struct SimFile {
 }
 
 impl Disk {
-    pub(super) fn new(seed: u64) -> Disk {
+    pub(crate) fn new(seed: u64) -> Disk {
         Disk {
             rng: Rng::from_seed(seed),
             files: BTreeMap::new(),
@@ -67,7 +67,7 @@ impl Disk {
             .collect()
     }
 
-    pub(super) fn submit(&mut self, orders: Vec<FileOp>) {
+    pub(crate) fn submit(&mut self, orders: Vec<FileOp>) {
         let mut chain = VecDeque::new();
         for order in orders {
             let is_linked = order.is_linked;
@@ -80,12 +80,12 @@ impl Disk {
     }
 
     /// Whether orders wait.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         !self.chains.is_empty()
     }
 
     /// Does one of the orders that may come next.
-    pub(super) fn work(&mut self) -> Option<(Ticket, FileResult)> {
+    pub(crate) fn work(&mut self) -> Option<(Ticket, FileResult)> {
         let count = u32::try_from(self.chains.len()).expect("few chains");
         if count == 0 {
             return None;

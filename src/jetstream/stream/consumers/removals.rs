@@ -8,13 +8,9 @@
 //!   has become.
 
 use super::{Consumers, Entry};
-use crate::config::Retention;
 use crate::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
-use crate::store::{Filter, Found, Lookup, Sequence};
-use crate::stream::Stream;
-use crate::stream::job::Job;
-use crate::stream::purge::Release;
-use std::collections::VecDeque;
+use crate::store::{Filter, Found, Leading, Log, Lookup, Sequence};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use trunkline_configuration::base::budget::{Meter, price};
 use trunkline_configuration::subject::covers;
@@ -22,61 +18,200 @@ use trunkline_configuration::subject::covers;
 /// A message that is displaced at a greater age has waited for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
 
+/// Whether consumers that keep up get a copy of a message from `stored` that is removed.
+fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
+    why.is_displacement() && stored >= time.wall.saturating_sub(RECENT_NANOS)
+}
+
 impl Consumers {
-    /// A message was removed.
-    pub(in crate::stream) fn removed(
+    /// Puts the subject of a message into the buffer, if a filter needs it. Returns whether there
+    /// is such a message. It must be indexed.
+    #[inline]
+    fn find_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
+        let subject = log.subject_of(sequence);
+        if let Some(subject) = subject.filter(|_| self.filters.need_subjects()) {
+            log.subject_name(subject, &mut self.subject);
+        }
+        subject.is_some()
+    }
+
+    /// A message is about to be removed, if it is there. It must be indexed. If a newer one
+    /// displaces it, the consumers that keep up get a copy.
+    pub(in crate::stream) fn before_removal(
         &mut self,
-        subject: &[u8],
+        log: &mut Log,
         sequence: Sequence,
         why: Why,
         time: Moment,
-        meter: &Meter,
     ) {
-        let mut said = Vec::new();
-        let Consumers {
-            entries,
-            readers,
-            refiltered,
-            ready,
-            events,
-            ..
-        } = self;
-        readers.visit(subject, meter, |key| {
-            let entry = &mut entries[key];
-            entry.consumer.removed(sequence, why, time, &mut said);
-            entry.make_ready(key, ready);
-            keep_events(entry, &mut said, events);
-        });
-        if refiltered.is_empty() {
+        if !self.find_subject(log, sequence) {
             return;
         }
-        meter.count(refiltered.len() * price::NODE);
-        refiltered.retain(|key| {
-            let entry = &mut entries[*key];
+        let may_copy = why.is_displacement()
+            && log
+                .time_of(sequence)
+                .is_some_and(|at| is_copied(why, at, time));
+        let (mut keeping_up, mut said) = (Vec::new(), Vec::new());
+        self.filters.visit(&self.subject, &log.meter, |key| {
+            let entry = &mut self.entries[key];
+            if may_copy && entry.consumer.keeps_up_with(sequence) {
+                keeping_up.push(key);
+            }
+            entry.consumer.removed(sequence, why, time, &mut said);
+            entry.make_ready(key, &mut self.ready);
+            keep_events(entry, &mut said, &mut self.events);
+        });
+        if !keeping_up.is_empty() {
+            self.copy_for(&keeping_up, log, sequence);
+        }
+        if self.refiltered.is_empty() {
+            return;
+        }
+        log.meter.count(self.refiltered.len() * price::NODE);
+        self.refiltered.retain(|key| {
+            let entry = &mut self.entries[*key];
             entry.consumer.forget(sequence, why, time, &mut said);
-            entry.make_ready(*key, ready);
-            keep_events(entry, &mut said, events);
+            entry.make_ready(*key, &mut self.ready);
+            keep_events(entry, &mut said, &mut self.events);
             entry.consumer.has_earlier_filter()
         });
     }
 
-    /// Whether a consumer must still deliver a message, or wait for its ack.
-    pub(in crate::stream) fn need(
+    fn copy_for(&mut self, keys: &[u32], log: &mut Log, sequence: Sequence) {
+        let position = log.position_of(sequence);
+        // One that has left the cache was durable long enough for these consumers.
+        if let Lookup::Ready(message) = log.get_again(sequence) {
+            let copy = Rc::new(MessageCopy::of(&message, position));
+            for key in keys {
+                self.entries[*key].consumer.keep_copy(sequence, &copy);
+            }
+        }
+    }
+
+    /// Whether the oldest messages may go at once. They must go one by one if more than
+    /// `pending_max` of them are pending, or if a consumer would get copies.
+    pub(in crate::stream) fn allow_drop(
         &self,
-        subject: &[u8],
-        sequence: Sequence,
+        oldest: &Leading,
+        why: Why,
+        time: Moment,
+        pending_max: usize,
         meter: &Meter,
     ) -> bool {
-        let mut is_needed = self.leaving.contains(sequence);
-        self.readers.visit(subject, meter, |key| {
+        let (may_copy, mut pending) = (is_copied(why, oldest.last_time, time), 0);
+        let is_allowed = self.iter().all(|consumer| {
+            pending += consumer
+                .pending_up_to(oldest.last)
+                .take(pending_max + 1)
+                .count();
+            pending <= pending_max && !(may_copy && consumer.keeps_up_with(oldest.last))
+        });
+        meter.count(self.len() * price::LOOK_UP + pending);
+        is_allowed
+    }
+
+    /// Removes the leading segment of the log, and tells all consumers. Returns `false`, and does
+    /// nothing, if the log cannot remove it at once.
+    pub(in crate::stream) fn drop_segment(
+        &mut self,
+        log: &mut Log,
+        segment: &Leading,
+        why: Why,
+        time: Moment,
+    ) -> bool {
+        let (meter, mut matching) = (Meter::default(), BTreeMap::<u32, u64>::new());
+        let is_dropped = log.drop_leading_segment(|subject, messages| {
+            let add = |key| *matching.entry(key).or_default() += messages;
+            self.filters.visit_filtered(subject, &meter, add);
+        });
+        log.meter.count(meter.take());
+        if is_dropped {
+            self.dropped(segment, why, time, |key, filter| match filter.is_all() {
+                true => segment.messages,
+                false => matching.get(&key).copied().unwrap_or(0),
+            });
+        }
+        is_dropped
+    }
+
+    /// The log has lost all its messages, which were these.
+    pub(in crate::stream) fn dropped_all(&mut self, all: &Leading, why: Why, time: Moment) {
+        self.dropped(all, why, time, |_, _| u64::MAX);
+    }
+
+    /// `matching` says how many of the messages a filter lets through, or more if none is left.
+    fn dropped(
+        &mut self,
+        oldest: &Leading,
+        why: Why,
+        time: Moment,
+        matching: impl Fn(u32, &Filter) -> u64,
+    ) {
+        let mut said = Vec::new();
+        for key in self.names.values() {
+            let entry = &mut self.entries[*key];
+            let matching = matching(*key, entry.consumer.filter());
+            (entry.consumer).dropped(oldest, matching, why, time, &mut said);
+            entry.make_ready(*key, &mut self.ready);
+            keep_events(entry, &mut said, &mut self.events);
+        }
+    }
+
+    /// Whether a consumer must still deliver a message, or wait for its ack. It must be indexed.
+    pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence) -> bool {
+        self.find_subject(log, sequence);
+        let mut is_needed = self.outputs.leaving.contains(sequence);
+        self.filters.visit(&self.subject, &log.meter, |key| {
             is_needed |= self.entries[key].consumer.needs(sequence);
         });
         is_needed
     }
 
-    /// Whether deliveries wait to leave.
-    pub(in crate::stream) fn has_deliveries(&self) -> bool {
-        self.has_deliveries
+    /// Whether all of them are past the messages up to `last`, whatever their subjects.
+    pub(in crate::stream) fn are_past(&self, log: &Log, last: Sequence) -> bool {
+        log.meter.count(self.len() * price::NODE);
+        let is_leaving = self.outputs.leaving.first().is_some_and(|at| at <= last);
+        !is_leaving && self.iter().all(|consumer| consumer.is_past(last))
+    }
+
+    /// A purge or a rollup has removed the messages of these subjects before `end`: the consumers
+    /// that it concerns go on behind them.
+    pub(in crate::stream) fn purged(
+        &mut self,
+        log: &Log,
+        purged: &Filter,
+        end: Sequence,
+        time: Moment,
+    ) {
+        if self.is_empty() {
+            return;
+        }
+        let state = log.state();
+        let first_of_purged = match log.next(state.first.max(end), purged) {
+            Found::Message(sequence) | Found::More(sequence) => sequence,
+            Found::End => state.last + 1,
+        };
+        let mut keys = Vec::new();
+        match purged.literal() {
+            Some(subject) => self
+                .filters
+                .visit(subject, &log.meter, |key| keys.push(key)),
+            None => keys.extend(self.names.values().copied()),
+        }
+        for key in keys {
+            let entry = &mut self.entries[key];
+            let own = entry.consumer.filter();
+            log.meter.count((1 + own.patterns().len()) * price::NODE);
+            let first = if is_within(own, purged) {
+                first_of_purged
+            } else if purged.patterns().any(|pattern| own.matches(pattern)) {
+                state.first
+            } else {
+                continue;
+            };
+            entry.consumer.purged(first, time);
+            entry.make_ready(key, &mut self.ready);
+        }
     }
 }
 
@@ -85,96 +220,6 @@ fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Rc<
     for output in said.drain(..) {
         if let Action::Event(event) = output.action {
             events.push_back((Rc::clone(&entry.name), event));
-        }
-    }
-}
-
-impl Stream {
-    /// A newer message is about to displace this one: consumers that keep up get a copy.
-    pub(in crate::stream) fn copy_for_consumers(&mut self, sequence: Sequence) {
-        let recent = self.time.wall.saturating_sub(RECENT_NANOS);
-        if self.log.time_of(sequence).is_none_or(|time| time < recent) {
-            return;
-        }
-        let subject = self.log.subject_of(sequence).expect("it has a time");
-        self.log.subject_name(subject, &mut self.name);
-        let (consumers, mut keys) = (&mut self.consumers, Vec::new());
-        consumers.readers.visit(&self.name, &self.log.meter, |key| {
-            let keeps_up = consumers.entries[key].consumer.keeps_up_with(sequence);
-            keys.extend(keeps_up.then_some(key));
-        });
-        if keys.is_empty() {
-            return;
-        }
-        let position = self.log.position_of(sequence);
-        // One that has left the cache was durable long enough for these consumers.
-        if let Lookup::Ready(message) = self.log.get_again(sequence) {
-            let copy = Rc::new(MessageCopy::of(&message, position));
-            for key in keys {
-                consumers.entries[key].consumer.keep_copy(sequence, &copy);
-            }
-        }
-    }
-
-    /// A purge or a rollup of these subjects is done: the consumers that it concerns go on behind
-    /// what it has removed.
-    pub(in crate::stream) fn purged(&mut self, purged: &Filter) {
-        if self.consumers.is_empty() {
-            return;
-        }
-        let (state, consumers) = (self.log.state(), &mut self.consumers);
-        let first_of_purged = match self.log.next(state.first, purged) {
-            Found::Message(sequence) | Found::More(sequence) => sequence,
-            Found::End => state.last + 1,
-        };
-        let mut keys = Vec::new();
-        match purged.literal() {
-            Some(subject) => consumers
-                .readers
-                .visit(subject, &self.log.meter, |key| keys.push(key)),
-            None => keys.extend(consumers.names.values().copied()),
-        }
-        for key in keys {
-            let entry = &mut consumers.entries[key];
-            let own = entry.consumer.filter();
-            self.log
-                .meter
-                .count((1 + own.patterns().len()) * price::NODE);
-            let first = if is_within(own, purged) {
-                first_of_purged
-            } else if purged.patterns().any(|pattern| own.matches(pattern)) {
-                state.first
-            } else {
-                continue;
-            };
-            entry.consumer.purged(first, self.time);
-            entry.make_ready(key, &mut consumers.ready);
-        }
-    }
-
-    /// A consumer may want fewer messages of this filter than before. A stream with interest
-    /// retention removes those that no other one needs. A work queue keeps them.
-    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter) {
-        if self.config.retention == Retention::Interest {
-            let state = self.state();
-            self.release(filter, state.first, state.last);
-        }
-    }
-
-    /// All deliveries have left: releases the messages that no ack will release. Returns whether
-    /// there were any.
-    pub(in crate::stream) fn release_delivered(&mut self) -> bool {
-        let delivered = std::mem::take(&mut self.consumers.leaving);
-        for (first, last) in delivered.ranges() {
-            self.release(Filter::all(), first, last);
-        }
-        delivered.ranges().len() > 0
-    }
-
-    /// Removes the matching messages of a range that no consumer needs.
-    pub(super) fn release(&mut self, filter: Filter, first: Sequence, last: Sequence) {
-        if self.config.retention != Retention::Limits {
-            self.begin(Job::Release(Release::new(filter, first, last)));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 /// A header that a stream understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Name {
+pub(in crate::stream) enum Name {
     Id,
     ExpectedStream,
     ExpectedLastSequence,
@@ -50,14 +50,14 @@ const VERSION: &[u8] = b"NATS/1.0";
 
 /// The values of the headers that a message has.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PublishHeaders<'a> {
+pub(in crate::stream) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
     /// What the server has said of a publisher in another account. It is not stored.
     pub(super) requester: Option<&'a [u8]>,
 }
 
 impl<'a> PublishHeaders<'a> {
-    pub(super) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
+    pub(in crate::stream) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
         let mut publish_headers = PublishHeaders::default();
         for line in lines(block).skip(1) {
             if !line.starts_with(b"Nats-") {
@@ -77,23 +77,23 @@ impl<'a> PublishHeaders<'a> {
     }
 
     #[inline]
-    pub(super) fn get(&self, name: Name) -> Option<&'a [u8]> {
+    pub(in crate::stream) fn get(&self, name: Name) -> Option<&'a [u8]> {
         self.values[name as usize].filter(|value| !value.is_empty())
     }
 
-    pub(super) fn has(&self, name: Name) -> bool {
+    pub(in crate::stream) fn has(&self, name: Name) -> bool {
         self.get(name).is_some()
     }
 
     /// The subject of the schedule that the message removes.
     #[inline]
-    pub(super) fn ended_schedule(&self) -> Option<&'a [u8]> {
+    pub(in crate::stream) fn ended_schedule(&self) -> Option<&'a [u8]> {
         let ends = self.get(Name::ScheduleNext) == Some(b"purge");
         self.get(Name::Scheduler).filter(|_| ends)
     }
 
     /// A number. One that cannot be read matches no sequence.
-    pub(super) fn number(&self, name: Name) -> Option<u64> {
+    pub(in crate::stream) fn number(&self, name: Name) -> Option<u64> {
         let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
         // `parse` takes a sign, which nats-server does not.
         let digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
@@ -117,7 +117,7 @@ pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) 
 }
 
 /// The headers of a message of a batch, without the level of the API that the batch requires.
-pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
+pub(in crate::stream) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
     match lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
         true => Cow::Owned(without(block, REQUIRED_LEVEL)),
         false => Cow::Borrowed(block),

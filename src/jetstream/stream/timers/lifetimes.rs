@@ -10,7 +10,7 @@ use trunkline_configuration::config::duration::parse_duration;
 
 /// How long a message stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lifetime {
+pub(in crate::stream) enum Lifetime {
     /// As long as the limits of the stream allow.
     Unlimited,
     Seconds(u64),
@@ -20,7 +20,7 @@ pub(super) enum Lifetime {
 
 impl Lifetime {
     /// Reads the value of the header: `never`, whole seconds, or a duration of a second at least.
-    pub(super) fn read(value: &[u8]) -> Option<Lifetime> {
+    pub(in crate::stream) fn read(value: &[u8]) -> Option<Lifetime> {
         let text = std::str::from_utf8(value).ok()?;
         if text.eq_ignore_ascii_case("never") {
             return Some(Lifetime::Never);
@@ -32,19 +32,21 @@ impl Lifetime {
 
 /// When messages end.
 #[derive(Debug, Default)]
-pub(super) struct Lifetimes {
+pub(in crate::stream) struct Lifetimes {
     ends: Timetable,
     /// Messages without an end, in spite of the age limit.
     endless: BTreeSet<Sequence>,
-    /// All messages before this one are endless.
-    pub(super) ageing_from: Sequence,
-    /// Whether a message that ends is on its way into memory.
-    pub(super) is_reading: bool,
 }
 
 impl Lifetimes {
     /// Adds a message that was stored at `stored`.
-    pub(super) fn insert(&mut self, sequence: Sequence, stored: u64, lifetime: Lifetime) {
+    #[inline]
+    pub(in crate::stream) fn insert(
+        &mut self,
+        sequence: Sequence,
+        stored: u64,
+        lifetime: Lifetime,
+    ) {
         match lifetime {
             Lifetime::Unlimited => {}
             Lifetime::Seconds(seconds) => {
@@ -56,12 +58,12 @@ impl Lifetimes {
     }
 
     /// The next message that has ended. It stays in the list until [`Lifetimes::removed`].
-    pub(super) fn ended(&self, now: u64) -> Option<Sequence> {
+    pub(in crate::stream) fn ended(&self, now: u64) -> Option<Sequence> {
         self.ends.due(now).map(|(_, sequence)| sequence)
     }
 
     /// When the next message ends.
-    pub(super) fn next_time(&self) -> Option<u64> {
+    pub(in crate::stream) fn next_time(&self) -> Option<u64> {
         self.ends.next_time()
     }
 
@@ -70,13 +72,24 @@ impl Lifetimes {
         self.ends.bytes() + self.endless.len() * 2 * size_of::<Sequence>()
     }
 
-    pub(super) fn is_endless(&self, sequence: Sequence) -> bool {
+    pub(in crate::stream) fn is_endless(&self, sequence: Sequence) -> bool {
         self.endless.contains(&sequence)
+    }
+
+    /// Whether a message up to `last` is endless.
+    pub(in crate::stream) fn has_endless_up_to(&self, last: Sequence) -> bool {
+        self.endless.first().is_some_and(|first| *first <= last)
+    }
+
+    /// The messages up to `last` that have a lifetime.
+    pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
+        let endless = self.endless.range(..=last).copied();
+        self.ends.up_to(last).chain(endless)
     }
 
     /// A message is gone.
     #[inline]
-    pub(super) fn removed(&mut self, sequence: Sequence) {
+    pub(in crate::stream) fn removed(&mut self, sequence: Sequence) {
         if !self.endless.is_empty() {
             self.endless.remove(&sequence);
         }

@@ -1,21 +1,21 @@
 //! What requests show of a stream.
 
-use super::Stream;
 use super::get::filter;
-use super::job::{Job, Rest};
-use super::subject_walk::{SubjectWalk, Walked};
 use crate::api::Lost;
 use crate::api::{self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState};
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
 use crate::store::{Filter, Found, Sequence};
+use crate::stream::Stream;
+use crate::stream::job::Rest;
+use crate::stream::subject_walk::{SubjectWalk, Walked};
 use std::collections::BTreeMap;
 use trunkline_configuration::base::budget::price;
 
 /// The answer to a request that shows the stream: it was created or updated, or only asked for.
 #[derive(Debug)]
-pub(super) struct Show {
+pub(in crate::stream) struct Show {
     to: Box<[u8]>,
     kind: Kind,
     answer: &'static str,
@@ -46,7 +46,12 @@ const DELETED_MAX: usize = 1 << 20;
 const STEPS: usize = 1024;
 
 impl Show {
-    pub(super) fn new(to: &[u8], kind: Kind, answer: &'static str, request: &InfoRequest) -> Show {
+    pub(in crate::stream) fn new(
+        to: &[u8],
+        kind: Kind,
+        answer: &'static str,
+        request: &InfoRequest,
+    ) -> Show {
         let subjects = &request.subjects_filter;
         let filter = (!subjects.is_empty()).then(|| filter(subjects)).flatten();
         Show {
@@ -66,12 +71,13 @@ impl Show {
     }
 
     /// Whether the answer has a list, which may take much memory while it is made.
-    pub(super) fn has_list(&self) -> bool {
+    pub(in crate::stream) fn has_list(&self) -> bool {
         self.walk.is_some() || self.gaps_from.is_some()
     }
 
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if self.kind != Kind::StreamInfo && stream.jobs.iter().any(Job::is_change) {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+        let may_wait = self.kind != Kind::StreamInfo && !stream.log.has_failed_reads();
+        if may_wait && stream.jobs.has_change() {
             return Rest::More;
         }
         if !self.list_deleted(stream) || !self.count_subjects(stream) || !self.fill_page() {

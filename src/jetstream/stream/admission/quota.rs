@@ -3,17 +3,50 @@
 //! Only the growth of the stream counts. A message that displaces older ones, by a limit of the
 //! stream or by a rollup, may use their bytes. Otherwise a full store would never take one again.
 //!
-//! The sizes of stored messages come from the index, so the answer never depends on the cache.
+//! The sizes of stored messages come from the index. If that must be read first, the message waits,
+//! so the answer never depends on the cache.
 
-use super::Stream;
 use super::checks::Rollup;
-use super::publish::Quota;
+use super::{Declined, Target};
 use crate::capacity::Shortage;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
-use crate::store::{Log, Sequence, SubjectId, SubjectState};
+use crate::store::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 use std::collections::BTreeMap;
 use trunkline_configuration::base::budget::price;
+
+/// Bytes of the open atomic batches of one account. nats-server has them on the disk.
+pub const BATCHES_BYTES_MAX: usize = 64 << 20;
+
+/// What the account and the server have left for messages of this stream's storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quota {
+    pub account: u64,
+    pub server: u64,
+    /// Whether the index may grow. Displaced messages give no room there: their ids stay.
+    pub has_index: bool,
+    /// For the messages of this stream's open batches.
+    pub batches: usize,
+}
+
+impl Quota {
+    pub const UNLIMITED: Quota = Quota {
+        account: u64::MAX,
+        server: u64::MAX,
+        has_index: true,
+        batches: BATCHES_BYTES_MAX,
+    };
+
+    /// What is left when a stream has grown from `before` bytes to `now`.
+    pub(in crate::stream) fn after(&self, before: u64, now: u64) -> Quota {
+        let grown = now.saturating_sub(before);
+        Quota {
+            account: self.account.saturating_sub(grown),
+            server: self.server.saturating_sub(grown),
+            ..*self
+        }
+    }
+}
 
 /// A message that is about to be stored.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +69,8 @@ struct Displaced<'a> {
     /// The last displaced message of some subjects. Their earlier messages are displaced too.
     up_to: BTreeMap<SubjectId, Sequence>,
     visits: usize,
+    /// Whether a search has ended early, where the index is not in memory.
+    is_unread: bool,
 }
 
 /// Messages that one search looks at: some 200 µs.
@@ -44,41 +79,58 @@ const VISITS_MAX: usize = 1 << 16;
 /// Messages that a search passes in one step of a budget.
 const VISITS_A_STEP: usize = 4;
 
-impl Stream {
+impl Target<'_> {
     /// Refuses messages that the server or the account has no room for. They are stored together.
     #[inline]
-    pub(super) fn admit(&self, arrivals: &[Arrival<'_>], room: &Quota) -> Result<(), ApiError> {
+    pub(super) fn admit(&self, arrivals: &[Arrival<'_>]) -> Result<(), Declined> {
         let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
-        self.check_server(bytes, room)?;
-        match bytes <= room.server.min(room.account) {
+        self.check_server(bytes)?;
+        match bytes <= self.quota.server.min(self.quota.account) {
             true => Ok(()),
-            false => self.admit_displacing(arrivals, bytes, room),
+            false => self.admit_displacing(arrivals, bytes),
+        }
+    }
+
+    /// Refuses messages that the disk or the index cannot take, whatever they displace.
+    #[inline]
+    fn check_server(&self, bytes: u64) -> Result<(), ApiError> {
+        let has_disk = || {
+            self.log.storage() == Storage::Memory
+                || bytes + self.log.room_for_copies() <= self.server.capacity.disk.room()
+        };
+        match self.log.fault() {
+            Some(FileError::Failed) => {
+                Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
+            }
+            Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
+            None if !has_disk() => Err(errors::INSUFFICIENT_RESOURCES),
+            None if !self.quota.has_index => {
+                self.shortages.note(Shortage::Server);
+                Err(errors::INSUFFICIENT_RESOURCES)
+            }
+            None => Ok(()),
         }
     }
 
     #[cold]
-    fn admit_displacing(
-        &self,
-        arrivals: &[Arrival<'_>],
-        bytes: u64,
-        room: &Quota,
-    ) -> Result<(), ApiError> {
-        let growth = self.growth(arrivals, bytes, room.server.min(room.account));
-        if growth > room.server {
+    fn admit_displacing(&self, arrivals: &[Arrival<'_>], bytes: u64) -> Result<(), Declined> {
+        let quota = self.quota;
+        let growth = self.growth(arrivals, bytes, quota.server.min(quota.account))?;
+        if growth > quota.server {
             self.shortages.note(Shortage::Server);
-            return Err(errors::INSUFFICIENT_RESOURCES);
+            return Err(errors::INSUFFICIENT_RESOURCES.into());
         }
-        if growth > room.account {
+        if growth > quota.account {
             self.shortages.note(Shortage::Account);
-            return Err(errors::ACCOUNT_RESOURCES_EXCEEDED);
+            return Err(errors::ACCOUNT_RESOURCES_EXCEEDED.into());
         }
         Ok(())
     }
 
     /// By how much arrivals of `bytes` make the stream grow at most. A result up to `allowed` may
     /// be far too high.
-    fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> u64 {
-        let state = self.state();
+    fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> Result<u64, Declined> {
+        let state = self.log.state();
         let limit = |value| match self.config.discard {
             Discard::Old => StreamConfig::limit(value).unwrap_or(u64::MAX),
             Discard::New => u64::MAX,
@@ -86,18 +138,19 @@ impl Stream {
         let (messages_max, bytes_max) = (limit(self.config.max_msgs), limit(self.config.max_bytes));
         let at_most = bytes_max.saturating_sub(state.bytes);
         if at_most <= allowed {
-            return at_most;
+            return Ok(at_most);
         }
         if arrivals.iter().any(|one| one.rollup == Some(Rollup::All)) {
-            return bytes.saturating_sub(state.bytes).min(at_most);
+            return Ok(bytes.saturating_sub(state.bytes).min(at_most));
         }
         let mut displaced = Displaced {
-            log: &self.log,
+            log: self.log,
             messages: 0,
             bytes: 0,
             enough: bytes - allowed,
             up_to: BTreeMap::new(),
             visits: 0,
+            is_unread: false,
         };
         for (name, kept) in self.kept_by_subject(arrivals) {
             if let Some((subject, state)) = self.log.subject(name) {
@@ -110,7 +163,10 @@ impl Stream {
         );
         let steps = arrivals.len() * price::LOOK_UP + displaced.visits / VISITS_A_STEP;
         self.log.meter.count(steps);
-        bytes.saturating_sub(displaced.bytes).min(at_most)
+        match displaced.is_unread && !displaced.is_over() {
+            true => Err(Declined::Unread),
+            false => Ok(bytes.saturating_sub(displaced.bytes).min(at_most)),
+        }
     }
 
     /// How many of its stored messages each subject may keep beside the arrivals.
@@ -148,6 +204,7 @@ impl Displaced<'_> {
                 self.visits += 1;
                 *own == subject
             }) else {
+                self.is_unread |= self.log.awaits_index();
                 return;
             };
             self.visits += VISITS_A_STEP * price::NODE;
@@ -160,11 +217,12 @@ impl Displaced<'_> {
 
     /// Adds the oldest messages, until so many messages and bytes are displaced in all.
     fn add_oldest(&mut self, messages: u64, bytes: u64) {
-        let log = self.log;
-        for (sequence, subject, size) in log.sizes(0) {
-            if self.is_over() || (self.messages >= messages && self.bytes >= bytes) {
+        let mut oldest = self.log.sizes(0);
+        while !self.is_over() && (self.messages < messages || self.bytes < bytes) {
+            let Some((sequence, subject, size)) = oldest.next() else {
+                self.is_unread |= self.log.awaits_index();
                 return;
-            }
+            };
             self.visits += 1;
             if self.up_to.get(&subject).is_none_or(|last| sequence > *last) {
                 self.messages += 1;

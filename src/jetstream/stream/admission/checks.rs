@@ -1,22 +1,21 @@
 //! The checks of a publish that look at its headers and at what is stored, in nats-server's order.
 //! *Hot path.*
 
-use super::Publication;
 use super::counters::Number;
 use super::headers::{Name, PublishHeaders};
-use super::lifetimes::Lifetime;
-use super::schedules::{self, Schedules};
-use super::subject_walk::still_matches;
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
 use crate::store::{Filter, Log, Sequence};
+use crate::stream::Publication;
+use crate::stream::subject_walk::still_matches;
+use crate::stream::timers::{Lifetime, Schedules, check_schedule};
 use trunkline_configuration::base::budget::{Mark, price};
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::subject::{Pattern, is_pedantic_publish};
 
 /// A message that is being checked, and what it is compared with.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Examination<'a> {
+pub(super) struct PublishChecks<'a> {
     pub(super) message: &'a Publication<'a>,
     pub(super) publish_headers: &'a PublishHeaders<'a>,
     pub(super) config: &'a StreamConfig,
@@ -28,7 +27,7 @@ pub(super) struct Examination<'a> {
 
 /// Where a message comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(in crate::stream) enum Origin {
     Client,
     /// A client that only traces its message: it is checked, and not stored.
     Trace,
@@ -40,14 +39,14 @@ pub(super) enum Origin {
 
 impl Origin {
     #[inline]
-    pub(super) fn is_client(self) -> bool {
+    pub(in crate::stream) fn is_client(self) -> bool {
         matches!(self, Origin::Client | Origin::Trace)
     }
 }
 
 /// Which older messages a message replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rollup {
+pub(in crate::stream) enum Rollup {
     Subject,
     All,
 }
@@ -66,7 +65,7 @@ const NOT_FOR_COUNTERS: [Name; 6] = [
 /// cannot be interrupted, and this takes some 10 ms.
 pub(super) const SEARCH_STEPS: usize = 96 * price::SLICE;
 
-impl Examination<'_> {
+impl PublishChecks<'_> {
     /// What is checked before duplicates are looked for. Returns whether the message has a
     /// schedule.
     pub(super) fn check(&self) -> Result<bool, ApiError> {
@@ -159,7 +158,8 @@ impl Examination<'_> {
     /// The same, if the newest messages tell it. They often do when many subjects match.
     fn last_among_recent(&self, filter: &Filter) -> Option<Sequence> {
         let mut last = self.log.state().last + 1;
-        self.log.go_back(&mut last, &mut 1, filter).then(|| {
+        let is_found = self.log.go_back(&mut last, &mut 1, filter);
+        (is_found && self.log.is_indexed(last)).then(|| {
             let subject = self.log.subject_of(last);
             match subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
                 true => last,
@@ -190,7 +190,7 @@ impl Examination<'_> {
         if self.publish_headers.has(Name::Schedule) {
             self.log.meter.count(price::SCHEDULE);
         }
-        schedules::check(self.message, self.publish_headers, self.config)
+        check_schedule(self.message, self.publish_headers, self.config)
     }
 
     /// Refuses messages that only the scheduler and streams with sources may store. A client may

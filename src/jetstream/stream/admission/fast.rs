@@ -7,16 +7,15 @@
 //!
 //! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
 
-use super::checks::Origin;
-use super::headers::{Name, PublishHeaders, without_level};
-use super::publish::{Accepted, Quota};
-use super::view::View;
-use super::{Publication, Stream};
-use crate::api::needs_higher_level;
+use super::headers::PublishHeaders;
+use super::{Declined, Target};
+use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::json;
-use crate::store::{Sequence, Storage};
+use crate::store::{Log, Sequence};
+use crate::stream::Publication;
+use crate::stream::replies::Replies;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,19 +23,20 @@ use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as 
 
 /// The batches of a stream that are open, by their ids.
 #[derive(Debug, Default)]
-pub(super) struct FastBatches {
+pub(in crate::stream) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
     /// No batch is forgotten before.
     next_end: u64,
 }
 
+/// How far one batch has come.
 #[derive(Debug)]
-struct FastBatch {
+pub(in crate::stream) struct FastBatch {
     _permit: BatchPermit,
     /// The number of the last message that came.
-    last: u64,
+    pub(in crate::stream) last: u64,
     /// The sequence of the last one that was stored.
-    stored: Sequence,
+    pub(in crate::stream) stored: Sequence,
     /// The number that the client has heard last.
     told: u64,
     /// Messages between two answers.
@@ -49,8 +49,8 @@ struct FastBatch {
 
 /// What the reply subject of a message says.
 #[derive(Debug, PartialEq, Eq)]
-struct Tag<'a> {
-    batch: &'a [u8],
+pub(in crate::stream) struct Tag<'a> {
+    pub(in crate::stream) batch: &'a [u8],
     every: u64,
     gaps_are_fine: bool,
     number: u64,
@@ -87,11 +87,19 @@ enum Notice<'a> {
 }
 
 /// Whether a batch goes on.
-enum Next {
+pub(in crate::stream) enum Next {
     Open,
     Over,
     /// Its only message was stored before, with this sequence.
     Duplicate(Sequence),
+}
+
+/// Sends notices to the client of a batch.
+pub(in crate::stream) struct Notifier<'a> {
+    pub(in crate::stream) replies: &'a mut Replies,
+    pub(in crate::stream) log: &'a Log,
+    /// Empty: the stream sends no acknowledgements.
+    pub(in crate::stream) to: &'a [u8],
 }
 
 /// nats-server's limits. The configuration may have another one for open batches.
@@ -104,7 +112,7 @@ const EVERY: u64 = 10;
 
 /// The reply subject that says what a message of a fast batch is. `None` for other messages.
 #[inline]
-pub(super) fn reply_of<'a>(
+pub(in crate::stream) fn reply_of<'a>(
     message: &Publication<'a>,
     publish_headers: &PublishHeaders<'_>,
 ) -> Option<Cow<'a, [u8]>> {
@@ -124,7 +132,59 @@ fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl FastBatches {
-    fn put(&mut self, id: &[u8], batch: FastBatch) {
+    /// Takes out the batch that a message goes on with, or begins one. An error ends the batch.
+    pub(in crate::stream) fn batch_for(
+        &mut self,
+        server: &Server,
+        message: &Publication<'_>,
+        tag: &Tag<'_>,
+    ) -> Result<FastBatch, ApiError> {
+        let batch = match self.open.remove(tag.batch) {
+            Some(batch) => batch,
+            None if tag.number != 1 || tag.operation == Operation::Ping => {
+                return Err(errors::BATCH_PUBLISH_UNKNOWN_ID);
+            }
+            None => self
+                .begin(server, tag)
+                .ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
+        };
+        match needs_higher_level(message.headers) {
+            true => Err(errors::REQUIRED_API_LEVEL),
+            false => Ok(batch),
+        }
+    }
+
+    /// `None` if too many are open.
+    fn begin(&self, server: &Server, tag: &Tag<'_>) -> Option<FastBatch> {
+        let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
+        if self.open.len() as u64 >= per_stream {
+            return None;
+        }
+        Some(FastBatch {
+            _permit: server.capacity.fast_batches.open(total)?,
+            last: 0,
+            stored: 0,
+            told: 0,
+            // Beside others, a new batch begins slowly.
+            every: match self.open.is_empty() {
+                true => tag.every.min(EVERY_MAX),
+                false => 1,
+            },
+            every_max: tag.every,
+            gaps_are_fine: tag.gaps_are_fine,
+            ends: 0,
+        })
+    }
+
+    /// Keeps a batch open for its next message.
+    pub(in crate::stream) fn put(
+        &mut self,
+        id: &[u8],
+        mut batch: FastBatch,
+        server: &Server,
+        now: u64,
+    ) {
+        batch.ends = server.limits.batch_end(now);
         self.next_end = self.next_time().unwrap_or(u64::MAX).min(batch.ends);
         self.open.insert(id.into(), batch);
     }
@@ -177,150 +237,95 @@ impl<'a> Tag<'a> {
     }
 }
 
-impl Stream {
-    /// Takes a message of a batch. `reply` is from [`reply_of`].
-    pub(super) fn take_fast(
-        &mut self,
+impl Target<'_> {
+    /// What is checked of a message before its batch is looked at. `reply` is from [`reply_of`].
+    pub(in crate::stream) fn tag_of<'a>(
+        &self,
         message: &Publication<'_>,
-        reply: &[u8],
+        reply: &'a [u8],
         publish_headers: &PublishHeaders<'_>,
-        room: &Quota,
-        origin: Origin,
-    ) -> Result<Accepted, ApiError> {
+    ) -> Result<Tag<'a>, Declined> {
         let tag = Tag::read(reply);
         let steers = |tag: &Tag<'_>| matches!(tag.operation, Operation::End | Operation::Ping);
-        self.check_batched(
-            message,
-            publish_headers,
-            !tag.as_ref().is_some_and(steers),
-            room,
-        )?;
+        self.check_batched(message, publish_headers, !tag.as_ref().is_some_and(steers))?;
         if !self.config.allow_batched {
-            return Err(errors::BATCH_PUBLISH_DISABLED);
+            return Err(errors::BATCH_PUBLISH_DISABLED.into());
         }
         let tag = tag.ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
-        if tag.batch.len() > ID_BYTES_MAX {
-            return Err(errors::BATCH_PUBLISH_INVALID_ID);
+        match tag.batch.len() > ID_BYTES_MAX {
+            true => Err(errors::BATCH_PUBLISH_INVALID_ID.into()),
+            false => Ok(tag),
         }
-        if origin == Origin::Trace {
-            return Ok(Accepted::Told);
-        }
-        let mut batch = match self.fast_batches.open.remove(tag.batch) {
-            Some(batch) => batch,
-            None if tag.number != 1 || tag.operation == Operation::Ping => {
-                return Err(errors::BATCH_PUBLISH_UNKNOWN_ID);
-            }
-            None => self.new_fast(&tag).ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
-        };
-        if needs_higher_level(message.headers) {
-            return Err(errors::REQUIRED_API_LEVEL);
-        }
-        let (sequence, is_duplicate) =
-            match self.advance(&mut batch, &tag, message, publish_headers, room)? {
-                Next::Open => {
-                    batch.ends = self.server.limits.batch_end(self.time.wall);
-                    self.fast_batches.put(tag.batch, batch);
-                    return Ok(Accepted::Told);
-                }
-                Next::Over => (batch.stored, false),
-                Next::Duplicate(first) => (first, true),
-            };
-        Ok(Accepted::Batch {
-            sequence,
-            id: String::from_utf8_lossy(tag.batch).into_owned(),
-            count: batch.last,
-            is_duplicate,
-        })
     }
+}
 
-    /// `None` if too many are open.
-    fn new_fast(&self, tag: &Tag<'_>) -> Option<FastBatch> {
-        let (per_stream, total) = self.server.limits.open_batches(OPEN_MAX);
-        if self.fast_batches.open.len() as u64 >= per_stream {
-            return None;
-        }
-        Some(FastBatch {
-            _permit: self.server.capacity.fast_batches.open(total)?,
-            last: 0,
-            stored: 0,
-            told: 0,
-            // Beside others, a new batch begins slowly.
-            every: match self.fast_batches.open.is_empty() {
-                true => tag.every.min(EVERY_MAX),
-                false => 1,
-            },
-            every_max: tag.every,
-            gaps_are_fine: tag.gaps_are_fine,
-            ends: 0,
-        })
-    }
-
-    fn advance(
-        &mut self,
+impl FastBatches {
+    /// Moves a batch on to a message. `None`: the message is to be stored, and
+    /// [`FastBatches::settle`] follows.
+    pub(in crate::stream) fn advance(
+        &self,
         batch: &mut FastBatch,
         tag: &Tag<'_>,
-        message: &Publication<'_>,
-        publish_headers: &PublishHeaders<'_>,
-        room: &Quota,
-    ) -> Result<Next, ApiError> {
-        let (reply, next) = (message.reply, batch.last + 1);
+        client: &mut Notifier<'_>,
+    ) -> Option<Next> {
+        let next = batch.last + 1;
+        let gap = |seq| Notice::Gap {
+            last_seq: next,
+            seq,
+        };
         if tag.operation == Operation::Ping {
             if tag.number >= next {
-                self.notify(
-                    reply,
-                    &Notice::Gap {
-                        last_seq: next,
-                        seq: tag.number + 1,
-                    },
-                );
+                client.notify(&gap(tag.number + 1));
                 if !batch.gaps_are_fine {
-                    return Ok(Next::Over);
+                    return Some(Next::Over);
                 }
                 batch.last = tag.number;
-                if self.tell_progress(batch, reply) {
-                    return Ok(Next::Open);
+                if self.tell_progress(batch, client) {
+                    return Some(Next::Open);
                 }
             }
-            self.acknowledge_fast(batch, reply);
-            return Ok(Next::Open);
+            client.acknowledge(batch);
+            return Some(Next::Open);
         }
         if tag.number != next {
-            self.notify(
-                reply,
-                &Notice::Gap {
-                    last_seq: next,
-                    seq: tag.number,
-                },
-            );
-        }
-        if tag.number != next && !(batch.gaps_are_fine && tag.number > next) {
-            return Ok(Next::Over);
+            client.notify(&gap(tag.number));
+            if !(batch.gaps_are_fine && tag.number > next) {
+                return Some(Next::Over);
+            }
         }
         if tag.operation == Operation::End {
             batch.last = tag.number - 1;
-            return Ok(Next::Over);
+            return Some(Next::Over);
         }
         batch.last = tag.number;
-        let is_commit = tag.operation == Operation::Commit;
-        if tag.number == 1 && !is_commit {
-            self.acknowledge_fast(batch, reply);
+        if tag.number == 1 && tag.operation != Operation::Commit {
+            client.acknowledge(batch);
         }
-        match self.store_fast(message, publish_headers, room) {
+        None
+    }
+
+    /// Takes in what has become of a message. `original` is a stored one with the same id.
+    pub(in crate::stream) fn settle(
+        &self,
+        batch: &mut FastBatch,
+        tag: &Tag<'_>,
+        stored: Result<Sequence, ApiError>,
+        original: Option<Sequence>,
+        client: &mut Notifier<'_>,
+    ) -> Result<Next, ApiError> {
+        let is_commit = tag.operation == Operation::Commit;
+        let is_strict_first = batch.last == 1 && !batch.gaps_are_fine;
+        match stored {
             Ok(sequence) => batch.stored = sequence,
             Err(error) if error == errors::ATOMIC_PUBLISH_DUPLICATE => {
-                let (id, window) = (publish_headers.get(Name::Id), self.config.duplicate_window);
-                if is_commit
-                    && batch.last == 1
-                    && !batch.gaps_are_fine
-                    && let Some(first) = id.and_then(|id| self.ids.find(id, window, self.time.wall))
-                {
+                if let Some(first) = original.filter(|_| is_commit && is_strict_first) {
                     return Ok(Next::Duplicate(first));
                 }
             }
-            Err(error) if batch.last == 1 && !batch.gaps_are_fine => return Err(error),
+            Err(error) if is_strict_first => return Err(error),
             Err(error) => {
                 let seq = tag.number;
-                self.notify(reply, &Notice::Err { seq, error: &error });
+                client.notify(&Notice::Err { seq, error: &error });
                 if !batch.gaps_are_fine || is_commit {
                     batch.last -= 1;
                     return Ok(Next::Over);
@@ -330,65 +335,41 @@ impl Stream {
         if is_commit {
             return Ok(Next::Over);
         }
-        self.tell_progress(batch, reply);
+        self.tell_progress(batch, client);
         Ok(Next::Open)
     }
 
-    fn store_fast(
-        &mut self,
-        message: &Publication<'_>,
-        publish_headers: &PublishHeaders<'_>,
-        room: &Quota,
-    ) -> Result<Sequence, ApiError> {
-        let mut view = View::default();
-        let time = self.time.wall.max(self.state().last_time);
-        let headers = without_level(message.headers);
-        let message = Publication {
-            headers: &headers,
-            ..*message
-        };
-        let checked = self.examine_batched(&message, publish_headers, &mut view, time)?;
-        let arrival = checked.arrival(Storage::from(self.config.storage));
-        self.admit(arrival.as_slice(), room)?;
-        if publish_headers
-            .get(Name::ExpectedLastId)
-            .is_some_and(|last| last != self.last_id)
-        {
-            let last = String::from_utf8_lossy(&self.last_id);
-            return Err(errors::STREAM_WRONG_LAST_MSG_ID.with(last));
-        }
-        Ok(self.store(&checked, &checked.message(time)))
-    }
-
     /// Tells the client how far the stream is, if it is time for that. Says whether it was.
-    fn tell_progress(&mut self, batch: &mut FastBatch, reply: &[u8]) -> bool {
+    fn tell_progress(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
         let steps = (batch.last - batch.told) / batch.every;
         if steps == 0 {
             return false;
         }
         batch.told += steps * batch.every;
         // All batches share the messages that may be on their way.
-        let open = self.fast_batches.open.len() as u64 + 1;
+        let open = self.open.len() as u64 + 1;
         let max = (EVERY_MAX / open).max(1).min(batch.every_max);
         batch.every = match batch.every < max {
             true => (2 * batch.every).min(max),
             false => (batch.every / 2).max(max),
         };
-        self.acknowledge_fast(batch, reply);
+        client.acknowledge(batch);
         true
     }
+}
 
-    fn acknowledge_fast(&mut self, batch: &FastBatch, reply: &[u8]) {
-        let notice = Notice::Ack {
+impl Notifier<'_> {
+    fn acknowledge(&mut self, batch: &FastBatch) {
+        self.notify(&Notice::Ack {
             seq: batch.told,
             msgs: batch.every,
-        };
-        self.notify(reply, &notice);
+        });
     }
 
-    fn notify(&mut self, reply: &[u8], notice: &Notice<'_>) {
-        if !self.config.no_ack {
-            self.answer(reply, b"", &json::write(notice));
+    fn notify(&mut self, notice: &Notice<'_>) {
+        if !self.to.is_empty() {
+            self.replies
+                .answer(self.log, self.to, b"", &json::write(notice));
         }
     }
 }

@@ -12,13 +12,13 @@ use trunkline_configuration::subject::Pattern;
 
 /// Numbers of consumers, by what they want.
 #[derive(Debug, Default)]
-pub(super) struct Readers {
+pub(super) struct Filters {
     of_all: Vec<u32>,
     of_one: HashMap<Box<[u8]>, Vec<u32>, Keyed>,
     patterns: Patterns,
 }
 
-impl Readers {
+impl Filters {
     /// Adds a consumer. None of its patterns covers another one.
     pub(super) fn insert(&mut self, reader: u32, filter: &Filter) {
         if filter.is_all() {
@@ -57,21 +57,35 @@ impl Readers {
         self.patterns.unused_bytes()
     }
 
+    /// Whether the subject of a message decides which consumers want it.
+    #[inline]
+    pub(super) fn need_subjects(&self) -> bool {
+        !self.of_one.is_empty() || !self.patterns.is_empty()
+    }
+
     /// Calls `visit` for each consumer that wants `subject`, once. Counts the work in `meter`.
     #[inline]
     pub(super) fn visit(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
-        let mut visit_all = |readers: &[u32]| {
-            meter.count(readers.len() * VISIT_STEPS);
-            readers.iter().copied().for_each(&mut visit);
-        };
-        visit_all(&self.of_all);
+        visit_all(&self.of_all, meter, &mut visit);
+        self.visit_filtered(subject, meter, visit);
+    }
+
+    /// The same without the consumers that want all subjects.
+    #[inline]
+    pub(super) fn visit_filtered(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
         if let Some(readers) = self.of_one.get(subject) {
-            visit_all(readers);
+            visit_all(readers, meter, &mut visit);
         }
         if !self.patterns.is_empty() {
-            visit_all(&self.patterns.matching(subject, meter));
+            visit_all(&self.patterns.matching(subject, meter), meter, visit);
         }
     }
+}
+
+#[inline]
+fn visit_all(readers: &[u32], meter: &Meter, visit: impl FnMut(u32)) {
+    meter.count(readers.len() * VISIT_STEPS);
+    readers.iter().copied().for_each(visit);
 }
 
 /// What it costs to tell a consumer of a message.
@@ -92,8 +106,8 @@ mod tests {
     #[test]
     fn each_consumer_that_wants_a_subject_is_visited_once() {
         let filters = [&[][..], &["a.b", "c"], &["a.*", "*.b"], &["b.>"]].map(filter);
-        let mut readers = Readers::default();
-        let visited = |readers: &Readers| {
+        let mut readers = Filters::default();
+        let visited = |readers: &Filters| {
             let mut found = Vec::new();
             readers.visit(b"a.b", &Meter::default(), |reader| found.push(reader));
             found
@@ -112,7 +126,7 @@ mod tests {
     fn filters_that_are_gone_leave_little_memory() {
         let texts: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
         let many = filter(&texts.iter().map(String::as_str).collect::<Vec<_>>());
-        let mut readers = Readers::default();
+        let mut readers = Filters::default();
         readers.insert(0, &filter(&["stays"]));
         readers.insert(1, &many);
         readers.remove(1, &many);

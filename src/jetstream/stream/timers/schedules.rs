@@ -4,19 +4,17 @@
 //! names a scheduler: so a schedule may publish to a subject that has a schedule itself. Nothing
 //! but the messages is stored, and a restart finds the schedules in them.
 
-use super::checks::Origin;
-use super::headers::{Name, PublishHeaders};
-use super::job::{Job, Rest};
 use super::lifetimes::Lifetime;
-use super::publish::Quota;
-use super::purge::Purge;
 use super::timetable::Timetable;
-use super::{Publication, Stream};
 use crate::config::{StreamConfig, overlap};
 use crate::errors::{self, ApiError};
 use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
-use crate::store::{Filter, Log, Lookup, Sequence, Stored, SubjectId};
+use crate::store::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
+use crate::stream::admission::{Declined, Name, Origin, PublishHeaders, Quota};
+use crate::stream::job::Rest;
+use crate::stream::retention::Unread;
+use crate::stream::{Publication, Stream};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 use trunkline_configuration::base::budget::price;
@@ -36,7 +34,7 @@ struct Order<'a> {
 
 /// When the scheduled messages of a stream are due.
 #[derive(Debug, Default)]
-pub(super) struct Schedules {
+pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
     known: BTreeMap<Sequence, Known>,
@@ -53,6 +51,14 @@ struct Known {
     /// After a restart: the later messages of its subject that are not known to name a scheduler.
     /// It runs when there are none.
     doubts: u64,
+}
+
+/// The message that a schedule publishes now.
+#[derive(Debug)]
+struct Due {
+    target: Vec<u8>,
+    headers: Vec<u8>,
+    payload: Vec<u8>,
 }
 
 /// When a message is tried again that the stream has refused.
@@ -116,9 +122,14 @@ impl Schedules {
     }
 
     /// Whether the last message of a subject has a schedule. `None` if there is no message.
-    pub(super) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
+    pub(in crate::stream) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
         let (_, state) = log.subject(subject)?;
         Some(self.times.contains(state.last))
+    }
+
+    /// The messages up to `last` that have a schedule.
+    pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
+        self.known.range(..=last).map(|(sequence, _)| *sequence)
     }
 
     /// About its memory.
@@ -127,7 +138,7 @@ impl Schedules {
     }
 
     /// When the next message is due.
-    pub(super) fn next_time(&self) -> Option<u64> {
+    pub(in crate::stream) fn next_time(&self) -> Option<u64> {
         self.times.next_time().filter(|_| !self.is_reading)
     }
 }
@@ -225,7 +236,7 @@ impl<'a> Order<'a> {
 }
 
 /// Checks the schedule of a message, if it has one. Returns whether it has.
-pub(super) fn check(
+pub(in crate::stream) fn check_schedule(
     message: &Publication<'_>,
     publish_headers: &PublishHeaders<'_>,
     config: &StreamConfig,
@@ -244,55 +255,67 @@ pub(super) fn check(
     }
 }
 
-impl Stream {
-    /// Begins the schedule of a message that was just stored.
-    pub(super) fn begin_schedule(&mut self, sequence: Sequence, block: &[u8], time: u64) {
-        self.add_schedule(sequence, block, [time, self.time.wall], 0);
+impl Schedules {
+    /// Begins the schedule of a message that was just stored, unless it is gone again.
+    pub(in crate::stream) fn begin(
+        &mut self,
+        log: &Log,
+        sequence: Sequence,
+        new: &NewMessage<'_>,
+        now: u64,
+    ) {
+        let subject = log.subject(new.subject.as_bytes());
+        if let Some((subject, _)) = subject.filter(|(_, state)| state.last == sequence) {
+            self.add(log, (sequence, subject), new.headers, [new.time, now], 0);
+        }
     }
 
     /// Ends the schedule of a subject, for a message without one that was just stored.
     #[inline]
-    pub(super) fn supersede_schedule(
+    pub(in crate::stream) fn supersede(
         &mut self,
+        log: &Log,
         subject: &[u8],
         publish_headers: &PublishHeaders<'_>,
     ) {
-        if !self.schedules.known.is_empty()
+        if !self.known.is_empty()
             && !publish_headers.has(Name::Scheduler)
-            && let Some((subject, _)) = self.log.subject(subject)
+            && let Some((subject, _)) = log.subject(subject)
         {
-            self.schedules.end(subject);
+            self.end(subject);
         }
     }
 
     /// Adds the schedule of a message that was `stored` at that time. It is due `from` that time
     /// on.
-    fn add_schedule(
+    fn add(
         &mut self,
-        sequence: Sequence,
+        log: &Log,
+        (sequence, subject): (Sequence, SubjectId),
         block: &[u8],
         [stored, from]: [u64; 2],
         doubts: u64,
     ) {
-        self.log.meter.count(price::SCHEDULE);
+        log.meter.count(price::SCHEDULE);
         let order = Order::read(block).ok();
-        let first = order.and_then(|order| order.schedule.first(stored, from));
-        if let (Some(first), Some(subject)) = (first, self.log.subject_of(sequence)) {
+        if let Some(first) = order.and_then(|order| order.schedule.first(stored, from)) {
             let known = Known {
                 subject,
                 first,
                 doubts,
             };
-            self.schedules.insert(sequence, known);
+            self.insert(sequence, known);
         }
     }
 
-    /// Takes in what a stored message says of schedules, after a restart. Messages come in order.
+    /// Takes in what a stored message says of schedules, after a restart. Messages come in order,
+    /// and each [is indexed](Log::is_indexed).
     ///
     /// A schedule that publishes stores a message. So it has missed each time after the stream's
     /// last message, and it makes up for these with one message.
-    pub(super) fn remember_schedule(
+    pub(in crate::stream) fn remember(
         &mut self,
+        log: &Log,
         sequence: Sequence,
         block: &[u8],
         publish_headers: &PublishHeaders<'_>,
@@ -301,105 +324,123 @@ impl Stream {
         if !publish_headers.has(Name::Schedule) && !publish_headers.has(Name::Scheduler) {
             return;
         }
-        let subject = self.log.subject_of(sequence);
-        let state = subject.and_then(|subject| self.log.subject_state(subject));
+        let subject = log.subject_of(sequence);
+        let state = subject.and_then(|subject| log.subject_state(subject));
         let (Some(subject), Some(state)) = (subject, state) else {
             return;
         };
-        let missed_from = self.state().last_time.saturating_add(1);
+        let missed_from = log.state().last_time.saturating_add(1);
         if publish_headers.has(Name::Schedule) {
             let later = match state.first == sequence {
                 true => state.count - 1,
                 // The server has ended during its rollup, so the count has earlier messages too.
                 false => u64::from(state.last != sequence),
             };
-            return self.add_schedule(sequence, block, [time, missed_from], later);
+            return self.add(log, (sequence, subject), block, [time, missed_from], later);
         }
-        self.schedules.clear_doubt(subject);
+        self.clear_doubt(subject);
         let next = publish_headers.get(Name::ScheduleNext).and_then(|next| {
             let next = read_time(std::str::from_utf8(next).ok()?)?;
             u64::try_from(next.as_nanosecond()).ok()
         });
         let scheduler = publish_headers.get(Name::Scheduler).unwrap_or_default();
         if let Some(next) = next.filter(|next| *next >= missed_from)
-            && let Some((scheduler, _)) = self.log.subject(scheduler)
+            && let Some((scheduler, _)) = log.subject(scheduler)
         {
-            self.schedules.move_to(scheduler, next);
+            self.move_to(scheduler, next);
         }
     }
 
-    /// Removes a schedule that has published its last message, or that a client ends.
-    pub(super) fn end_schedule(&mut self, publish_headers: &PublishHeaders<'_>) {
-        if let Some(scheduler) = publish_headers.ended_schedule() {
-            let purge = Purge::before(self.state().last + 1, Filter::only(scheduler));
-            self.begin(Job::Purge(Box::new(purge)));
-        }
-    }
-
-    /// Publishes the scheduled messages that are due.
-    pub(super) fn publish_scheduled(&mut self, room: &Quota) -> Rest {
-        self.schedules.is_reading = false;
-        let (slice, bytes) = (self.log.slice(), self.log.bytes());
-        while !self.log.meter.has_reached(slice) {
-            self.log.meter.count(price::LOOK_UP);
-            let Some((due, sequence)) = self.schedules.times.due(self.time.wall) else {
-                return Rest::Idle;
-            };
-            let room = room.after(bytes, self.log.bytes());
-            if self.publish_due(sequence, due, &room) == Rest::Reading {
-                self.schedules.is_reading = true;
-                return Rest::Reading;
-            }
-        }
-        Rest::More
-    }
-
-    fn publish_due(&mut self, sequence: Sequence, due: u64, room: &Quota) -> Rest {
+    /// Moves a schedule that is due on to its next time. Returns what it publishes now. Without
+    /// content this time is left out, and a schedule for one time is tried again.
+    fn fire(
+        &mut self,
+        log: &mut Log,
+        (due, sequence): (u64, Sequence),
+        now: u64,
+    ) -> Result<Option<Due>, Unread> {
         let content = |stored: &Stored<'_>| (stored.headers().to_vec(), stored.payload().to_vec());
-        let (own, subject) = match self.log.get(sequence) {
-            Lookup::Reading => return Rest::Reading,
+        let (own, subject) = match log.get(sequence) {
+            Lookup::Reading => return Err(Unread),
             Lookup::Ready(stored) => (content(&stored), stored.subject.to_vec()),
             Lookup::Gone | Lookup::Damaged => {
-                self.schedules.removed(sequence);
-                return Rest::Idle;
+                self.removed(sequence);
+                return Ok(None);
             }
         };
-        let Ok(order) = Order::read(&own.0) else {
-            self.schedules.removed(sequence);
-            return Rest::Idle;
+        let order = Order::read(&own.0).ok();
+        let Some(order) = order.filter(|order| is_publishable(order.target)) else {
+            self.removed(sequence);
+            return Ok(None);
         };
-        let source = self.log.subject(order.source);
-        let content = match source.map(|(_, state)| self.log.get(state.last)) {
-            Some(Lookup::Reading) => return Rest::Reading,
+        let source = log.subject(order.source);
+        let content = match source.map(|(_, state)| log.get(state.last)) {
+            Some(Lookup::Reading) => return Err(Unread),
             Some(Lookup::Ready(stored)) => Some(content(&stored)),
             None => Some(own.clone()),
             // The source has a message, so the schedule's own content would be the wrong one.
             Some(_) => None,
         };
         let next = match order.schedule.repeats() {
-            true => order.schedule.next(due, self.time.wall),
+            true => order.schedule.next(due, now),
             false => None,
         };
-        let Some(target) = Subject::new(order.target).filter(|_| is_publishable(order.target))
-        else {
-            self.schedules.removed(sequence);
-            return Rest::Idle;
-        };
         // The next time comes first: the message may end its own schedule.
-        let retry = self.time.wall + RETRY_NANOS;
-        self.schedules.times.set(sequence, next.unwrap_or(retry));
-        self.log.meter.count(price::SCHEDULE);
-        // Without content or room this time is left out. A schedule for one time is tried again.
-        if let Some((block, payload)) = content.filter(|_| !self.is_disk_behind()) {
-            let message = Publication {
-                subject: target,
-                reply: b"",
-                headers: &order.headers(&block, &subject, next),
-                payload: &payload,
+        self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
+        log.meter.count(price::SCHEDULE);
+        Ok(content.map(|(block, payload)| Due {
+            target: order.target.to_vec(),
+            headers: order.headers(&block, &subject, next),
+            payload,
+        }))
+    }
+}
+
+impl Stream {
+    /// Publishes the scheduled messages that are due.
+    pub(in crate::stream) fn publish_scheduled(&mut self, quota: &Quota) -> Rest {
+        self.timers.schedules.is_reading = false;
+        let (slice, bytes, now) = (self.log.slice(), self.log.bytes(), self.time.wall);
+        while let Some(due) = self.timers.schedules.times.due(now) {
+            if self.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            self.log.meter.count(price::LOOK_UP);
+            let published = match self.awaits_removals() {
+                true => Err(Unread),
+                false => self.publish_due(due, &quota.after(bytes, self.log.bytes())),
             };
-            self.log.meter.count(3 * payload.len() / price::COPIED);
-            let _ = self.accept(&message, room, Origin::Schedule);
+            if published.is_err() {
+                self.timers.schedules.is_reading = true;
+                return Rest::Reading;
+            }
         }
         Rest::Idle
+    }
+
+    fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), Unread> {
+        let fired = self
+            .timers
+            .schedules
+            .fire(&mut self.log, due, self.time.wall)?;
+        // Without room this time is left out too.
+        if let Some(fired) = fired.filter(|_| !self.is_overloaded())
+            && let Some(subject) = Subject::new(&fired.target)
+        {
+            let message = Publication {
+                subject,
+                reply: b"",
+                headers: &fired.headers,
+                payload: &fired.payload,
+            };
+            self.log
+                .meter
+                .count(3 * fired.payload.len() / price::COPIED);
+            if self.accept(&message, quota, Origin::Schedule) == Err(Declined::Unread) {
+                self.timers.schedules.times.set(due.1, due.0);
+                return Err(Unread);
+            }
+        }
+        Ok(())
     }
 }

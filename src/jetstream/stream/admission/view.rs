@@ -1,13 +1,13 @@
 //! A stream as the next message of a batch sees it: with the messages before it, which are not
 //! stored yet.
 
-use super::checks::{Examination, Rollup};
+use super::checks::{PublishChecks, Rollup};
 use super::counters::Number;
 use super::headers::Name;
-use super::lifetimes::Lifetime;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
 use crate::store::{NewMessage, Storage};
+use crate::stream::timers::Lifetime;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_configuration::base::budget::Mark;
 
@@ -36,15 +36,15 @@ impl View {
     /// schedule.
     pub(super) fn check(
         &mut self,
-        examination: &Examination<'_>,
+        checks: &PublishChecks<'_>,
         is_duplicate: bool,
     ) -> Result<(Option<Rollup>, bool), ApiError> {
-        let publish_headers = examination.publish_headers;
-        examination.features()?;
+        let publish_headers = checks.publish_headers;
+        checks.features()?;
         if let Some(value) = publish_headers.get(Name::Ttl)
             && Lifetime::read(value).is_none()
         {
-            return Err(match examination.config.allow_msg_ttl {
+            return Err(match checks.config.allow_msg_ttl {
                 true => errors::MESSAGE_TTL_INVALID,
                 false => errors::MESSAGE_TTL_DISABLED,
             });
@@ -57,17 +57,17 @@ impl View {
         if publish_headers.has(Name::Source) {
             return Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED);
         }
-        self.check_sequences(examination)?;
-        let has_schedule = examination.schedule()?;
-        self.check_scheduler(examination)?;
-        let rollup = self.check_rollup(examination, has_schedule)?;
+        self.check_sequences(checks)?;
+        let has_schedule = checks.schedule()?;
+        self.check_scheduler(checks)?;
+        let rollup = self.check_rollup(checks, has_schedule)?;
         Ok((rollup, has_schedule))
     }
 
-    fn check_sequences(&self, examination: &Examination<'_>) -> Result<(), ApiError> {
-        let publish_headers = examination.publish_headers;
+    fn check_sequences(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
+        let publish_headers = checks.publish_headers;
         if let Some(expected) = publish_headers.number(Name::ExpectedLastSequence) {
-            let last = examination.log.state().last + self.messages;
+            let last = checks.log.state().last + self.messages;
             if expected != last {
                 return Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
             }
@@ -82,19 +82,19 @@ impl View {
                 None => Ok(()),
             };
         };
-        let subject = pattern.unwrap_or(examination.message.subject.as_bytes());
+        let subject = pattern.unwrap_or(checks.message.subject.as_bytes());
         if self.subjects.contains_key(subject) {
             return Err(errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH);
         }
-        match examination.last_matching(subject)? {
+        match checks.last_matching(subject)? {
             last if last == expected => Ok(()),
             last => Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last)),
         }
     }
 
     /// The batch itself may have the schedule that a message ends.
-    fn check_scheduler(&self, examination: &Examination<'_>) -> Result<(), ApiError> {
-        let scheduler = examination
+    fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
+        let scheduler = checks
             .publish_headers
             .get(Name::Scheduler)
             .unwrap_or_default();
@@ -102,7 +102,7 @@ impl View {
             Some(written) if !written.has_schedule => {
                 Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID)
             }
-            _ => examination.scheduler(),
+            _ => checks.scheduler(),
         }
     }
 
@@ -110,11 +110,11 @@ impl View {
     /// messages of its subject.
     fn check_rollup(
         &self,
-        examination: &Examination<'_>,
+        checks: &PublishChecks<'_>,
         has_schedule: bool,
     ) -> Result<Option<Rollup>, ApiError> {
-        let rollup = examination.rollup(super::checks::Origin::Client)?;
-        let subject = examination.message.subject.as_bytes();
+        let rollup = checks.rollup(super::checks::Origin::Client)?;
+        let subject = checks.message.subject.as_bytes();
         match rollup.or_else(|| has_schedule.then_some(Rollup::Subject)) {
             Some(Rollup::Subject) if self.subjects.contains_key(subject) => {
                 Err(errors::STREAM_ROLLUP_FAILED.with("batch rollup sub invalid"))
@@ -151,10 +151,10 @@ impl View {
     /// Refuses the batch if a stream that discards new messages has no room for it.
     pub(super) fn check_room(
         &self,
-        examination: &Examination<'_>,
+        checks: &PublishChecks<'_>,
         is_rollup: bool,
     ) -> Result<(), ApiError> {
-        let (config, log) = (examination.config, examination.log);
+        let (config, log) = (checks.config, checks.log);
         if config.discard != Discard::New {
             return Ok(());
         }
@@ -168,7 +168,7 @@ impl View {
         if is_beyond(config.max_bytes, state.bytes + self.bytes) {
             return refuse("maximum bytes exceeded");
         }
-        let subject = examination.message.subject.as_bytes();
+        let subject = checks.message.subject.as_bytes();
         let stored = log.subject(subject).map_or(0, |(_, state)| state.count);
         let written = self.subjects.get(subject);
         let count = stored + written.map_or(0, |written| written.messages);

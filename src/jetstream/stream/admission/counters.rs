@@ -3,37 +3,26 @@
 //! The value is the payload of the subject's last message. If that has to be read from a file, the
 //! messages for the stream wait, in order.
 
+use super::batches::Batch;
 use super::headers::{Name, PublishHeaders};
-use super::job::Rest;
-use super::publish::Quota;
-use super::{Publication, Stream};
+use super::{Declined, Target};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
-use crate::store::{Lookup, Sequence};
+use crate::store::{Log, Lookup, Sequence};
+use crate::stream::retention::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::budget::{Meter, price};
-use trunkline_configuration::subject::Subject;
+use std::collections::BTreeMap;
+use trunkline_configuration::base::budget::price;
 
-/// Messages that wait for the last value of a subject.
+/// The values that were read for the present message, or for its batch. They are kept here,
+/// because the cache may free one while the next is read.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
-    pub(super) letters: VecDeque<Letter>,
-    bytes: usize,
-    /// The values that were read for the present message, or for its batch. They are kept here,
-    /// because the cache may free one while the next is read. `None`: the counter is broken.
+pub(in crate::stream) struct Counters {
+    /// `None`: the counter is broken.
     values: BTreeMap<Sequence, Option<Number>>,
     /// The bytes of the payloads of these.
-    values_bytes: usize,
-}
-
-#[derive(Debug)]
-pub(super) struct Letter {
-    subject: Box<[u8]>,
-    reply: Box<[u8]>,
-    headers: Box<[u8]>,
-    payload: Box<[u8]>,
+    bytes: usize,
 }
 
 /// The payload of a counter.
@@ -51,35 +40,9 @@ pub(super) struct Number {
     digits: Vec<u8>,
 }
 
-/// Bytes that wait at most.
-const BYTES_MAX: usize = 64 << 20;
-
-/// What a message costs beside its content.
-const LETTER_BYTES: usize = 100;
-
-/// Waiting messages that one slice publishes.
-const PUBLISHED_AT_ONCE: usize = 64;
-
 /// The counters of one atomic batch may have so many bytes, before it and in it. A batch cannot be
 /// interrupted, and this takes some 10 ms.
 pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
-
-impl Waiting {
-    /// The present message is done.
-    #[inline]
-    pub(super) fn forget_values(&mut self) {
-        if !self.values.is_empty() {
-            self.values.clear();
-            self.values_bytes = 0;
-        }
-    }
-}
-
-/// What is stored for the value of a counter.
-pub(super) fn payload(value: &str, meter: &Meter) -> Vec<u8> {
-    meter.count(value.len() * price::JSON_BYTE);
-    format!("{{\"val\":\"{value}\"}}").into_bytes()
-}
 
 impl Number {
     pub(super) fn read(text: &[u8]) -> Option<Number> {
@@ -154,30 +117,23 @@ fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
     digits.collect()
 }
 
-impl Stream {
-    /// Lets a message wait until a value is read, or behind others that do.
-    pub(super) fn wait_for_value(&mut self, message: &Publication<'_>) {
-        if self.waiting.bytes > BYTES_MAX {
-            return self.refuse_busy(message);
+impl Counters {
+    /// The present message is done.
+    #[inline]
+    pub(in crate::stream) fn forget_values(&mut self) {
+        if !self.values.is_empty() {
+            *self = Counters::default();
         }
-        let letter = Letter {
-            subject: message.subject.as_bytes().into(),
-            reply: message.reply.into(),
-            headers: message.headers.into(),
-            payload: message.payload.into(),
-        };
-        self.waiting.bytes += letter.bytes();
-        self.waiting.letters.push_back(letter);
     }
 
-    /// Reads the value of a counter for [`Stream::counted`]. Returns `false` if that takes time.
-    pub(super) fn load_value(&mut self, subject: &[u8]) -> bool {
-        let last = self.log.subject(subject).map(|(_, state)| state.last);
-        let Some(last) = last.filter(|last| !self.waiting.values.contains_key(last)) else {
-            return true;
+    /// Reads the value of a counter for [`Counters::next`].
+    pub(in crate::stream) fn load(&mut self, log: &mut Log, subject: &[u8]) -> Result<(), Unread> {
+        let last = log.subject(subject).map(|(_, state)| state.last);
+        let Some(last) = last.filter(|last| !self.values.contains_key(last)) else {
+            return Ok(());
         };
-        let (value, bytes) = match self.log.get(last) {
-            Lookup::Reading => return false,
+        let (value, bytes) = match log.get(last) {
+            Lookup::Reading => return Err(Unread),
             Lookup::Ready(stored) => {
                 let counter = json::read::<Counter>(stored.payload(), UnknownFields::Ignore).ok();
                 let value = counter.and_then(|counter| Number::read(counter.val.as_bytes()));
@@ -185,85 +141,56 @@ impl Stream {
             }
             Lookup::Damaged | Lookup::Gone => (None, 0),
         };
-        self.log.meter.count(bytes * price::JSON_BYTE);
-        self.waiting.values.insert(last, value);
-        self.waiting.values_bytes += bytes;
-        true
+        log.meter.count(bytes * price::JSON_BYTE);
+        self.values.insert(last, value);
+        self.bytes += bytes;
+        Ok(())
     }
 
-    /// The same for all subjects of a batch.
-    pub(super) fn load_values<'a>(
+    /// The same for all subjects of a batch. Their reads go side by side.
+    pub(in crate::stream) fn load_all(
         &mut self,
-        subjects: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<bool, ApiError> {
-        let mut are_all_there = true;
-        for subject in subjects {
-            self.log.meter.count(price::LOOK_UP);
-            are_all_there &= self.load_value(subject);
-            if self.waiting.values_bytes > BATCH_BYTES_MAX {
-                return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM);
+        log: &mut Log,
+        batch: &Batch,
+    ) -> Result<(), Declined> {
+        let mut result = Ok(());
+        for message in batch.messages() {
+            log.meter.count(price::LOOK_UP);
+            let loaded = self.load(log, message.subject.as_bytes());
+            result = result.and(loaded);
+            if self.bytes > BATCH_BYTES_MAX {
+                return Err(errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM.into());
             }
         }
-        Ok(are_all_there)
-    }
-
-    /// Publishes what has waited for a value.
-    pub(super) fn publish_waiting(&mut self, room: &Quota) -> Rest {
-        let bytes = self.log.bytes();
-        for _ in 0..PUBLISHED_AT_ONCE {
-            let Some(letter) = self.waiting.letters.pop_front() else {
-                return Rest::Idle;
-            };
-            let Some(subject) = Subject::new(&letter.subject) else {
-                continue;
-            };
-            let message = Publication {
-                subject,
-                reply: &letter.reply,
-                headers: &letter.headers,
-                payload: &letter.payload,
-            };
-            if !self.publish_now(&message, &room.after(bytes, self.log.bytes())) {
-                self.waiting.letters.push_front(letter);
-                return Rest::Reading;
-            }
-            self.waiting.bytes -= letter.bytes();
-        }
-        Rest::More
+        Ok(result?)
     }
 
     /// The new value of a counter. `None` if the stream has no counters. `in_batch` is the value
     /// after the earlier messages of a batch, if one of them has this subject.
     #[inline]
-    pub(super) fn counted(
+    pub(super) fn next(
         &self,
+        target: &Target<'_>,
         subject: &[u8],
         publish_headers: &PublishHeaders<'_>,
         in_batch: Option<&Number>,
     ) -> Result<Option<Number>, ApiError> {
-        if !self.config.allow_msg_counter {
+        if !target.config.allow_msg_counter {
             return Ok(None);
         }
         let increment = publish_headers.get(Name::Increment).and_then(Number::read);
         let increment = increment.ok_or(errors::MESSAGE_INCR_MISSING)?;
-        let value = match (in_batch, self.log.subject(subject)) {
+        let value = match (in_batch, target.log.subject(subject)) {
             (Some(value), _) => value,
             (None, None) => return Ok(Some(increment)),
             (None, Some((_, state))) => {
-                let loaded = self.waiting.values.get(&state.last);
+                let loaded = self.values.get(&state.last);
                 debug_assert!(loaded.is_some(), "a value is loaded before it is used");
                 let value = loaded.and_then(Option::as_ref);
                 value.ok_or(errors::MESSAGE_COUNTER_BROKEN)?
             }
         };
         Ok(Some(value.add(&increment)))
-    }
-}
-
-impl Letter {
-    fn bytes(&self) -> usize {
-        let content = [&self.subject, &self.reply, &self.headers, &self.payload];
-        LETTER_BYTES + content.iter().map(|part| part.len()).sum::<usize>()
     }
 }
 

@@ -1,17 +1,19 @@
 //! Changed subjects: those that messages are stored under, and those that they are published again
 //! with. *Hot path.*
 
-use super::{Stream, headers};
+use super::headers;
 use crate::answers::Answer;
 use crate::config::StreamConfig;
 use crate::json::Time;
-use crate::store::{NewMessage, Sequence};
+use crate::store::{Log, NewMessage, Sequence};
+use crate::stream::replies::Replies;
+use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::subject::{Subject, Transform, is_publishable};
 
 /// The transforms of a stream.
 #[derive(Debug, Default)]
-pub(super) struct Rewrites {
+pub(in crate::stream) struct Rewrites {
     stored: Option<Transform>,
     published: Option<Transform>,
     headers_only: bool,
@@ -19,10 +21,11 @@ pub(super) struct Rewrites {
 
 /// Where a message is published again.
 #[derive(Debug)]
-pub(super) struct Republished {
+pub(in crate::stream) struct Republished {
     to: Vec<u8>,
     /// The message of the same subject before it; 0: none.
     previous: Sequence,
+    headers_only: bool,
 }
 
 impl Rewrites {
@@ -41,16 +44,41 @@ impl Rewrites {
         }
     }
 
-    /// The most steps of a budget that both transforms take.
-    pub(super) fn price(&self, subject: Subject<'_>) -> usize {
-        let both = self.stored.iter().chain(&self.published);
-        both.map(|one| one.price(subject.as_bytes().len())).sum()
+    /// The subject that a message is stored under, if it is another one. Counts the most steps
+    /// that both transforms take.
+    #[inline]
+    pub(in crate::stream) fn stored(
+        &self,
+        subject: Subject<'_>,
+        random: &mut Secrets,
+        meter: &Meter,
+    ) -> Option<Vec<u8>> {
+        let subject = subject.as_bytes();
+        if let Some(transform) = &self.published {
+            meter.count(transform.price(subject.len()));
+        }
+        let transform = self.stored.as_ref()?;
+        meter.count(transform.price(subject.len()));
+        transform.apply(subject, &mut below(random))
     }
 
-    /// The subject that a message is stored under, if it is another one.
-    pub(super) fn stored(&self, subject: Subject<'_>, random: &mut Secrets) -> Option<Vec<u8>> {
-        let transform = self.stored.as_ref()?;
-        transform.apply(subject.as_bytes(), &mut below(random))
+    /// Where a message will be published again. The log does not have it yet.
+    #[inline]
+    pub(in crate::stream) fn republished(
+        &self,
+        subject: Subject<'_>,
+        random: &mut Secrets,
+        log: &Log,
+    ) -> Option<Republished> {
+        let transform = self.published.as_ref()?;
+        let to = transform.apply(subject.as_bytes(), &mut below(random))?;
+        let previous = log.subject(subject.as_bytes());
+        // nats-server suppresses messages with other subjects too.
+        is_publishable(&to).then(|| Republished {
+            to,
+            previous: previous.map_or(0, |(_, state)| state.last),
+            headers_only: self.headers_only,
+        })
     }
 }
 
@@ -59,49 +87,38 @@ fn below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
     |bound| u32::try_from(random.next_u64() % u64::from(bound)).unwrap_or(0)
 }
 
-impl Stream {
-    /// Where a message will be published again. The stream does not have it yet.
-    pub(super) fn republished(&mut self, subject: Subject<'_>) -> Option<Republished> {
-        let transform = self.rewrites.published.as_ref()?;
-        let subject = subject.as_bytes();
-        let to = transform.apply(subject, &mut below(&mut self.names))?;
-        let previous = self.log.subject(subject);
-        // nats-server suppresses messages with other subjects too.
-        is_publishable(&to).then(|| Republished {
-            to,
-            previous: previous.map_or(0, |(_, state)| state.last),
-        })
-    }
-
+impl Republished {
     /// Publishes a stored message again, as soon as it is durable. The headers of an earlier
     /// republish stay, so a message tells all the streams that it has passed.
-    pub(super) fn republish(
-        &mut self,
-        copy: &Republished,
+    pub(in crate::stream) fn send(
+        &self,
+        replies: &mut Replies,
+        log: &Log,
+        stream: &str,
         message: &NewMessage<'_>,
         sequence: Sequence,
     ) {
         let time = Time::since_epoch(message.time).to_string();
-        let (sequence, previous) = (sequence.to_string(), copy.previous.to_string());
+        let (sequence, previous) = (sequence.to_string(), self.previous.to_string());
         let size = message.payload.len().to_string();
         let added = [
-            ("Nats-Stream", self.config.name.as_bytes()),
+            ("Nats-Stream", stream.as_bytes()),
             ("Nats-Subject", message.subject.as_bytes()),
             ("Nats-Sequence", sequence.as_bytes()),
             ("Nats-Time-Stamp", time.as_bytes()),
             ("Nats-Last-Sequence", previous.as_bytes()),
             ("Nats-Msg-Size", size.as_bytes()),
         ];
-        let (added, payload) = match self.rewrites.headers_only {
+        let (added, payload) = match self.headers_only {
             true => (&added[..], &b""[..]),
             false => (&added[..added.len() - 1], message.payload),
         };
         let headers = headers::extended(message.headers, added);
         let answer = Answer {
-            to: &copy.to,
+            to: &self.to,
             headers: &headers,
             payload,
         };
-        self.answers.push(self.log.end(), answer);
+        replies.push(log, answer);
     }
 }

@@ -1,21 +1,23 @@
 //! Reading one message: `STREAM.MSG.GET`, and what direct gets need for it too.
 
-use super::Stream;
-use super::job::Rest;
-use super::subject_walk::still_matches;
+use super::Reader;
 use crate::api::{self, MessageRequest, MessageShown};
 use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
+use crate::stream::job::Rest;
+use crate::stream::subject_walk::still_matches;
 use trunkline_configuration::subject::Pattern;
 
 /// The search for the message that a request means.
 #[derive(Debug)]
-pub(super) enum Search {
+pub(in crate::stream) enum Search {
     /// This one, or none.
     Exactly(Sequence),
     /// The first matching one from here on.
     Next(Filter, Sequence),
+    /// The same from a time on.
+    Since(Filter, u64),
     /// The last matching one.
     Last {
         filter: Filter,
@@ -30,19 +32,19 @@ pub(super) enum Search {
 }
 
 impl Search {
-    pub(super) fn new(request: &MessageRequest, log: &Log) -> Search {
-        let start = match request.start_time {
-            Some(time) => log.at_time(nanos(time)),
-            None => request.sequence,
+    pub(in crate::stream) fn new(request: &MessageRequest) -> Search {
+        let next = match &*request.next {
+            "" => None,
+            next => Some(filter(next)),
         };
-        if !request.next.is_empty() {
-            return match filter(&request.next) {
-                Some(filter) => Search::Next(filter, start),
-                None => Search::Nothing,
-            };
-        }
-        if start > 0 {
-            return Search::Exactly(start);
+        match (next, request.start_time) {
+            (Some(None), _) => return Search::Nothing,
+            (next, Some(time)) => {
+                return Search::Since(next.flatten().unwrap_or_default(), nanos(time));
+            }
+            (Some(Some(filter)), None) => return Search::Next(filter, request.sequence),
+            (None, None) if request.sequence > 0 => return Search::Exactly(request.sequence),
+            (None, None) => {}
         }
         match filter(&request.last) {
             Some(filter) => Search::Last {
@@ -55,13 +57,25 @@ impl Search {
         }
     }
 
+    /// Whether it has stopped in the index, and not among the subjects.
+    pub(super) fn is_in_index(&self) -> bool {
+        matches!(self, Search::Next(..) | Search::Since(..))
+    }
+
     /// Does one slice.
     pub(super) fn run(&mut self, log: &Log) -> Found {
         match self {
+            Search::Since(filter, time) => match log.find_time(*time) {
+                Some(from) => {
+                    *self = Search::Next(std::mem::take(filter), from);
+                    self.run(log)
+                }
+                None => Found::More(0),
+            },
             Search::Exactly(sequence) => Found::Message(*sequence),
             Search::Next(filter, from) => {
                 let found = log.next(*from, filter);
-                if let Found::More(next) = found {
+                if let Found::More(next) | Found::Message(next) = found {
                     *from = next;
                 }
                 found
@@ -98,7 +112,7 @@ impl Search {
 }
 
 /// The messages of a subject or pattern; `None` if it is neither.
-pub(super) fn filter(pattern: &str) -> Option<Filter> {
+pub(in crate::stream) fn filter(pattern: &str) -> Option<Filter> {
     let pattern = Pattern::new(pattern.as_bytes())?;
     Some(Filter::new([pattern]))
 }
@@ -110,30 +124,33 @@ pub(super) fn nanos(time: Time) -> u64 {
 
 /// A request for one message.
 #[derive(Debug)]
-pub(super) struct Get {
-    pub(super) search: Search,
-    pub(super) no_headers: bool,
-    pub(super) to: Box<[u8]>,
+pub(in crate::stream) struct Get {
+    pub(in crate::stream) search: Search,
+    pub(in crate::stream) no_headers: bool,
+    pub(in crate::stream) to: Box<[u8]>,
     /// The type of the answer.
-    pub(super) answer: &'static str,
+    pub(in crate::stream) answer: &'static str,
 }
 
 impl Get {
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let found = self.search.run(&stream.log);
+    pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
+        let found = self.search.run(stream.log);
         let is_durable = match found {
             Found::Message(sequence) => stream.log.position_of(sequence) <= stream.log.durable(),
             _ => true,
         };
+        let unreadable = || STREAM_STORE_FAILED.with("the message cannot be read at the moment");
         let shown = match found {
-            Found::More(_) => return Rest::More,
+            Found::More(_) if !self.search.is_in_index() => return Rest::More,
+            Found::More(_) => match stream.rest_of_search() {
+                Some(rest) => return rest,
+                None => Err(unreadable()),
+            },
             Found::End => Err(NO_MESSAGE_FOUND),
-            Found::Message(sequence) if stream.must_wait_for_disk(sequence) => {
+            Found::Message(sequence) if stream.replies.has_no_room_for(stream.log, sequence) => {
                 return Rest::Reading;
             }
-            Found::Message(sequence) if stream.log.is_unreadable(sequence) => {
-                Err(STREAM_STORE_FAILED.with("the message cannot be read at the moment"))
-            }
+            Found::Message(sequence) if stream.log.is_unreadable(sequence) => Err(unreadable()),
             Found::Message(sequence) => match stream.log.get(sequence) {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Gone => Err(NO_MESSAGE_FOUND),
@@ -141,12 +158,12 @@ impl Get {
                 Lookup::Ready(stored) => Ok(MessageShown::new(&stored, self.no_headers)),
             },
         };
-        stream.refusals += u64::from(shown.is_err());
+        stream.replies.refusals += u64::from(shown.is_err());
         let payload = api::answer(self.answer, shown);
         match is_durable {
             true => stream.inform(&self.to, b"", &payload),
             false => {
-                stream.copies.bytes += payload.len();
+                stream.replies.note_copy(payload.len());
                 stream.answer(&self.to, b"", &payload);
             }
         }

@@ -1,22 +1,20 @@
 //! Direct gets: messages as they are, with their origin in headers.
 
-use super::Stream;
+use super::Reader;
 use super::get::{Search, filter, nanos};
-use super::job::{Rest, Slice};
-use super::subject_walk::{SubjectWalk, Walked};
 use crate::api::MessageRequest;
 use crate::json::Time;
-use crate::store::{
-    Count, Filter, Found, Lookup, Position, Sequence, Stored, SubjectId, SubjectState,
-};
+use crate::store::{Count, Filter, Found, Log, Lookup, Sequence, Stored, SubjectId, SubjectState};
+use crate::stream::job::{Rest, Slice};
+use crate::stream::subject_walk::{SubjectWalk, Walked};
 use std::collections::VecDeque;
 use std::io::Write as _;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::subject::Pattern;
 
 #[derive(Debug)]
-pub(super) struct DirectGet {
-    pub(super) to: Box<[u8]>,
+pub(in crate::stream) struct DirectGet {
+    to: Box<[u8]>,
     no_headers: bool,
     wanted: Wanted,
 }
@@ -32,6 +30,8 @@ enum Wanted {
 #[derive(Debug)]
 struct Batch {
     filter: Filter,
+    /// The time at which it begins, until `next` is found.
+    since: Option<u64>,
     next: Sequence,
     left: u64,
     count: Count,
@@ -49,6 +49,8 @@ struct Batch {
 struct Lasts {
     walk: SubjectWalk,
     from: Sequence,
+    /// The time before which it ends, until `up_to` is found.
+    before_time: Option<u64>,
     /// Inclusive.
     up_to: Sequence,
     batch: u64,
@@ -60,17 +62,6 @@ struct Lasts {
     is_sorted: bool,
     sent: Sent,
 }
-
-/// Copies of messages that gets have made before these were durable.
-#[derive(Debug, Default)]
-pub(super) struct Copies {
-    pub(super) bytes: usize,
-    /// What the first of them waits for.
-    rest_on: Position,
-}
-
-/// Further gets wait until the first of so many bytes have left.
-const COPIES_BYTES_MAX: usize = 4 << 20;
 
 /// What the client has got.
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +87,7 @@ const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
 const TOO_MANY: &[u8] = b"NATS/1.0 413 Too Many Results\r\n\r\n";
 
 impl DirectGet {
-    pub(super) fn new(to: &[u8], request: &MessageRequest, stream: &Stream) -> DirectGet {
+    pub(in crate::stream) fn new(to: &[u8], request: &MessageRequest, log: &Log) -> DirectGet {
         let bytes = u64::try_from(request.max_bytes).unwrap_or(0);
         let sent = Sent {
             bytes_left: if bytes == 0 { BATCH_BYTES_MAX } else { bytes },
@@ -104,12 +95,9 @@ impl DirectGet {
         };
         let batch = u64::try_from(request.batch).unwrap_or(0);
         let wanted = if !request.multi_last.is_empty() {
-            Wanted::Lasts(Lasts::new(request, stream, batch, sent))
+            Wanted::Lasts(Lasts::new(request, log, batch, sent))
         } else if batch > 0 {
-            let from = match request.start_time {
-                Some(time) => stream.log.at_time(nanos(time)),
-                None => request.sequence,
-            };
+            let from = request.sequence;
             let filter = match &*request.next {
                 "" => Some(Filter::all()),
                 next => filter(next),
@@ -118,17 +106,18 @@ impl DirectGet {
                 None => Wanted::One(Search::Nothing),
                 Some(filter) => Wanted::Batch(Batch {
                     filter,
+                    since: request.start_time.map(nanos),
                     next: from,
                     left: batch,
                     count: Count::new(from),
                     pending: None,
-                    last: stream.state().last,
+                    last: log.state().last,
                     is_counted_again: false,
                     sent,
                 }),
             }
         } else {
-            Wanted::One(Search::new(request, &stream.log))
+            Wanted::One(Search::new(request))
         };
         DirectGet {
             to: to.into(),
@@ -137,7 +126,7 @@ impl DirectGet {
         }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
         let DirectGet {
             to,
             no_headers,
@@ -145,12 +134,13 @@ impl DirectGet {
         } = self;
         match wanted {
             Wanted::One(search) => {
-                let sequence = match search.run(&stream.log) {
+                let sequence = match search.run(stream.log) {
+                    Found::More(_) if search.is_in_index() => return stream.pause(to),
                     Found::More(_) => return Rest::More,
                     Found::End => 0,
                     Found::Message(sequence) => sequence,
                 };
-                if stream.must_wait_for_disk(sequence) {
+                if stream.replies.has_no_room_for(stream.log, sequence) {
                     return Rest::Reading;
                 }
                 match stream.send(to, sequence, *no_headers, None) {
@@ -179,16 +169,13 @@ enum Outcome {
     Gone,
 }
 
-impl Stream {
-    /// Whether a copy of a message would wait for the disk, behind too many other copies. With each
-    /// write there is room again.
-    pub(super) fn must_wait_for_disk(&mut self, sequence: Sequence) -> bool {
-        let durable = self.log.durable();
-        if self.copies.rest_on <= durable {
-            self.copies.bytes = 0;
-            self.copies.rest_on = self.log.end();
-        }
-        self.copies.bytes > COPIES_BYTES_MAX && self.log.position_of(sequence) > durable
+impl Reader<'_> {
+    /// Rests in a search of the index, or ends the request if the index cannot be read.
+    fn pause(&mut self, to: &[u8]) -> Rest {
+        self.rest_of_search().unwrap_or_else(|| {
+            self.answer(to, UNREADABLE, b"");
+            Rest::Idle
+        })
     }
 
     /// Sends a message. In a batch it has the number of those that follow, and the sequence of the
@@ -205,10 +192,7 @@ impl Stream {
         }
         // The messages of a batch leave in order, and its end says what there is.
         let is_alone = batch.is_none() && self.log.position_of(sequence) <= self.log.durable();
-        let (answers, rests_on) = match is_alone {
-            true => (&mut self.reads, Position::default()),
-            false => (&mut self.answers, self.log.end()),
-        };
+        let end = self.log.end();
         let stored = match self.log.get(sequence) {
             Lookup::Ready(stored) => stored,
             Lookup::Reading => return Outcome::Reading,
@@ -217,14 +201,16 @@ impl Stream {
         };
         let headers = match no_headers {
             true => Vec::new(),
-            false => describe(&self.config.name, &stored, batch),
+            false => describe(self.name, &stored, batch),
         };
         let size = stored.subject.len() + stored.headers().len() + stored.payload().len();
-        answers.write(rests_on, to, &headers, |bytes| {
-            bytes.extend_from_slice(stored.payload());
-        });
+        let write = |bytes: &mut Vec<u8>| bytes.extend_from_slice(stored.payload());
+        match is_alone {
+            true => self.replies.write_early(to, &headers, write),
+            false => self.replies.write(end, to, &headers, write),
+        }
         if !is_alone && batch.is_none() {
-            self.copies.bytes += size;
+            self.replies.note_copy(size);
         }
         self.log.meter.count(price::LOOK_UP + size / price::COPIED);
         Outcome::Sent(size as u64)
@@ -264,16 +250,22 @@ impl Sent {
 }
 
 impl Batch {
-    fn run(&mut self, stream: &mut Stream, to: &[u8], no_headers: bool) -> Rest {
+    fn run(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
+        if let Some(time) = self.since {
+            let Some(from) = stream.log.find_time(time) else {
+                return stream.pause(to);
+            };
+            (self.since, self.next, self.count) = (None, from, Count::new(from));
+        }
         let slice = stream.log.slice();
         loop {
-            if stream.answers.bytes() > WAITING_BYTES_MAX || stream.log.meter.has_reached(slice) {
+            if stream.replies.bytes() > WAITING_BYTES_MAX || stream.log.meter.has_reached(slice) {
                 return Rest::More;
             }
             let Some(pending) = self.pending else {
                 self.pending = stream.log.count(&mut self.count, &self.filter);
                 if self.pending.is_none() {
-                    return Rest::More;
+                    return stream.pause(to);
                 }
                 continue;
             };
@@ -287,7 +279,7 @@ impl Batch {
                 Found::Message(sequence) => sequence,
                 Found::More(next) => {
                     self.next = next;
-                    return Rest::More;
+                    return stream.pause(to);
                 }
                 Found::End if self.sent.last == 0 => {
                     stream.inform(to, NOT_FOUND, b"");
@@ -295,6 +287,7 @@ impl Batch {
                 }
                 Found::End => return self.end(stream, to, pending),
             };
+            self.next = sequence;
             let pending = pending.saturating_sub(1);
             let batch = Some((pending, self.sent.last));
             match stream.send(to, sequence, no_headers, batch) {
@@ -316,8 +309,8 @@ impl Batch {
         }
     }
 
-    fn end(&mut self, stream: &mut Stream, to: &[u8], pending: u64) -> Rest {
-        if stream.state().last > self.last && !self.is_counted_again {
+    fn end(&mut self, stream: &mut Reader<'_>, to: &[u8], pending: u64) -> Rest {
+        if stream.log.state().last > self.last && !self.is_counted_again {
             // Messages have come meanwhile. More may come in each slice, so they count only once.
             self.is_counted_again = true;
             self.left = 0;
@@ -335,15 +328,12 @@ impl Batch {
 }
 
 impl Lasts {
-    fn new(request: &MessageRequest, stream: &Stream, batch: u64, sent: Sent) -> Lasts {
+    fn new(request: &MessageRequest, log: &Log, batch: u64, sent: Sent) -> Lasts {
         let patterns = request.multi_last.iter().map(String::as_bytes);
         let patterns: Vec<Pattern<'_>> = patterns.filter_map(Pattern::new).collect();
-        let state = stream.state();
-        let up_to = match (request.up_to_time, request.up_to_seq) {
-            // Exclusive.
-            (Some(time), _) => stream.log.at_time(nanos(time)) - 1,
-            (None, 0) => state.last,
-            (None, sequence) => sequence,
+        let up_to = match request.up_to_seq {
+            0 => log.state().last,
+            sequence => sequence,
         };
         Lasts {
             // Without a pattern, a filter would mean all subjects.
@@ -352,6 +342,7 @@ impl Lasts {
                 false => SubjectWalk::new(Filter::new(patterns)),
             },
             from: request.sequence,
+            before_time: request.up_to_time.map(nanos),
             up_to,
             batch: if batch == 0 { u64::MAX } else { batch },
             older: None,
@@ -361,16 +352,22 @@ impl Lasts {
         }
     }
 
-    fn run(&mut self, stream: &mut Stream, to: &[u8], no_headers: bool) -> Rest {
+    fn run(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
+        if let Some(time) = self.before_time {
+            let Some(end) = stream.log.find_time(time) else {
+                return stream.pause(to);
+            };
+            (self.before_time, self.up_to) = (None, end - 1);
+        }
         if !self.is_sorted {
-            let mut slice = Slice::new(&stream.log, LASTS_MAX);
-            while slice.goes_on(&stream.log) {
-                match self.walk.step(&stream.log) {
-                    Walked::At(subject, state) => {
-                        if self.look_at(subject, state, stream) {
-                            self.walk.pass();
-                        }
-                    }
+            let mut slice = Slice::new(stream.log, LASTS_MAX);
+            while slice.goes_on(stream.log) {
+                match self.walk.step(stream.log) {
+                    Walked::At(subject, state) => match self.look_at(subject, state, stream.log) {
+                        Rest::Idle => self.walk.pass(),
+                        Rest::Reading => return stream.pause(to),
+                        Rest::More => {}
+                    },
                     Walked::Searching => self.older = None,
                     Walked::End => return self.begin(stream, to),
                 }
@@ -385,7 +382,7 @@ impl Lasts {
             if self.batch == 0 {
                 break;
             }
-            if stream.answers.bytes() > WAITING_BYTES_MAX {
+            if stream.replies.bytes() > WAITING_BYTES_MAX {
                 return Rest::More;
             }
             let pending = self.found.len() as u64 - 1;
@@ -417,23 +414,23 @@ impl Lasts {
         Rest::Idle
     }
 
-    /// Looks for the last message of a subject. Returns whether that is over.
-    fn look_at(&mut self, subject: SubjectId, state: SubjectState, stream: &Stream) -> bool {
+    /// Looks for the last message of a subject.
+    fn look_at(&mut self, subject: SubjectId, state: SubjectState, log: &Log) -> Rest {
         let last = if state.last <= self.up_to {
             state.last
         } else {
             let mut name = Vec::new();
-            stream.log.subject_name(subject, &mut name);
+            log.subject_name(subject, &mut name);
             let only = Filter::only(&name);
             let (older, from) = self.older.take().unwrap_or((0, state.first));
-            match stream.log.next(from, &only) {
+            match log.next(from, &only) {
                 Found::Message(sequence) if sequence <= self.up_to => {
                     self.older = Some((sequence, sequence + 1));
-                    return false;
+                    return Rest::More;
                 }
                 Found::More(next) if next <= self.up_to => {
                     self.older = Some((older, next));
-                    return false;
+                    return Rest::of_search(log);
                 }
                 _ => older,
             }
@@ -441,10 +438,10 @@ impl Lasts {
         if last > 0 && last >= self.from {
             self.found.push_back(last);
         }
-        true
+        Rest::Idle
     }
 
-    fn begin(&mut self, stream: &mut Stream, to: &[u8]) -> Rest {
+    fn begin(&mut self, stream: &mut Reader<'_>, to: &[u8]) -> Rest {
         if self.found.is_empty() {
             stream.inform(to, NO_RESULTS, b"");
             return Rest::Idle;

@@ -1,17 +1,19 @@
 //! Requests about the consumers of a stream: their checks in nats-server's order. *Control path.*
 
-use super::job::{Job, Rest};
-use super::{Consumers, Request, Stream};
+use super::Consumers;
+use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer};
 use crate::api::{
-    self, Action, ConsumerInfo, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page,
-    PauseRequest, Paused, Reset, ResetRequest, Success, UnpinRequest, needs_higher_level,
+    self, Action, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page, PauseRequest, Paused,
+    ResetRequest, Success, UnpinRequest, needs_higher_level,
 };
-use crate::config::{ConsumerLimits, Retention, add_server, memory_of, set_required_level};
+use crate::config::{ConsumerLimits, Retention, memory_of, set_required_level};
 use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
 use crate::consumer::{Consumer, Interest, Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
-use crate::store::Sequence;
+use crate::stream::job::Job;
+use crate::stream::request::check_level;
+use crate::stream::{Request, Stream};
 use trunkline_configuration::base::secrets::Secrets;
 
 /// Names in one answer.
@@ -24,44 +26,6 @@ const REQUESTS_LOOKED_AT: usize = 4096;
 const NAME_BYTES_MAX: usize = 255;
 /// Letters of a name that the server makes.
 const NAME_LENGTH: usize = 8;
-
-/// The answer to a request that has created or changed a consumer.
-#[derive(Debug)]
-pub(super) struct Introduce {
-    name: String,
-    change: Change,
-    to: Box<[u8]>,
-    answer: &'static str,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
-    Created,
-    Updated,
-    /// With the next message.
-    Reset(Sequence),
-}
-
-impl Introduce {
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if !stream.consumers.prepare(&self.name, &stream.log) {
-            return Rest::More;
-        }
-        // The numbers are those before the first delivery.
-        let info = stream.shown_consumer(&self.name).map(Some);
-        let payload = match self.change {
-            Change::Reset(reset_seq) => {
-                api::answer(self.answer, info.map(|info| Reset { info, reset_seq }))
-            }
-            Change::Created | Change::Updated => api::answer(self.answer, info),
-        };
-        stream.answer(&self.to, b"", &payload);
-        if self.change == Change::Created {
-            stream.consumers.start(&self.name);
-        }
-        Rest::Idle
-    }
-}
 
 impl Stream {
     /// A pull request. Returns whether there is such a consumer: if not, the client has no
@@ -81,44 +45,24 @@ impl Stream {
     }
 
     /// Answers a request about consumers, unless that needs further slices.
-    pub(super) fn consumer_request(
+    pub(in crate::stream) fn consumer_request(
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<(), ApiError> {
         let (kind, answer) = (request.call.kind, request.call.answer);
-        if matches!(kind, Kind::ConsumerCreate | Kind::DurableCreate) {
-            return self.create_consumer(request, interest);
-        }
-        let names = |stream: &Stream, page: &Page| -> Vec<String> {
-            let all = stream.consumers.iter().skip(page.offset).take(page.limit);
-            all.map(|consumer| consumer.name().to_owned()).collect()
-        };
         let payload = match kind {
-            Kind::ConsumerNames => api::answer(answer, Ok(self.list(request, NAMES_SHOWN, names)?)),
-            Kind::ConsumerList => {
-                let mut requests = 0;
-                for name in self.list(request, CONSUMERS_SHOWN, names)?.consumers {
-                    if requests < REQUESTS_LOOKED_AT {
-                        requests += self.look_for_clients(&name, interest);
-                    }
-                }
-                let infos = |stream: &Stream, page: &Page| {
-                    let all = stream.consumers.iter().skip(page.offset).take(page.limit);
-                    let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
-                    let shown = all.take(count);
-                    let infos = shown.filter_map(|consumer| stream.consumer_info(consumer.name()));
-                    infos.collect()
-                };
-                api::answer(answer, Ok(self.list(request, CONSUMERS_SHOWN, infos)?))
+            Kind::ConsumerCreate | Kind::DurableCreate => {
+                return self.create_consumer(request, interest);
             }
-            Kind::ConsumerInfo => {
-                check_level(request)?;
-                let name = request.call.consumer;
-                self.look_for_clients(name, interest);
-                let info = self.shown_consumer(name)?;
-                api::answer(answer, Ok(Some(info)))
+            Kind::ConsumerNames => {
+                let mut list = self.list(request, NAMES_SHOWN)?;
+                list.page = list.page.cut_to(list.consumers.len());
+                self.inform(request.reply, b"", &api::answer(answer, Ok(list)));
+                return Ok(());
             }
+            Kind::ConsumerList => return self.list_consumers(request, interest),
+            Kind::ConsumerInfo => return self.show_consumer(request, interest),
             Kind::ConsumerDelete => {
                 check_level(request)?;
                 if !json::is_empty(request.body) {
@@ -147,12 +91,39 @@ impl Stream {
             }
             _ => return self.reset_consumer(request),
         };
-        match kind {
-            Kind::ConsumerNames | Kind::ConsumerList | Kind::ConsumerInfo => {
-                self.inform(request.reply, b"", &payload);
-            }
-            _ => self.answer(request.reply, b"", &payload),
+        self.answer(request.reply, b"", &payload);
+        Ok(())
+    }
+
+    fn show_consumer(
+        &mut self,
+        request: &Request<'_>,
+        interest: &mut dyn Interest,
+    ) -> Result<(), ApiError> {
+        check_level(request)?;
+        let name = request.call.consumer;
+        if self.consumers.get(name).is_none() {
+            return self.shown_consumer(name).map(|_| ());
         }
+        self.look_for_clients(name, interest);
+        self.introduce(name.to_owned(), Change::Nothing, request);
+        Ok(())
+    }
+
+    fn list_consumers(
+        &mut self,
+        request: &Request<'_>,
+        interest: &mut dyn Interest,
+    ) -> Result<(), ApiError> {
+        let list = self.list(request, CONSUMERS_SHOWN)?;
+        let mut requests = 0;
+        for name in &list.consumers {
+            if requests < REQUESTS_LOOKED_AT {
+                requests += self.look_for_clients(name, interest);
+            }
+        }
+        let list = ListConsumers::new(list, request);
+        self.begin(Job::ListConsumers(Box::new(list)));
         Ok(())
     }
 
@@ -166,12 +137,8 @@ impl Stream {
         requests
     }
 
-    fn list<T>(
-        &self,
-        request: &Request<'_>,
-        limit: usize,
-        select: impl FnOnce(&Stream, &Page) -> Vec<T>,
-    ) -> Result<ConsumerList<T>, ApiError> {
+    /// The names on the page that a request asks for.
+    fn list(&self, request: &Request<'_>, limit: usize) -> Result<ConsumerList<String>, ApiError> {
         let options: NamesRequest = self.options(request)?;
         let total = self.consumers.len();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
@@ -180,18 +147,9 @@ impl Stream {
             offset,
             limit,
         };
-        let consumers = select(self, &page);
-        let page = page.cut_to(consumers.len());
+        let shown = self.consumers.iter().skip(offset).take(limit);
+        let consumers = shown.map(|one| one.name().to_owned()).collect();
         Ok(ConsumerList { page, consumers })
-    }
-
-    fn shown_consumer(&self, name: &str) -> Result<ConsumerInfo, ApiError> {
-        if self.damage.offline_consumers.contains(name) {
-            return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
-        }
-        let mut info = self.consumer_info(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
-        add_server(&mut info.config.metadata, &self.server.version);
-        Ok(info)
     }
 
     fn create_consumer(
@@ -236,7 +194,7 @@ impl Stream {
             None => {
                 self.check_new_consumer(&config)?;
                 if config.name.is_empty() {
-                    config.name = self.consumers.new_name(&mut self.names);
+                    config.name = self.consumers.new_name(&mut self.random);
                 }
                 if config.name.len() > NAME_BYTES_MAX {
                     return Err(errors::CONSUMER_NAME_TOO_LONG.with(NAME_BYTES_MAX));
@@ -258,12 +216,8 @@ impl Stream {
     }
 
     fn introduce(&mut self, name: String, change: Change, request: &Request<'_>) {
-        self.begin(Job::Introduce(Box::new(Introduce {
-            name,
-            change,
-            to: request.reply.into(),
-            answer: request.call.answer,
-        })));
+        let show = ShowConsumer::new(name, change, request);
+        self.begin(Job::ShowConsumer(Box::new(show)));
     }
 
     fn change_consumer(
@@ -338,19 +292,9 @@ impl Stream {
 
     fn reset_consumer(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         let wanted: ResetRequest = self.options(request)?;
-        let (name, time) = (request.call.consumer, self.time);
         let from = (wanted.sequence > 0).then_some(wanted.sequence);
-        let mut next = Err(errors::CONSUMER_NOT_FOUND);
-        self.tell_consumer(name, time, |consumer, log, outputs| {
-            next = consumer.reset(from, log, time);
-            // The answer rests on it.
-            consumer.note(log, outputs);
-        });
-        let next = next?;
-        if let Some(consumer) = self.consumers.get(name) {
-            self.interest_ended(consumer.filter().clone());
-        }
-        self.introduce(name.to_owned(), Change::Reset(next), request);
+        let reset = ResetConsumer::new(from, request);
+        self.begin(Job::ResetConsumer(Box::new(reset)));
         Ok(())
     }
 
@@ -366,7 +310,7 @@ impl Stream {
 
 impl Consumers {
     /// Whether all consumers are within the limits of a new configuration.
-    pub(super) fn check_limits(
+    pub(in crate::stream) fn check_limits(
         &self,
         old: &ConsumerLimits,
         new: &ConsumerLimits,
@@ -442,17 +386,6 @@ fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), A
     Ok(())
 }
 
-/// Roughly what a configuration takes in a list.
-fn shown_bytes(config: &ConsumerConfig) -> usize {
-    let texts = config.filter_subjects.iter().chain(&config.priority_groups);
-    let others = [
-        &config.description,
-        &config.filter_subject,
-        &config.deliver_subject,
-    ];
-    api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
-}
-
 /// The level of nats-server's API that a consumer needs.
 fn required_level(config: &ConsumerConfig) -> u32 {
     let has_pause = config.pause_until.is_some_and(|until| !until.is_zero());
@@ -462,12 +395,5 @@ fn required_level(config: &ConsumerConfig) -> u32 {
     match config.ack_policy {
         AckPolicy::FlowControl => 4,
         _ => u32::from(has_pause || has_priorities),
-    }
-}
-
-fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
-    match needs_higher_level(request.headers) {
-        true => Err(errors::REQUIRED_API_LEVEL),
-        false => Ok(()),
     }
 }

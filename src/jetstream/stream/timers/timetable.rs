@@ -39,6 +39,13 @@ impl Timetable {
         self.by_sequence.contains_key(&sequence)
     }
 
+    /// The messages up to `last`, ascending.
+    pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
+        self.by_sequence
+            .range(..=last)
+            .map(|(sequence, _)| *sequence)
+    }
+
     /// The earliest time.
     pub(super) fn next_time(&self) -> Option<u64> {
         self.by_time.first().map(|(time, _)| *time)

@@ -1,0 +1,102 @@
+//! Messages that have passed all checks, as they are stored. *Hot path.*
+
+use super::Target;
+use super::checks::Rollup;
+use super::headers::{self, Name, PublishHeaders};
+use super::quota::Arrival;
+use crate::store::{NewMessage, Storage};
+use crate::stream::Publication;
+use crate::stream::timers::Lifetime;
+use std::borrow::Cow;
+use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::protocol::headers as block;
+
+/// A message that the stream takes.
+#[derive(Debug)]
+pub(in crate::stream) struct Checked<'a> {
+    subject: Subject<'a>,
+    headers: Cow<'a, [u8]>,
+    payload: Cow<'a, [u8]>,
+    pub(super) time: u64,
+    pub(in crate::stream) publish_headers: &'a PublishHeaders<'a>,
+    /// `None`: its header cannot be read.
+    pub(in crate::stream) lifetime: Option<Lifetime>,
+    pub(in crate::stream) rollup: Option<Rollup>,
+    pub(in crate::stream) has_schedule: bool,
+    /// Messages without interest are not stored.
+    pub(in crate::stream) is_wanted: bool,
+    /// The new value of its counter.
+    pub(in crate::stream) value: Option<String>,
+}
+
+impl<'a> Checked<'a> {
+    #[inline]
+    pub(super) fn new(
+        target: &Target<'_>,
+        message: &Publication<'a>,
+        publish_headers: &'a PublishHeaders<'a>,
+        mut rollup: Option<Rollup>,
+        has_schedule: bool,
+    ) -> Checked<'a> {
+        let mut headers = headers::stored(message.headers, publish_headers);
+        let mut lifetime = match publish_headers.get(Name::Ttl) {
+            Some(value) => Lifetime::read(value),
+            None => Some(Lifetime::Unlimited),
+        };
+        if let Some(Lifetime::Seconds(seconds)) = &mut lifetime
+            && let Some(least) = target.config.marker_seconds()
+            && *seconds < least
+            && target.config.max_msgs_per_subject != 1
+        {
+            // While an earlier marker is there, the message would end without one.
+            *seconds = least;
+            let value = least.to_string();
+            headers = Cow::Owned(block::with(&headers, "Nats-TTL", value.as_bytes()));
+        }
+        if has_schedule && rollup.is_none() {
+            rollup = Some(Rollup::Subject);
+            headers = Cow::Owned(block::with(&headers, "Nats-Rollup", b"sub"));
+        }
+        Checked {
+            subject: message.subject,
+            headers,
+            payload: Cow::Borrowed(message.payload),
+            time: target.now.max(target.log.state().last_time),
+            publish_headers,
+            lifetime,
+            rollup,
+            has_schedule,
+            is_wanted: target.has_interest(message.subject.as_bytes()),
+            value: None,
+        }
+    }
+
+    /// Makes the value of a counter its payload.
+    pub(super) fn set_value(&mut self, value: String, meter: &Meter) {
+        meter.count(value.len() * price::JSON_BYTE);
+        self.payload = Cow::Owned(format!("{{\"val\":\"{value}\"}}").into_bytes());
+        self.value = Some(value);
+    }
+
+    #[inline]
+    pub(in crate::stream) fn message(&self) -> NewMessage<'_> {
+        NewMessage {
+            subject: self.subject,
+            headers: &self.headers,
+            payload: &self.payload,
+            time: self.time,
+        }
+    }
+
+    /// What it adds to the stream. `None` if it is not stored.
+    #[inline]
+    pub(super) fn arrival(&self, storage: Storage) -> Option<Arrival<'_>> {
+        self.is_wanted.then(|| Arrival {
+            subject: self.subject.as_bytes(),
+            bytes: storage.message_bytes(&self.message()),
+            rollup: self.rollup,
+            ends: self.publish_headers.ended_schedule(),
+        })
+    }
+}

@@ -1,0 +1,273 @@
+//! The consumers of a stream: who hears of its messages, and who still needs them. *Hot path.*
+//!
+//! [`Consumers`] owns them, their turns and what they have said. It reads the log and notes their
+//! progress there, but removes no message: the stream does that, in [`changes`].
+//!
+//! Invariants
+//! - Only consumers with something to do are run.
+//! - A message that only consumers keep is removed when the last of them has released it.
+
+mod changes;
+mod filters;
+mod outputs;
+mod removals;
+mod requests;
+mod showing;
+mod turns;
+
+use super::job::Rest;
+use super::retention::Release;
+use crate::buffers::{KEPT_BYTES, shrink};
+use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};
+use crate::json::Time;
+use crate::store::{Filter, Log, Sequence};
+use filters::Filters;
+use outputs::Outputs;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::rc::Rc;
+use trunkline_configuration::base::budget::Meter;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::slab::Slab;
+
+pub(super) use showing::{ListConsumers, ResetConsumer, ShowConsumer};
+
+/// The consumers of one stream.
+#[derive(Debug, Default)]
+pub struct Consumers {
+    /// Boxed, because one that is left keeps the memory of a whole chunk.
+    entries: Slab<Box<Entry>>,
+    names: BTreeMap<Rc<str>, u32>,
+    filters: Filters,
+    /// Those with something to do.
+    ready: VecDeque<u32>,
+    /// When the others have.
+    wakes: BTreeSet<(Now, u32)>,
+    /// Push consumers without a subscriber.
+    unheard: BTreeSet<u32>,
+    /// Those that may have delivered messages which their filters no longer let through.
+    refiltered: BTreeSet<u32>,
+    /// Those that no client has used for too long.
+    inactive: Vec<Rc<str>>,
+    /// Whether one of them wants to deliver a message that is not durable yet.
+    wants_durable: bool,
+    /// What they have for their clients.
+    pub(super) outputs: Outputs,
+    /// What has happened to them, with their names.
+    events: VecDeque<(Rc<str>, Event)>,
+    /// What they have released in the present call.
+    releases: VecDeque<Release>,
+    /// A buffer for what one of them says in one call.
+    said: Vec<Output>,
+    /// A buffer for the subject of a message.
+    subject: Vec<u8>,
+    /// The sum of [`Entry::counted`].
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    name: Rc<str>,
+    consumer: Consumer,
+    created: Time,
+    /// Whether it is in `ready`. So is a new one until its creation is answered: before that it
+    /// must not deliver.
+    is_ready: bool,
+    wake: Now,
+    /// Its memory, when it was last counted.
+    counted: usize,
+}
+
+/// Consumers that are freed in one slice.
+const FREED_AT_ONCE: usize = 64;
+
+impl Consumers {
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Consumer> {
+        let entry = self.entries.get(*self.names.get(name)?)?;
+        Some(&entry.consumer)
+    }
+
+    pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Consumer> {
+        let entry = self.entries.get_mut(*self.names.get(name)?)?;
+        Some(&mut entry.consumer)
+    }
+
+    /// All consumers, by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Consumer> + Clone {
+        let entries = self.names.values().filter_map(|key| self.entries.get(*key));
+        entries.map(|entry| &entry.consumer)
+    }
+
+    /// The names of consumers in their order, after `after`.
+    pub fn names_after(&self, after: &str) -> impl Iterator<Item = &str> {
+        let next = (Bound::Excluded(after), Bound::Unbounded);
+        self.names.range::<str, _>(next).map(|(name, _)| &**name)
+    }
+
+    /// When one of them was created.
+    pub(super) fn created(&self, name: &str) -> Option<Time> {
+        let entry = self.entries.get(*self.names.get(name)?)?;
+        Some(entry.created)
+    }
+
+    /// When a consumer has something to do, if no event comes first.
+    pub fn next_time(&self) -> Now {
+        self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
+    }
+
+    /// Adds a consumer. It delivers nothing before [`Consumers::start`].
+    pub(super) fn insert(&mut self, consumer: Consumer, created: Time) {
+        let filter = consumer.filter().clone();
+        let name: Rc<str> = consumer.name().into();
+        let is_refiltered = consumer.has_earlier_filter();
+        let key = self.entries.insert(Box::new(Entry {
+            name: Rc::clone(&name),
+            consumer,
+            created,
+            is_ready: true,
+            wake: Now::NEVER,
+            counted: 0,
+        }));
+        self.names.insert(name, key);
+        self.filters.insert(key, &filter);
+        self.refiltered.extend(is_refiltered.then_some(key));
+        self.recount(key);
+    }
+
+    /// Takes a consumer out, and tells the clients that wait for it. Returns its filter.
+    fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
+        let key = self.names.remove(name)?;
+        let entry = &mut self.entries[key];
+        entry.consumer.answer_acks(log.end(), &mut self.said);
+        (entry.consumer).end(|_| Status::ConsumerDeleted, &mut self.said);
+        self.take_said(key, log);
+        let entry = self.entries.remove(key).expect("a name has its entry");
+        self.bytes -= entry.counted;
+        self.wakes.remove(&(entry.wake, key));
+        self.ready.retain(|ready| *ready != key);
+        self.unheard.remove(&key);
+        self.refiltered.remove(&key);
+        let filter = entry.consumer.filter().clone();
+        self.filters.remove(key, &filter);
+        self.events.push_back((entry.name, Event::Deleted));
+        Some(filter)
+    }
+
+    /// The stream is deleted. Returns the reply subjects of the pull requests that wait.
+    pub(super) fn end(&mut self) -> Vec<ReplySubject> {
+        let mut outputs = Vec::new();
+        for key in self.names.values() {
+            let consumer = &mut self.entries[*key].consumer;
+            consumer.end(|_| Status::ConsumerDeleted, &mut outputs);
+        }
+        let receiver = |output: Output| match output.action {
+            Action::Status { to, .. } => Some(to),
+            _ => None,
+        };
+        outputs.into_iter().filter_map(receiver).collect()
+    }
+
+    /// About the memory that they take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes + self.filters.unused_bytes()
+    }
+
+    fn recount(&mut self, key: u32) {
+        let entry = &mut self.entries[key];
+        let before = std::mem::replace(&mut entry.counted, entry.consumer.bytes());
+        self.bytes = self.bytes - before + entry.counted;
+    }
+
+    /// Does one slice of [`Consumer::prepare`], if there is such a consumer.
+    pub(super) fn prepare(&mut self, name: &str, log: &Log) -> Rest {
+        let Some(key) = self.names.get(name).copied() else {
+            return Rest::Idle;
+        };
+        let rest = self.entries[key].consumer.prepare(log);
+        self.recount(key);
+        rest.into()
+    }
+
+    /// Lets a new consumer deliver.
+    pub(super) fn start(&mut self, name: &str) {
+        if let Some(key) = self.names.get(name).copied() {
+            self.entries[key].is_ready = false;
+            self.wake(key);
+        }
+    }
+
+    fn wake(&mut self, key: u32) {
+        self.entries[key].make_ready(key, &mut self.ready);
+    }
+
+    /// A message was appended.
+    #[inline]
+    pub(super) fn appended(&mut self, subject: &[u8], sequence: Sequence, meter: &Meter) {
+        if self.is_empty() {
+            return;
+        }
+        self.filters.visit(subject, meter, |key| {
+            let entry = &mut self.entries[key];
+            entry.consumer.appended(sequence);
+            entry.make_ready(key, &mut self.ready);
+        });
+    }
+
+    /// Whether a consumer wants messages of this subject.
+    pub(super) fn want(&self, subject: &[u8], meter: &Meter) -> bool {
+        let mut is_wanted = false;
+        self.filters.visit(subject, meter, |_| is_wanted = true);
+        is_wanted
+    }
+
+    /// Frees some consumers of a stream that has ended. Returns whether these were the last ones.
+    pub fn free_some(&mut self) -> bool {
+        for _ in 0..FREED_AT_ONCE {
+            let Some((_, key)) = self.names.pop_first() else {
+                return true;
+            };
+            self.entries.remove(key);
+        }
+        false
+    }
+
+    /// Whether there are push consumers without a subscriber.
+    pub fn has_unheard(&self) -> bool {
+        !self.unheard.is_empty()
+    }
+
+    /// Whether something waits until the log is durable.
+    pub(super) fn await_log(&self) -> bool {
+        self.wants_durable || self.outputs.await_log()
+    }
+
+    /// The next event of a consumer, with its name.
+    pub(super) fn next_event(&mut self) -> Option<(Rc<str>, Event)> {
+        self.events.pop_front()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.outputs.shrink();
+        shrink(&mut self.events);
+        shrink(&mut self.releases);
+        self.said.shrink_to(KEPT_BYTES / size_of::<Output>());
+        self.subject.clear();
+        self.subject.shrink_to(KEPT_BYTES);
+    }
+}
+
+impl Entry {
+    fn make_ready(&mut self, key: u32, ready: &mut VecDeque<u32>) {
+        if !std::mem::replace(&mut self.is_ready, true) {
+            ready.push_back(key);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Answers that show consumers. They wait until the messages that are left are counted, which may
+//! need reads. *Control path.*
+
+use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
+use crate::config::add_server;
+use crate::consumer::config::ConsumerConfig;
+use crate::errors::{self, ApiError};
+use crate::store::Sequence;
+use crate::stream::admission::Declined;
+use crate::stream::job::Rest;
+use crate::stream::{Request, Stream};
+
+/// The answer to a request that has created, changed or asked for a consumer.
+#[derive(Debug)]
+pub(in crate::stream) struct ShowConsumer {
+    name: String,
+    change: Change,
+    to: Box<[u8]>,
+    /// The type of the answer.
+    answer: &'static str,
+}
+
+/// What the request has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Nothing,
+    Created,
+    Updated,
+    /// With the next message.
+    Reset(Sequence),
+}
+
+impl ShowConsumer {
+    pub(super) fn new(name: String, change: Change, request: &Request<'_>) -> ShowConsumer {
+        ShowConsumer {
+            name,
+            change,
+            to: request.reply.into(),
+            answer: request.call.answer,
+        }
+    }
+
+    pub(in crate::stream) fn run(&self, stream: &mut Stream) -> Rest {
+        let info = match stream.consumers.prepare(&self.name, &stream.log) {
+            // The numbers of a new one are those before its first delivery.
+            Rest::Idle => stream.shown_consumer(&self.name).map(Some),
+            Rest::Reading if self.change == Change::Nothing && stream.log.index_has_failed() => {
+                Err(Declined::Unread.into_error())
+            }
+            rest => return rest,
+        };
+        let payload = match self.change {
+            Change::Reset(reset_seq) => {
+                api::answer(self.answer, info.map(|info| Reset { info, reset_seq }))
+            }
+            _ => api::answer(self.answer, info),
+        };
+        match self.change {
+            Change::Nothing => stream.inform(&self.to, b"", &payload),
+            _ => stream.answer(&self.to, b"", &payload),
+        }
+        if self.change == Change::Created {
+            stream.consumers.start(&self.name);
+        }
+        Rest::Idle
+    }
+}
+
+/// A request that resets a consumer. Whether it may can depend on the time of a message.
+#[derive(Debug)]
+pub(in crate::stream) struct ResetConsumer {
+    from: Option<Sequence>,
+    show: ShowConsumer,
+}
+
+impl ResetConsumer {
+    pub(super) fn new(from: Option<Sequence>, request: &Request<'_>) -> ResetConsumer {
+        let name = request.call.consumer.to_owned();
+        let show = ShowConsumer::new(name, Change::Nothing, request);
+        ResetConsumer { from, show }
+    }
+
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+        if self.show.change == Change::Nothing {
+            let ShowConsumer { to, answer, .. } = &self.show;
+            let refusal = |error| api::answer(answer, Err::<Reset, _>(error));
+            match self.reset(stream) {
+                Ok(next) => self.show.change = Change::Reset(next),
+                Err(Declined::Unread) if !stream.log.index_has_failed() => return Rest::Reading,
+                Err(declined) => {
+                    stream.refuse(to, declined.into_error(), refusal);
+                    return Rest::Idle;
+                }
+            }
+        }
+        self.show.run(stream)
+    }
+
+    /// Returns the next sequence of the consumer.
+    fn reset(&self, stream: &mut Stream) -> Result<Sequence, Declined> {
+        let (name, time) = (&self.show.name, stream.time);
+        let consumer = stream.consumers.get(name);
+        let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
+        let next = consumer.place_after_reset(self.from, &stream.log)?;
+        let (next, filter) = (next.ok_or(Declined::Unread)?, consumer.filter().clone());
+        stream.tell_consumer(name, time, |consumer, log, outputs| {
+            consumer.reset(next, time);
+            // The answer rests on it.
+            consumer.note(log, outputs);
+        });
+        stream.interest_ended(filter);
+        Ok(next)
+    }
+}
+
+/// The answer to a request for a page of the consumers.
+#[derive(Debug)]
+pub(in crate::stream) struct ListConsumers {
+    page: Page,
+    names: Vec<String>,
+    /// How many of these are counted.
+    prepared: usize,
+    to: Box<[u8]>,
+    /// The type of the answer.
+    answer: &'static str,
+}
+
+impl ListConsumers {
+    pub(super) fn new(list: ConsumerList<String>, request: &Request<'_>) -> ListConsumers {
+        ListConsumers {
+            page: list.page,
+            names: list.consumers,
+            prepared: 0,
+            to: request.reply.into(),
+            answer: request.call.answer,
+        }
+    }
+
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+        let slice = stream.log.slice();
+        while let Some(name) = self.names.get(self.prepared) {
+            match stream.consumers.prepare(name, &stream.log) {
+                Rest::Idle => self.prepared += 1,
+                Rest::Reading if stream.log.index_has_failed() => {
+                    let error = Declined::Unread.into_error();
+                    let refusal =
+                        |error| api::answer(self.answer, Err::<ConsumerList<String>, _>(error));
+                    stream.refuse(&self.to, error, refusal);
+                    return Rest::Idle;
+                }
+                rest => return rest,
+            }
+            if stream.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+        let all = self
+            .names
+            .iter()
+            .filter_map(|name| stream.consumers.get(name));
+        let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
+        let shown = all.take(count);
+        let infos = shown.filter_map(|consumer| stream.consumer_info(consumer.name()));
+        let consumers: Vec<_> = infos.collect();
+        let page = self.page.cut_to(consumers.len());
+        let payload = api::answer(self.answer, Ok(ConsumerList { page, consumers }));
+        stream.inform(&self.to, b"", &payload);
+        Rest::Idle
+    }
+}
+
+impl Stream {
+    pub(super) fn shown_consumer(&self, name: &str) -> Result<ConsumerInfo, ApiError> {
+        if self.damage.offline_consumers.contains(name) {
+            return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
+        }
+        let mut info = self.consumer_info(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
+        add_server(&mut info.config.metadata, &self.server.version);
+        Ok(info)
+    }
+}
+
+/// Roughly what a configuration takes in a list.
+fn shown_bytes(config: &ConsumerConfig) -> usize {
+    let texts = config.filter_subjects.iter().chain(&config.priority_groups);
+    let others = [
+        &config.description,
+        &config.filter_subject,
+        &config.deliver_subject,
+    ];
+    api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
+}

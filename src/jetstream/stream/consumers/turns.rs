@@ -1,0 +1,200 @@
+//! The turns of consumers: each runs when it has something to do, and what it says is sorted by
+//! who must act on it. *Hot path.*
+
+use super::Consumers;
+use super::outputs::FromConsumer;
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{
+    self, Action, Consumer, Interest, LOOK_EVERY_MIN, Moment, Output, Status, Terms,
+};
+use crate::store::{Filter, Log};
+use crate::stream::job::{Rest, Slice};
+use crate::stream::retention::Release;
+use std::rc::Rc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+
+/// Consumers that are run in one slice.
+const CONSUMERS_A_SLICE: usize = 8;
+
+/// How often a push consumer looks whether it still has a subscriber. If it ends soon without one,
+/// it looks more often.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+fn look_every(config: &ConsumerConfig) -> Duration {
+    match config.inactive_threshold.duration() {
+        Duration::ZERO => LOOK_EVERY,
+        threshold => threshold.clamp(LOOK_EVERY_MIN, LOOK_EVERY),
+    }
+}
+
+impl From<consumer::Rest> for Rest {
+    fn from(rest: consumer::Rest) -> Rest {
+        match rest {
+            consumer::Rest::More => Rest::More,
+            consumer::Rest::Reading | consumer::Rest::Undurable => Rest::Reading,
+            consumer::Rest::Idle => Rest::Idle,
+        }
+    }
+}
+
+impl Consumers {
+    /// Lets `tell` give something to a consumer, which then gets a turn. Returns whether it is
+    /// there.
+    #[inline]
+    pub(super) fn tell(
+        &mut self,
+        name: &str,
+        log: &mut Log,
+        terms: Terms,
+        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+    ) -> bool {
+        let Some(key) = self.names.get(name).copied() else {
+            return false;
+        };
+        let consumer = &mut self.entries[key].consumer;
+        consumer.terms = terms;
+        tell(consumer, log, &mut self.said);
+        self.take_said(key, log);
+        self.recount(key);
+        self.wake(key);
+        true
+    }
+
+    /// Does one slice of their work.
+    pub(super) fn run(
+        &mut self,
+        log: &mut Log,
+        terms: Terms,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> Rest {
+        while let Some((wake, key)) = self.wakes.first().copied()
+            && wake <= time.now
+        {
+            self.wakes.pop_first();
+            self.entries[key].wake = Now::NEVER;
+            self.wake(key);
+        }
+        if self.outputs.is_behind() {
+            return Rest::Reading;
+        }
+        self.wants_durable = false;
+        let mut rest = Rest::Idle;
+        let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_A_SLICE));
+        while slice.goes_on(log) {
+            let key = self.ready.pop_front().expect("they were counted");
+            self.entries[key].consumer.terms = terms;
+            let own = self.run_one(key, log, time, interest);
+            if own != consumer::Rest::Idle {
+                // One that waits is asked again when the log has done something.
+                self.wake(key);
+            }
+            self.wants_durable |= own == consumer::Rest::Undurable;
+            rest = rest.or(own.into());
+        }
+        match rest {
+            Rest::Idle if !self.ready.is_empty() => Rest::More,
+            rest => rest,
+        }
+    }
+
+    fn run_one(
+        &mut self,
+        key: u32,
+        log: &mut Log,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> consumer::Rest {
+        let entry = &mut *self.entries[key];
+        let consumer = &mut entry.consumer;
+        entry.is_ready = false;
+        let mut look_at = Now::NEVER;
+        if consumer.config().is_push() {
+            look_at = time.now.after(look_every(consumer.config()));
+            match consumer.look_for_receiver(time, interest) {
+                true => self.unheard.insert(key),
+                false => self.unheard.remove(&key),
+            };
+        }
+        let rest = consumer.run(time, log, interest, &mut self.said);
+        // Deliveries are paid for when they leave. A price here would let publishers outrun them.
+        let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
+        if rest == consumer::Rest::More && !self.said.iter().any(is_delivery) {
+            log.meter.count(price::SLICE / 2);
+        }
+        if consumer.note_due().is_some_and(|due| due <= time.now) {
+            consumer.note(log, &mut self.said);
+        }
+        let wake = consumer.next_time().min(look_at);
+        if wake != entry.wake {
+            self.wakes.remove(&(entry.wake, key));
+            self.wakes
+                .extend((wake < Now::NEVER).then_some((wake, key)));
+            entry.wake = wake;
+        }
+        self.take_said(key, log);
+        self.recount(key);
+        rest
+    }
+
+    /// Sorts what a consumer has said: for its clients, for the advisories, and for the stream.
+    #[inline]
+    pub(super) fn take_said(&mut self, key: u32, log: &Log) {
+        if self.said.is_empty() {
+            return;
+        }
+        let (entry, durable) = (&self.entries[key], log.durable());
+        for output in self.said.drain(..) {
+            match output.action {
+                Action::Release(first, last) => {
+                    let release = Release::new(Filter::all(), first, last);
+                    self.releases.push_back(release);
+                }
+                Action::ReleaseIfMatching(sequence) if log.contains(sequence) => {
+                    let filter = entry.consumer.filter().clone();
+                    let release = Release::new(filter, sequence, sequence);
+                    self.releases.push_back(release);
+                }
+                Action::ReleaseIfMatching(_) => {}
+                Action::Event(event) => {
+                    // It may become an advisory, in the same slice.
+                    log.meter.count(price::ERROR);
+                    self.events.push_back((Rc::clone(&entry.name), event));
+                }
+                Action::DeleteInactive => self.inactive.push(Rc::clone(&entry.name)),
+                Action::Deliver(_) | Action::Status { .. } | Action::AnswerAck { .. } => {
+                    let consumer = Rc::clone(&entry.name);
+                    self.outputs
+                        .push(FromConsumer { consumer, output }, durable);
+                }
+            }
+        }
+    }
+
+    /// The account has new subscriptions: push consumers without a subscriber look again.
+    pub(super) fn look_for_receivers(&mut self) {
+        for key in std::mem::take(&mut self.unheard) {
+            self.wake(key);
+        }
+    }
+
+    /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
+    pub(super) fn shut_down(&mut self, log: &Log) {
+        for key in self.names.values().copied().collect::<Vec<_>>() {
+            let consumer = &mut self.entries[key].consumer;
+            consumer.end(Status::ServerShutdown, &mut self.said);
+            self.take_said(key, log);
+        }
+    }
+
+    /// Writes the progress of all of them to the log.
+    pub(super) fn note(&mut self, log: &mut Log) {
+        // The server stops, so no client waits for answers.
+        let mut answers = Vec::new();
+        for key in self.names.values() {
+            self.entries[*key].consumer.note(log, &mut answers);
+        }
+    }
+}

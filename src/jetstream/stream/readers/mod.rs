@@ -1,0 +1,41 @@
+//! Requests that read a stream and change nothing: gets, direct gets, and its state.
+
+mod direct;
+mod get;
+mod info;
+
+use super::job::Rest;
+use super::replies::Replies;
+use crate::store::Log;
+
+pub(super) use direct::DirectGet;
+pub(super) use get::{Get, Search, filter};
+pub(super) use info::Show;
+
+/// All that a get needs of its stream.
+#[derive(Debug)]
+pub(super) struct Reader<'a> {
+    /// The name of the stream.
+    pub(super) name: &'a str,
+    pub(super) log: &'a mut Log,
+    pub(super) replies: &'a mut Replies,
+}
+
+impl Reader<'_> {
+    /// Why a search has ended without a result. `None` if it waits for reads that fail: the client
+    /// is told, and may ask again.
+    fn rest_of_search(&self) -> Option<Rest> {
+        match Rest::of_search(self.log) {
+            Rest::Reading if self.log.index_has_failed() => None,
+            rest => Some(rest),
+        }
+    }
+
+    fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies.answer(self.log, to, headers, payload);
+    }
+
+    fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies.inform(self.log, to, headers, payload);
+    }
+}

@@ -1,0 +1,128 @@
+//! What a stream says to the clients that publish to it or ask it something. *Hot path.*
+//!
+//! Invariant: a reply leaves when the log is durable up to what it states, and in order. Only those
+//! that state nothing which could be lost overtake the others.
+
+use crate::answers::{Answer, Answers};
+use crate::store::{Log, Position, Sequence};
+
+/// The replies of one stream that have not left yet.
+#[derive(Debug, Default)]
+pub(super) struct Replies {
+    ordered: Answers,
+    /// Those that overtake.
+    early: Answers,
+    /// Bytes of the copies that gets have made of messages before these were durable.
+    copied_bytes: usize,
+    /// What the first of these copies waits for.
+    copies_rest_on: Position,
+    /// How many requests were refused.
+    pub(super) refusals: u64,
+}
+
+/// Further gets wait until the first of so many copied bytes have left.
+const COPIED_BYTES_MAX: usize = 4 << 20;
+
+impl Replies {
+    /// Says something to a client that rests on everything so far. A request that finds its change
+    /// made already rests on the earlier one, so it waits too.
+    pub(super) fn answer(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
+        let answer = Answer {
+            to,
+            headers,
+            payload,
+        };
+        log.meter.count(answer.price());
+        if !to.is_empty() {
+            self.push(log, answer);
+        }
+    }
+
+    /// The same for a refusal or a report, which promises nothing. It does not wait for a disk that
+    /// takes nothing: clients should learn of the fault, and see the stream.
+    pub(super) fn inform(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
+        if log.fault().is_none() || to.is_empty() {
+            return self.answer(log, to, headers, payload);
+        }
+        let answer = Answer {
+            to,
+            headers,
+            payload,
+        };
+        log.meter.count(answer.price());
+        self.early.push(Position::default(), answer);
+    }
+
+    /// Holds back a message until all changes so far are durable.
+    pub(super) fn push(&mut self, log: &Log, answer: Answer<'_>) {
+        self.ordered.push(log.end(), answer);
+    }
+
+    /// Holds back a reply whose payload `write` appends. `end` is the end of the log.
+    #[inline]
+    pub(super) fn write(
+        &mut self,
+        end: Position,
+        to: &[u8],
+        headers: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.ordered.write(end, to, headers, write);
+    }
+
+    /// The same for a reply that overtakes.
+    pub(super) fn write_early(
+        &mut self,
+        to: &[u8],
+        headers: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.early.write(Position::default(), to, headers, write);
+    }
+
+    /// Notes that a reply has a copy of a message that is not durable yet.
+    pub(super) fn note_copy(&mut self, bytes: usize) {
+        self.copied_bytes += bytes;
+    }
+
+    /// Whether a copy of a message would wait for the disk, behind too many other copies. With each
+    /// write there is room again.
+    pub(super) fn has_no_room_for(&mut self, log: &Log, sequence: Sequence) -> bool {
+        let durable = log.durable();
+        if self.copies_rest_on <= durable {
+            self.copied_bytes = 0;
+            self.copies_rest_on = log.end();
+        }
+        self.copied_bytes > COPIED_BYTES_MAX && log.position_of(sequence) > durable
+    }
+
+    /// Bytes of the replies that leave in order.
+    pub(super) fn bytes(&self) -> usize {
+        self.ordered.bytes()
+    }
+
+    /// Whether a reply may leave.
+    #[inline]
+    pub(super) fn is_ready(&self, durable: Position) -> bool {
+        self.early.is_ready(durable) || self.ordered.is_ready(durable)
+    }
+
+    /// The queue whose turn it is.
+    #[inline]
+    pub(super) fn next_queue(&mut self, durable: Position) -> &mut Answers {
+        match self.early.is_ready(durable) {
+            true => &mut self.early,
+            false => &mut self.ordered,
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.ordered.shrink();
+        self.early.shrink();
+    }
+
+    /// Both queues, in the order in which they leave.
+    pub(super) fn into_queues(self) -> [Answers; 2] {
+        [self.early, self.ordered]
+    }
+}

@@ -1,0 +1,237 @@
+//! Removals that are jobs: purges, rollups, deletions, releases, and limits that have become
+//! smaller.
+
+use super::{Unread, need_entry};
+use crate::api::{self, Purged, Success};
+use crate::config::Retention;
+use crate::consumer::Removal as Why;
+use crate::errors::STREAM_MSG_DELETE_FAILED;
+use crate::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
+use crate::stream::Stream;
+use crate::stream::job::Rest;
+use crate::stream::subject_walk::{SubjectWalk, Walked};
+
+/// Removes the matching messages of a range. Messages that are stored meanwhile stay.
+#[derive(Debug)]
+pub(in crate::stream) struct Purge {
+    filter: Filter,
+    next: Sequence,
+    /// Exclusive.
+    end: Sequence,
+    /// So many more before the end stay. First the end moves back past them.
+    keep: u64,
+    purged: u64,
+    /// The client that waits for the answer, and its type.
+    to: Option<(Box<[u8]>, &'static str)>,
+}
+
+impl Purge {
+    /// A purge by request. `sequence` and `keep` are zero if they are not given.
+    pub(in crate::stream) fn new(
+        log: &mut Log,
+        filter: Filter,
+        sequence: Sequence,
+        keep: u64,
+        to: (Box<[u8]>, &'static str),
+    ) -> Purge {
+        let LogState { first, last, .. } = log.state();
+        let next = sequence.min(CHOSEN_SEQUENCE_MAX);
+        if filter.is_all() && next > last + 1 {
+            // At once, so that messages that are stored meanwhile come after the skip.
+            log.skip_to(next);
+        }
+        Purge {
+            next: first,
+            end: if sequence == 0 {
+                last + 1
+            } else {
+                sequence.min(last + 1)
+            },
+            keep,
+            purged: 0,
+            to: Some(to),
+            filter,
+        }
+    }
+
+    /// Removes what a rollup replaces: all matching messages before it.
+    pub(in crate::stream) fn before(sequence: Sequence, filter: Filter) -> Purge {
+        Purge {
+            filter,
+            next: 0,
+            end: sequence,
+            keep: 0,
+            purged: 0,
+            to: None,
+        }
+    }
+
+    pub(in crate::stream) fn is_rollup(&self) -> bool {
+        self.to.is_none()
+    }
+
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
+        let log = &stream.log;
+        if self.keep > 0 && !log.go_back(&mut self.end, &mut self.keep, &self.filter) {
+            return Ok(Rest::of_search(log));
+        }
+        let why = match self.is_rollup() {
+            true => Why::Rollup,
+            false => Why::Purge,
+        };
+        if self.filter.is_all() && self.end > stream.state().last {
+            self.purged += stream.drop_all(why);
+        }
+        if self.filter.is_all() {
+            let dropped = stream.drop_segments(why, |_, segment| segment.last < self.end);
+            if dropped > 0 {
+                self.purged += dropped;
+                return Ok(Rest::More);
+            }
+        }
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
+            if self.next >= self.end {
+                return Ok(self.finish(stream));
+            }
+            match stream.log.next(self.next, &self.filter) {
+                Found::Message(sequence) if sequence < self.end => {
+                    self.next = sequence;
+                    stream.remove(sequence, Removal::Plain, why)?;
+                    self.next = sequence + 1;
+                    self.purged += 1;
+                }
+                Found::More(next) if next < self.end => {
+                    self.next = next;
+                    return Ok(Rest::of_search(&stream.log));
+                }
+                _ => return Ok(self.finish(stream)),
+            }
+        }
+        Ok(Rest::More)
+    }
+
+    fn finish(&mut self, stream: &mut Stream) -> Rest {
+        let consumers = &mut stream.consumers;
+        consumers.purged(&stream.log, &self.filter, self.end, stream.time);
+        if let Some((to, answer)) = self.to.take() {
+            let purged = Purged {
+                success: true,
+                purged: self.purged,
+            };
+            let payload = api::answer(answer, Ok(purged));
+            stream.answer(&to, b"", &payload);
+        }
+        Rest::Idle
+    }
+}
+
+/// Removes one message by request.
+#[derive(Debug)]
+pub(in crate::stream) struct Delete {
+    pub(in crate::stream) sequence: Sequence,
+    pub(in crate::stream) how: Removal,
+    pub(in crate::stream) to: Box<[u8]>,
+    /// The type of the answer.
+    pub(in crate::stream) answer: &'static str,
+}
+
+impl Delete {
+    pub(in crate::stream) fn run(&self, stream: &mut Stream) -> Result<Rest, Unread> {
+        let error = match stream.remove(self.sequence, self.how, Why::Single) {
+            Ok(true) => {
+                let payload = api::answer(self.answer, Ok(Success::DONE));
+                stream.answer(&self.to, b"", &payload);
+                return Ok(Rest::Idle);
+            }
+            Ok(false) => stream.nothing_to_delete(self.sequence),
+            Err(Unread) if stream.log.is_unreadable(self.sequence) => {
+                STREAM_MSG_DELETE_FAILED.with("the message cannot be read at the moment")
+            }
+            Err(Unread) => return Err(Unread),
+        };
+        stream.refuse(&self.to, error, |error| {
+            api::answer(self.answer, Err::<Success, _>(error))
+        });
+        Ok(Rest::Idle)
+    }
+}
+
+/// Removes the oldest messages of all subjects that have too many.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct TrimSubjects(SubjectWalk);
+
+impl TrimSubjects {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
+        let Some(max) = stream.limits().per_subject() else {
+            return Ok(Rest::Idle);
+        };
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
+            match self.0.step(&stream.log) {
+                Walked::At(_, state) if state.count > max => {
+                    stream.remove(state.first, Removal::Plain, Why::Purge)?;
+                }
+                Walked::At(..) => self.0.pass(),
+                Walked::Searching => {}
+                Walked::End => return Ok(Rest::Idle),
+            }
+        }
+        Ok(Rest::More)
+    }
+}
+
+/// Removes the matching messages of a range that no consumer needs.
+#[derive(Debug)]
+pub(in crate::stream) struct Release {
+    filter: Filter,
+    next: Sequence,
+    last: Sequence,
+}
+
+impl Release {
+    pub(in crate::stream) fn new(filter: Filter, first: Sequence, last: Sequence) -> Release {
+        Release {
+            filter,
+            next: first,
+            last,
+        }
+    }
+
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
+        if stream.config.retention == Retention::Limits || stream.has_unknown_interest() {
+            return Ok(Rest::Idle);
+        }
+        if self.filter.is_all() && self.next < self.last {
+            let dropped = stream.drop_segments(Why::Purge, |stream, segment| {
+                let is_within = self.next <= segment.first && segment.last <= self.last;
+                is_within && stream.consumers.are_past(&stream.log, segment.last)
+            });
+            if dropped > 0 {
+                return Ok(Rest::More);
+            }
+        }
+        let mut slice = stream.slice_of_removals();
+        while self.next <= self.last {
+            if !slice.goes_on(&stream.log) {
+                return Ok(Rest::More);
+            }
+            match stream.log.next(self.next, &self.filter) {
+                Found::Message(sequence) if sequence <= self.last => {
+                    self.next = sequence;
+                    need_entry(&stream.log, sequence)?;
+                    if !stream.consumers.need(&stream.log, sequence) {
+                        stream.remove(sequence, Removal::Plain, Why::Purge)?;
+                    }
+                    self.next = sequence + 1;
+                }
+                Found::More(next) if next <= self.last => {
+                    self.next = next;
+                    return Ok(Rest::of_search(&stream.log));
+                }
+                _ => break,
+            }
+        }
+        Ok(Rest::Idle)
+    }
+}

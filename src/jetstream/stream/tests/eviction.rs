@@ -1,0 +1,369 @@
+//! Clients cannot tell what is in memory. The same random steps go to a stream with one segment,
+//! which removes its messages one by one, and to one with tiny segments, which evicts all that it
+//! may and drops whole segments.
+
+use super::*;
+use crate::consumer::ClientAck;
+use crate::store::tests::disk::Disk;
+use crate::store::{Shortage as CacheShortage, StreamDirectory, Work};
+use trunkline_configuration::base::rng::Rng;
+
+const SECOND: u64 = 1_000_000_000;
+const SEEDS: u64 = 40;
+
+/// A stream with its disk.
+struct World {
+    stream: Stream,
+    disk: Disk,
+    is_evicting: bool,
+    /// Reads of indexes so far.
+    index_reads: usize,
+}
+
+/// A message that a client has got: subject, reply subject, and headers with payload.
+type Heard = [String; 3];
+
+impl World {
+    fn new(fields: &str, is_evicting: bool, seed: u64) -> World {
+        let directory = StreamDirectory {
+            account: "A".to_owned(),
+            stream: "S".to_owned(),
+            number: 1,
+        };
+        let mut log = Log::in_files(Arc::new(directory), 1, 1);
+        if is_evicting {
+            log.set_segment_bytes_max(700);
+            log.evict_eagerly();
+        }
+        World {
+            stream: stream_in(log, "file", fields),
+            disk: Disk::new(seed),
+            is_evicting,
+            index_reads: 0,
+        }
+    }
+
+    /// Runs the stream as its host does: again only if it says so, or if the disk has done work.
+    fn settle(&mut self, now: u64) -> Vec<Heard> {
+        let (stream, mut heard) = (&mut self.stream, Vec::new());
+        for _ in 0..100_000 {
+            let mut has_more = stream.renew_outdated_state();
+            has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
+            has_more |= stream.run_consumers(at(now), &mut Everybody) == Rest::More;
+            has_more |= stream.can_go_on_with_change();
+            while let Some(message) = stream.next_message() {
+                let body = [message.headers, message.payload].concat();
+                let parts = [message.to, message.reply, &body];
+                heard.push(parts.map(|part| String::from_utf8_lossy(part).into_owned()));
+            }
+            has_more |= stream.catch_up();
+            let (is_amid_change, mut orders) = (stream.is_amid_change(), Vec::new());
+            stream.log.hold_back_waves(is_amid_change);
+            if stream.log.durable() < stream.log.end() {
+                stream.log.flush();
+            }
+            stream.log.take_orders(&mut orders);
+            let is_read = |work: &Work| matches!(work, Work::ReadIndex { .. });
+            self.index_reads += orders.iter().filter(|order| is_read(&order.work)).count();
+            self.disk.submit(orders);
+            match self.disk.work() {
+                Some((ticket, result)) => stream.log.completed(ticket, result),
+                None if has_more || stream.log.durable() < stream.log.end() => {}
+                None => {
+                    for _ in 0..3 * usize::from(self.is_evicting) {
+                        stream.log.free_cache(CacheShortage::None);
+                    }
+                    return heard;
+                }
+            }
+        }
+        panic!("the stream does not come to rest");
+    }
+
+    fn take(&mut self, step: &Step, now: u64) -> Vec<Heard> {
+        let stream = &mut self.stream;
+        match step {
+            Step::Publish(messages) => {
+                for (subject, headers) in messages {
+                    let message = Publication {
+                        subject: Subject::new(subject.as_bytes()).expect("a subject"),
+                        reply: b"published",
+                        headers: headers.as_bytes(),
+                        payload: b"some bytes",
+                    };
+                    stream.publish(&message, &Quota::UNLIMITED, at(now));
+                }
+            }
+            Step::Request(subject, body) => {
+                let subject = format!("$JS.API.{subject}");
+                let request = Request {
+                    call: Call::of(subject.as_bytes()).expect("a request"),
+                    reply: b"asked",
+                    headers: b"",
+                    body: body.as_bytes(),
+                };
+                match subject.contains("MSG.NEXT") {
+                    true => _ = stream.next_messages(&request, at(now), &mut Everybody),
+                    false => stream.request(&request, at(now), &mut Everybody),
+                }
+            }
+            Step::Ack(subject) => {
+                let (address, numbers) = read_ack(subject.as_bytes()).expect("an ack subject");
+                let name = std::str::from_utf8(address.consumer).expect("a name");
+                let ack = ClientAck {
+                    numbers,
+                    body: b"+ACK",
+                    reply: b"",
+                };
+                stream.ack(name, &ack, at(now), &mut Everybody);
+            }
+            Step::Limit(messages) => {
+                let mut config = stream.config().clone();
+                config.max_msgs = *messages;
+                stream.update(config).expect("an update");
+            }
+            Step::Wait => {}
+        }
+        self.settle(now)
+    }
+}
+
+#[derive(Debug)]
+enum Step {
+    /// Subjects and headers.
+    Publish(Vec<(String, &'static str)>),
+    Request(String, String),
+    Ack(String),
+    Limit(i64),
+    Wait,
+}
+
+/// Makes up steps.
+struct Script {
+    rng: Rng,
+    /// Reply subjects of deliveries.
+    unacked: Vec<String>,
+    has_ttl: bool,
+}
+
+impl Script {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound.max(1)
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[usize::try_from(self.below(all.len() as u64)).expect("an index")]
+    }
+
+    fn filter(&mut self) -> &'static str {
+        self.pick(&["a.>", "a.>", "a.x.*", "a.*.1", "a.x.0", "a.y.2"])
+    }
+
+    fn publish(&mut self) -> Step {
+        let message = |_| {
+            let (group, number) = (self.pick(&["x", "x", "y"]), self.below(3));
+            let headers = match self.below(60) {
+                0 => "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n",
+                1 | 2 if self.has_ttl => "NATS/1.0\r\nNats-TTL: 20\r\n\r\n",
+                3 if self.has_ttl => "NATS/1.0\r\nNats-TTL: never\r\n\r\n",
+                _ => "",
+            };
+            (format!("a.{group}.{number}"), headers)
+        };
+        Step::Publish((0..40).map(message).collect())
+    }
+
+    /// `state` is that of the stream, and `now` the time.
+    fn next(&mut self, state: &LogState, now: u64) -> Step {
+        let sequence = state.first + self.below(state.last + 2 - state.first);
+        let since = state.first_time.min(now);
+        let time = Time::since_epoch(since + self.below(now - since + 1));
+        let (name, filter) = (self.pick(&["c", "d", "e"]), self.filter());
+        let request = |subject: &str, body: String| Step::Request(subject.to_owned(), body);
+        match self.below(24) {
+            0..=5 => self.publish(),
+            6..=8 => {
+                let policy = match self.below(6) {
+                    0 => r#""last""#.to_owned(),
+                    1 => r#""last_per_subject""#.to_owned(),
+                    2 => format!(r#""by_start_time","opt_start_time":"{time}""#),
+                    3 => format!(r#""by_start_sequence","opt_start_seq":{sequence}"#),
+                    _ => r#""all""#.to_owned(),
+                };
+                let acks = self.pick(&["explicit", "explicit", "all", "none"]);
+                let body = format!(
+                    r#"{{"stream_name":"S","action":"create","config":{{"durable_name":"{name}",
+                    "ack_policy":"{acks}","ack_wait":{},"filter_subject":"{filter}",
+                    "deliver_policy":{policy}}}}}"#,
+                    10_000 * SECOND
+                );
+                request(&format!("CONSUMER.CREATE.S.{name}"), body)
+            }
+            9..=11 => {
+                let body = format!(r#"{{"batch":{},"no_wait":true}}"#, 1 + self.below(30));
+                request(&format!("CONSUMER.MSG.NEXT.S.{name}"), body)
+            }
+            12..=14 if !self.unacked.is_empty() => {
+                let index = self.below(self.unacked.len() as u64);
+                Step::Ack(
+                    self.unacked
+                        .swap_remove(usize::try_from(index).expect("an index")),
+                )
+            }
+            15 => {
+                let body = match self.below(6) {
+                    0 => String::new(),
+                    1 => format!(r#"{{"filter":"{filter}","keep":{}}}"#, self.below(20)),
+                    2 | 3 => format!(r#"{{"keep":{}}}"#, self.below(100)),
+                    _ => format!(r#"{{"seq":{sequence}}}"#),
+                };
+                request("STREAM.PURGE.S", body)
+            }
+            16 => request(
+                "STREAM.MSG.DELETE.S",
+                format!(r#"{{"seq":{sequence},"no_erase":true}}"#),
+            ),
+            17 => request(
+                "STREAM.MSG.GET.S",
+                format!(r#"{{"seq":{sequence},"next_by_subj":"{filter}"}}"#),
+            ),
+            18 => {
+                let body = match self.below(2) {
+                    0 => {
+                        format!(r#"{{"start_time":"{time}","next_by_subj":"{filter}","batch":5}}"#)
+                    }
+                    _ => format!(r#"{{"multi_last":["{filter}"],"up_to_time":"{time}"}}"#),
+                };
+                request("DIRECT.GET.S", body)
+            }
+            19 => request(&format!("CONSUMER.DELETE.S.{name}"), String::new()),
+            20 => request(
+                &format!("CONSUMER.RESET.S.{name}"),
+                format!(r#"{{"seq":{sequence}}}"#),
+            ),
+            21 => Step::Limit(self.pick(&[-1, -1, 30, 150])),
+            _ => Step::Wait,
+        }
+    }
+}
+
+/// What clients can ask about a stream and its consumers, as far as it is a promise. How far a
+/// search has come is none.
+fn shown(stream: &Stream, now: u64) -> String {
+    let counts = stream.consumers().iter().map(|consumer| {
+        let counts = consumer.counts(at(now));
+        let delivered = counts.delivered.consumer_sequence;
+        (
+            consumer.name(),
+            counts.pending,
+            counts.ack_pending,
+            delivered,
+        )
+    });
+    format!("{:?} {:?}", stream.state(), counts.collect::<Vec<_>>())
+}
+
+#[test]
+fn eviction_and_dropped_segments_change_no_answer() {
+    let configs = [
+        "",
+        r#","max_msgs_per_subject":70"#,
+        r#","max_bytes":9000"#,
+        r#","max_age":60000000000"#,
+        r#","max_age":60000000000,"allow_msg_ttl":true"#,
+        r#","retention":"interest""#,
+        r#","retention":"workqueue""#,
+        r#","max_msgs_per_subject":70,"max_bytes":16000,"discard":"new""#,
+    ];
+    let mut index_reads = 0;
+    for (seed, config) in (0..SEEDS).zip(configs.iter().cycle()) {
+        let fields = format!(r#","allow_rollup_hdrs":true,"duplicate_window":1000000000{config}"#);
+        let mut worlds = [false, true].map(|is_evicting| World::new(&fields, is_evicting, seed));
+        let mut script = Script {
+            rng: Rng::from_seed(seed),
+            unacked: Vec::new(),
+            has_ttl: config.contains("ttl"),
+        };
+        let mut now = SECOND;
+        for number in 0..150 {
+            let step = script.next(&worlds[0].stream.state(), now);
+            let [plain, evicting] = worlds.each_mut().map(|world| world.take(&step, now));
+            assert_eq!(plain, evicting, "seed {seed}, step {number}: {step:?}");
+            let replies = plain.into_iter().map(|[_, reply, _]| reply);
+            script
+                .unacked
+                .extend(replies.filter(|reply| !reply.is_empty()));
+            now += SECOND * script.pick(&[0, 0, 1, 1, 2, 25]);
+            let [plain, evicting] = worlds
+                .each_mut()
+                .map(|world| (world.settle(now), shown(&world.stream, now)));
+            assert_eq!(plain, evicting, "seed {seed}, step {number}: {step:?}");
+        }
+        index_reads += worlds[1].index_reads;
+    }
+    assert!(index_reads > 1000, "only {index_reads} indexes were read");
+}
+
+/// A stream with 20,000 messages in some 40 segments, and two consumers that have had ten each.
+fn large_world(fields: &str) -> World {
+    let mut world = World::new(fields, true, 1);
+    world.stream.log.set_segment_bytes_max(32 << 10);
+    let hundred = (0..100).map(|number| (format!("a.{}", number % 4), ""));
+    let hundred = Step::Publish(hundred.collect());
+    for _ in 0..200 {
+        world.take(&hundred, SECOND);
+    }
+    for (name, filter) in [("all", ""), ("one", "a.1")] {
+        let body = format!(
+            r#"{{"stream_name":"S","config":{{"durable_name":"{name}","ack_policy":"explicit",
+            "filter_subject":"{filter}"}}}}"#
+        );
+        for (subject, body) in [("CREATE", &*body), ("MSG.NEXT", "10")] {
+            let step = Step::Request(format!("CONSUMER.{subject}.S.{name}"), body.to_owned());
+            world.take(&step, SECOND);
+        }
+    }
+    world.index_reads = 0;
+    world
+}
+
+#[test]
+fn purges_limits_and_age_read_no_index_of_a_segment_that_goes_whole() {
+    let purge = Step::Request("STREAM.PURGE.S".to_owned(), r#"{"keep":1000}"#.to_owned());
+    for (fields, step, left) in [
+        ("", purge, 1000),
+        ("", Step::Limit(1000), 1000),
+        (r#","max_age":5000000000"#, Step::Wait, 0),
+    ] {
+        let mut world = large_world(fields);
+        world.take(&step, 10 * SECOND);
+        assert_eq!(world.stream.state().messages, left);
+        let counts = |name| {
+            let consumer = world.stream.consumers().get(name).expect("a consumer");
+            let counts = consumer.counts(at(10 * SECOND));
+            (counts.pending, counts.ack_pending)
+        };
+        assert_eq!([counts("all"), counts("one")], [(left, 0), (left / 4, 0)]);
+        assert!(world.index_reads <= 6, "{step:?}: {}", world.index_reads);
+    }
+}
+
+#[test]
+fn an_ack_from_before_a_crash_waits_for_the_index() {
+    let mut world = large_world("");
+    let before = [".", "one", "one."].map(|name| {
+        let value = world.stream.saved(name.as_bytes()).expect("a state");
+        let changes = Vec::new();
+        (name.as_bytes().into(), SavedState { value, changes })
+    });
+    let pull = Step::Request("CONSUMER.MSG.NEXT.S.one".to_owned(), "500".to_owned());
+    let [_, last, _] = world.take(&pull, SECOND).pop().expect("a delivery");
+    let Stream { server, log, .. } = world.stream;
+    let restored = Stream::restored(server, log, &before.into(), 3, at(SECOND));
+    world.stream = restored.expect("a stream");
+    world.settle(SECOND);
+    world.take(&Step::Ack(last), SECOND);
+    let consumer = world.stream.consumers().get("one").expect("a consumer");
+    let counts = consumer.counts(at(SECOND));
+    assert_eq!((counts.pending, counts.ack_pending), (4490, 509));
+}

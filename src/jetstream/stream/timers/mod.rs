@@ -1,0 +1,36 @@
+//! The messages of a stream that have a time of their own: they end then, or they publish. *Hot
+//! path.*
+
+mod lifetimes;
+mod schedules;
+mod timetable;
+
+use crate::store::Sequence;
+
+pub(super) use lifetimes::{Lifetime, Lifetimes};
+pub(super) use schedules::{Schedules, check_schedule};
+
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    pub(super) lifetimes: Lifetimes,
+    pub(super) schedules: Schedules,
+}
+
+impl Timers {
+    /// A message is gone.
+    #[inline]
+    pub(super) fn removed(&mut self, sequence: Sequence) {
+        self.lifetimes.removed(sequence);
+        self.schedules.removed(sequence);
+    }
+
+    /// The messages up to `last` that have a timer. One with two comes twice.
+    pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
+        self.lifetimes.up_to(last).chain(self.schedules.up_to(last))
+    }
+
+    /// About their memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.lifetimes.bytes() + self.schedules.bytes()
+    }
+}
