@@ -11,7 +11,6 @@ use signal_hook::consts::SIGINT;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use trunkline_configuration::base::log::Level;
-use trunkline_configuration::config::jetstream::SyncInterval;
 
 /// How long the shards may take to close their connections.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -84,11 +83,10 @@ impl Broker<'_> {
         true
     }
 
-    /// With a `sync_interval`, the last thread of a shard ends only when all written files are
-    /// synced. Waits for that while it makes progress, or until INT. Returns whether it is over.
+    /// The last thread of a shard ends only when all written segments are synced. Waits for that
+    /// while it makes progress, or until INT. Returns whether it is over.
     fn wait_for_last_sync(&self) -> bool {
-        let mut store = self.running.store.iter();
-        if store.all(|store| store.sync_interval == SyncInterval::Always) {
+        if self.running.store.is_none() {
             return true;
         }
         let mut observer = progress::Observer::from_now();

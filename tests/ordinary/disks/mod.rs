@@ -9,6 +9,7 @@ mod full_disk;
 mod interrupted;
 mod lost_records;
 mod missing_files;
+mod power_cuts;
 mod rig;
 mod tools;
 mod workload;

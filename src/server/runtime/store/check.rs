@@ -5,11 +5,11 @@
 //! would remove, cut off or rename a file, it says so.
 
 use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
-use super::work;
+use super::journal::Replay;
 use bytes::Bytes;
-use std::fs::{self, File};
+use std::fs;
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use trunkline_jetstream::store::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
@@ -41,6 +41,10 @@ pub fn run(program: &str, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
 fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::inspect(parent)?;
     let shown = store.path().display();
+    let replay = Replay::read(store.path())?;
+    for fault in &replay.faults {
+        say(&format!("{shown}: {fault}. A start sets it aside"));
+    }
     let listed = store.list();
     let Listed {
         mut streams,
@@ -78,7 +82,7 @@ fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
             opened,
             faults,
             notes,
-        } = check_stream(found, &path);
+        } = check_stream(found, &path, &replay);
         let state = opened.map(|opened| opened.log.state()).unwrap_or_default();
         let verdict = if faults.is_empty() { "good" } else { "DAMAGED" };
         let LogState {
@@ -99,7 +103,7 @@ fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
         }
     }
     say(&format!("{shown}: streams: {count}, damaged: {damaged}"));
-    Ok(damaged == 0)
+    Ok(damaged == 0 && replay.faults.is_empty())
 }
 
 /// What is known of a stream's files.
@@ -113,7 +117,8 @@ struct Checked {
     notes: Vec<String>,
 }
 
-fn check_stream(found: Found, path: &Path) -> Checked {
+fn check_stream(mut found: Found, path: &Path, replay: &Replay) -> Checked {
+    replay.lengthen(path, &mut found.files);
     let mut checked = Checked::default();
     let number = found.directory.number;
     let mut opening =
@@ -122,7 +127,10 @@ fn check_stream(found: Found, path: &Path) -> Checked {
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
         for order in orders {
-            let (ticket, result) = (order.ticket, checked.look(order, &found.files, path));
+            let (ticket, result) = (
+                order.ticket,
+                checked.look(order, &found.files, path, replay),
+            );
             opening.completed(ticket, result);
         }
         match opening.step() {
@@ -169,10 +177,18 @@ fn check_stream(found: Found, path: &Path) -> Checked {
 
 impl Checked {
     /// Does an order if it reads. Otherwise notes what it would do.
-    fn look(&mut self, order: FileOp, files: &[(FileNumber, u64)], path: &Path) -> FileResult {
+    fn look(
+        &mut self,
+        order: FileOp,
+        files: &[(FileNumber, u64)],
+        path: &Path,
+        replay: &Replay,
+    ) -> FileResult {
         let name = order.file.name();
         match order.work {
-            Work::Read { offset, bytes } => return self.read(&path.join(&name), offset, bytes),
+            Work::Read { offset, bytes } => {
+                return self.read(&path.join(&name), offset, bytes, replay);
+            }
             Work::Remove => {
                 let note = format!("{name} is left of an interrupted write. A start removes it");
                 self.notes.push(note);
@@ -183,7 +199,7 @@ impl Checked {
                 let rest = u32::try_from(length)
                     .unwrap_or(u32::MAX)
                     .saturating_sub(bytes);
-                let rest = self.read(&path.join(&name), bytes, rest)?;
+                let rest = self.read(&path.join(&name), bytes, rest, replay)?;
                 // Space that is reserved for later messages is zero.
                 let written = rest.iter().rposition(|byte| *byte != 0);
                 if let Some(last) = written {
@@ -201,8 +217,8 @@ impl Checked {
         Ok(Bytes::new())
     }
 
-    fn read(&mut self, file: &PathBuf, offset: u32, bytes: u32) -> FileResult {
-        let read = File::open(file).and_then(|file| work::read(&file, offset, bytes));
+    fn read(&mut self, file: &Path, offset: u32, bytes: u32, replay: &Replay) -> FileResult {
+        let read = replay.read_file(file, offset, bytes);
         read.map_err(|error| {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             self.faults.push(format!("{name} cannot be read: {error}"));

@@ -187,7 +187,7 @@ impl StoreDirectory {
     pub(super) fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(&self.path)?)? {
-            if name == FORMAT_FILE {
+            if name == FORMAT_FILE || name == super::journal::NAME {
                 continue;
             }
             let account = names::account(&name).map(|(account, _)| account);

@@ -9,8 +9,10 @@
 //! | `removal` | removes the directory of a stream, or sets it aside |
 //! | `work` | does orders |
 //! | `index_files` | writes, reads and removes the indexes of segments |
+//! | `job` | linked orders, and what their results say about the disk |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `reserve` | the free space of the disk, and the part of it that is kept back |
+//! | `journal` | one flush for the small waves of all streams |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
@@ -23,6 +25,8 @@ pub mod directory;
 pub mod faults;
 pub mod figures;
 mod index_files;
+mod job;
+mod journal;
 pub mod measure;
 mod names;
 pub mod recovery;

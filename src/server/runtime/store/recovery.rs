@@ -71,6 +71,7 @@ pub fn recover(
     let begun = Instant::now();
     let shown = store.path().display();
     let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
+    super::journal::replay(store.path(), logger)?;
     let listed = list(store).map_err(failed)?;
     for path in listed.deleted {
         let _ = remove_remains(&path);

@@ -2,6 +2,7 @@
 
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
+use super::journal::Journal;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use trunkline_jetstream::store::{FileError, FileNumber, FileOp, FileResult, Tick
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Syncs<'a> {
     /// Before the order is done.
-    AtOnce,
+    AtOnce(&'a Journal),
     /// The data is noted for a later sync. Names are synced at once: there are few.
     Later(&'a Unsynced),
     /// The caller syncs the whole file system afterwards.
@@ -59,20 +60,23 @@ pub(super) fn perform_with_reserve(
         if let Some(error) = failed {
             return Err(error);
         }
-        chain.perform(order.file, &order.work).map_err(|error| {
-            let what = meaning(&error);
-            failed = Some(what);
-            if let Some(report) = report.take() {
-                match order.work {
-                    Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
-                    Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
-                        report(&chain.index_path(order.file), error);
+        chain
+            .release(&order)
+            .and_then(|()| chain.perform(order.file, &order.work))
+            .map_err(|error| {
+                let what = meaning(&error);
+                failed = Some(what);
+                if let Some(report) = report.take() {
+                    match order.work {
+                        Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                        Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
+                            report(&chain.index_path(order.file), error);
+                        }
+                        _ => report(&chain.path(order.file), error),
                     }
-                    _ => report(&chain.path(order.file), error),
                 }
-            }
-            what
-        })
+                what
+            })
     };
     let results = orders
         .into_iter()
@@ -117,6 +121,29 @@ impl Chain<'_> {
         self.stream.join(segment.index_name())
     }
 
+    /// Waits until the journal has none of the bytes that the order changes.
+    fn release(&self, order: &FileOp) -> io::Result<()> {
+        let Syncs::AtOnce(journal) = self.syncs else {
+            return Ok(());
+        };
+        let from = |offset: u32| u64::from(offset)..u64::MAX;
+        match order.work {
+            _ if order.is_append => Ok(()),
+            // A start trusts a checkpoint only if no segment was written after it.
+            Work::Make if !order.file.is_segment() => journal.release(&self.stream, from(0)),
+            Work::Make | Work::Replace { .. } => journal.release(&self.path(order.file), from(0)),
+            Work::Truncate { bytes } => journal.release(&self.path(order.file), from(bytes)),
+            Work::Write { offset, ref pieces } => {
+                let bytes: usize = pieces.iter().map(Bytes::len).sum();
+                let start = u64::from(offset);
+                journal.release(&self.path(order.file), start..start + bytes as u64)
+            }
+            // A stream whose segments cannot be flushed can be deleted all the same.
+            Work::RemoveStream => journal.release(&self.stream, from(0)).or(Ok(())),
+            _ => Ok(()),
+        }
+    }
+
     fn perform(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
         let result = self.attempt(number, work);
         if let Some(reserve) = self.reserve
@@ -157,14 +184,7 @@ impl Chain<'_> {
                     File::open(directory)?.sync_all()?;
                 }
             }
-            Work::Allocate { bytes } => {
-                let file = self.file(number, Access::Write)?;
-                match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, u64::from(bytes)) {
-                    // It only makes writes faster. The write may need less space than this.
-                    Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::DQUOT) => {}
-                    result => result?,
-                }
-            }
+            Work::Allocate { bytes } => allocate(self.file(number, Access::Write)?, bytes)?,
             Work::Write { offset, ref pieces } => {
                 let file = self.file(number, Access::Write)?;
                 let mut offset = u64::from(offset);
@@ -174,7 +194,7 @@ impl Chain<'_> {
                 }
             }
             Work::Sync => match self.syncs {
-                Syncs::AtOnce => self.file(number, Access::Write)?.sync_data()?,
+                Syncs::AtOnce(_) => self.file(number, Access::Write)?.sync_data()?,
                 Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
                 Syncs::ByCaller => {}
             },
@@ -217,7 +237,7 @@ impl Chain<'_> {
     fn sync_others(&self) -> io::Result<()> {
         match self.syncs {
             Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
-            Syncs::AtOnce | Syncs::ByCaller => Ok(()),
+            Syncs::AtOnce(_) | Syncs::ByCaller => Ok(()),
         }
     }
 
@@ -263,6 +283,14 @@ impl Chain<'_> {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             result => result,
         }
+    }
+}
+
+pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, u64::from(bytes)) {
+        // It only makes writes faster. The write may need less space than this.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::DQUOT) => Ok(()),
+        result => Ok(result?),
     }
 }
 

@@ -6,6 +6,7 @@
 //!   little longer than one: the file system writes their metadata together. So one thread a shard
 //!   would let streams wait for one another. On ext4 on a virtual disk, 1, 4 and 8 threads did 134,
 //!   1173 and 1970 flushes a second.
+//! - Small waves go to one further thread, which flushes them together in the journal.
 //! - Copies of what is left in a file can wait. Other work goes first, and at most
 //!   `PATIENT_THREADS` copy.
 //! - The queue needs no limit of its own: a log has one wave in flight, and one read for each
@@ -18,24 +19,22 @@
 
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
+use super::job::{Disk, Job};
+use super::journal::{Journal, Keeper, SmallWave};
 use super::reserve::Reserve;
 use super::unsynced::Unsynced;
-use super::work::{self, Syncs};
+use super::work::Syncs;
 use crate::logger::Logger;
-use crate::runtime::files::ownership;
 use crate::runtime::work_queue::WorkQueue;
-use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
+use std::time::Instant;
+use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
-use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{DiskSpace, FileOp, Work};
+use trunkline_jetstream::store::{DiskSpace, FileOp};
 use trunkline_shards::session::role::{FileDone, FileWork};
 
 /// Flushes that are done at once.
@@ -44,23 +43,16 @@ const THREADS: usize = 8;
 /// Threads that do work that can wait.
 const PATIENT_THREADS: usize = 2;
 
+/// Waves that share one flush of the journal.
+const BATCH_WAVES_MAX: usize = 256;
+
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
 /// queue is empty.
 #[derive(Clone, Debug)]
 pub struct StoreWorkers {
-    queue: Arc<StopOnDrop>,
-    figures: Arc<StoreFigures>,
+    threads: Arc<StopOnDrop>,
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
-}
-
-/// Linked orders.
-#[derive(Debug)]
-struct Job {
-    shard: ShardId,
-    home: ConnectionId,
-    stream: StreamId,
-    orders: Vec<FileOp>,
 }
 
 /// Work that waits.
@@ -90,28 +82,42 @@ impl Jobs {
     }
 }
 
-/// Ends the workers when it is dropped.
+/// What the threads share.
+#[derive(Debug)]
+struct Shared {
+    disk: Disk,
+    queue: WorkQueue<Jobs>,
+    /// The waves that wait for the journal.
+    small_waves: WorkQueue<VecDeque<Job>>,
+    journal: Arc<Journal>,
+    /// With a `sync_interval`: the files that wait. There is no journal then.
+    unsynced: Option<Unsynced>,
+}
+
+/// Ends the threads when it is dropped.
 #[derive(Debug)]
 struct StopOnDrop {
-    queue: Arc<Queue>,
-    reserve: Arc<Reserve>,
-    /// With a `sync_interval`: the files that wait, and the thread that syncs them.
-    late: Option<(Arc<Unsynced>, JoinHandle<()>)>,
+    shared: Arc<Shared>,
+    /// The thread that flushes segments later: for the journal, or for the `sync_interval`.
+    flusher: Option<JoinHandle<()>>,
 }
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        self.queue.close();
-        self.reserve.close();
-        if let Some((unsynced, thread)) = self.late.take() {
-            // The server is about to end, and should not leave data in the kernel's memory only.
+        let shared = &self.shared;
+        shared.small_waves.close();
+        shared.queue.close();
+        shared.disk.reserve.close();
+        // The server is about to end, and should leave all data durable in the segments.
+        shared.journal.close();
+        if let Some(unsynced) = &shared.unsynced {
             unsynced.close();
-            let _ = thread.join();
+        }
+        if let Some(flusher) = self.flusher.take() {
+            let _ = flusher.join();
         }
     }
 }
-
-type Queue = WorkQueue<Jobs>;
 
 impl StoreWorkers {
     /// Starts the workers. They may run on the cores that their creator may use, and call `done` on
@@ -129,51 +135,37 @@ impl StoreWorkers {
         // Otherwise a write beyond the process's limit for the size of files ends the server. With
         // any handler, the write fails.
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
-        let queue = Arc::new(Queue::default());
-        let late = match sync_interval {
-            SyncInterval::Always => None,
-            SyncInterval::Every(interval) => Some(sync_late(interval, logger)?),
-        };
         let figures = Arc::new(StoreFigures::default());
-        let reserve = Reserve::new(store.path(), space, Arc::clone(&figures), logger.clone());
-        let reserve = Arc::new(reserve);
-        let watched = Arc::clone(&reserve);
-        let watcher = thread::Builder::new().name("store-space".to_owned());
-        watcher.spawn(move || watched.watch())?;
+        let shared = Arc::new(Shared {
+            disk: Disk {
+                store: Arc::clone(store),
+                reserve: Reserve::new(store.path(), space, Arc::clone(&figures), logger.clone()),
+                figures,
+                logger: logger.clone(),
+            },
+            queue: WorkQueue::default(),
+            small_waves: WorkQueue::default(),
+            journal: Arc::new(Journal::new(store.path())),
+            unsynced: (sync_interval != SyncInterval::Always).then(Unsynced::default),
+        });
+        shared.spawn("store-space", |shared| shared.disk.reserve.watch())?;
+        let flusher = shared.spawn("store-sync", move |shared| {
+            shared.flush_later(sync_interval);
+        })?;
         for index in 0..THREADS {
-            let (store, queue) = (Arc::clone(store), Arc::clone(&queue));
-            let (figures, reserve) = (Arc::clone(&figures), Arc::clone(&reserve));
-            let (done, logger) = (done.clone(), logger.clone());
-            let unsynced = late.as_ref().map(|(unsynced, _)| Arc::clone(unsynced));
-            thread::Builder::new()
-                .name(format!("store-{index}"))
-                .spawn(move || {
-                    let syncs = unsynced.as_deref().map_or(Syncs::AtOnce, Syncs::Later);
-                    while let Some(job) = queue.next(Jobs::take) {
-                        let can_wait = job.can_wait();
-                        let (shard, results) =
-                            job.perform_and_count(&store, syncs, &reserve, &figures, &logger);
-                        done(shard, results);
-                        if can_wait {
-                            // This thread looks for more work itself, so it needs to wake no other.
-                            queue.lock().work.patient_threads -= 1;
-                        }
-                    }
-                })?;
+            let done = done.clone();
+            shared.spawn(&format!("store-{index}"), |shared| shared.work(done))?;
         }
+        shared.spawn("store-journal", |shared| shared.write_batches(done))?;
+        let flusher = Some(flusher);
         Ok(StoreWorkers {
-            queue: Arc::new(StopOnDrop {
-                queue,
-                reserve,
-                late,
-            }),
-            figures,
+            threads: Arc::new(StopOnDrop { shared, flusher }),
             linked: Vec::new(),
         })
     }
 
     pub fn figures(&self) -> &Arc<StoreFigures> {
-        &self.figures
+        &self.threads.shared.disk.figures
     }
 
     /// Queues the work of a home. Linked work begins when the last part of it is there.
@@ -186,120 +178,122 @@ impl StoreWorkers {
         let is_last = !order.is_linked;
         self.linked.push(order);
         if is_last {
-            let queue = &self.queue.queue;
-            let job = Job {
+            self.threads.shared.add(Job {
                 shard,
                 home,
                 stream,
                 orders: std::mem::take(&mut self.linked),
-            };
-            if let (Kind::Wave, bytes) = job.size() {
-                self.figures.waits(bytes);
-            }
-            queue.lock().work.add(job);
-            queue.wake_one();
+            });
         }
     }
 }
 
-/// Starts the thread that syncs files later.
-fn sync_late(interval: Duration, logger: &Logger) -> io::Result<(Arc<Unsynced>, JoinHandle<()>)> {
-    let unsynced = Arc::new(Unsynced::default());
-    let (waiting, logger) = (Arc::clone(&unsynced), logger.clone());
-    let thread = thread::Builder::new().name("store-sync".to_owned());
-    let thread = thread.spawn(move || waiting.sync_every(interval, &logger))?;
-    Ok((unsynced, thread))
-}
-
-impl Job {
-    fn can_wait(&self) -> bool {
-        self.orders.iter().all(|order| order.can_wait)
+impl Shared {
+    fn spawn(
+        self: &Arc<Shared>,
+        name: &str,
+        run: impl FnOnce(&Shared) + Send + 'static,
+    ) -> io::Result<JoinHandle<()>> {
+        let shared = Arc::clone(self);
+        let thread = thread::Builder::new().name(name.to_owned());
+        thread.spawn(move || run(&shared))
     }
 
-    fn has(&self, is_it: impl Fn(&Work) -> bool) -> bool {
-        self.orders.iter().any(|order| is_it(&order.work))
-    }
-
-    /// Does the work, and notes what it says about the disk before any client hears of it.
-    fn perform_and_count(
-        self,
-        store: &StoreDirectory,
-        syncs: Syncs<'_>,
-        reserve: &Reserve,
-        figures: &StoreFigures,
-        logger: &Logger,
-    ) -> (ShardId, Vec<FileDone>) {
-        let ((kind, bytes), begun) = (self.size(), Instant::now());
-        let stream = self.orders.last().map(|last| Arc::clone(&last.directory));
-        let is_write = kind == Kind::Wave || self.has(|work| matches!(work, Work::RemoveStream));
-        // A wave within the reserved space of its file takes no further space.
-        let is_large = kind != Kind::Wave || self.has(|work| matches!(work, Work::Allocate { .. }));
-        let (shard, results) = self.perform(store, syncs, reserve, logger);
-        figures.count_done(kind, bytes, begun.elapsed());
-        let error = results.iter().find_map(|done| done.result.as_ref().err());
-        if error.is_some() {
-            figures.count_failure();
+    fn add(&self, job: Job) {
+        if let (Kind::Wave, bytes) = job.size() {
+            self.disk.figures.waits(bytes);
         }
-        match stream {
-            Some(stream) if kind == Kind::Read => figures.note_read(stream, error.is_some()),
-            Some(stream) => {
-                if is_write {
-                    figures.faults.note(&stream, error.copied());
-                }
-                reserve.note_work(&stream, is_large);
+        if !self.journal.takes_waves() || SmallWave::of(&job.orders).is_none() {
+            return self.give_to_worker(job);
+        }
+        let mut waiting = self.small_waves.lock();
+        let is_first = waiting.work.is_empty();
+        waiting.work.push_back(job);
+        drop(waiting);
+        if is_first {
+            self.small_waves.wake_one();
+        }
+    }
+
+    fn give_to_worker(&self, job: Job) {
+        self.queue.lock().work.add(job);
+        self.queue.wake_one();
+    }
+
+    /// The life of a worker.
+    fn work(&self, done: impl Fn(ShardId, Vec<FileDone>)) {
+        let syncs = match &self.unsynced {
+            None => Syncs::AtOnce(&self.journal),
+            Some(unsynced) => Syncs::Later(unsynced),
+        };
+        while let Some(job) = self.queue.next(Jobs::take) {
+            let (shard, can_wait) = (job.shard, job.can_wait());
+            if self.unsynced.is_none() && SmallWave::of(&job.orders).is_some() {
+                self.journal.count_wave();
             }
-            None => {}
-        }
-        (shard, results)
-    }
-
-    /// What it is for, and the bytes that it reads or writes.
-    fn size(&self) -> (Kind, u64) {
-        let (mut written, mut read, mut is_synced) = (0, 0, false);
-        for order in &self.orders {
-            match &order.work {
-                Work::Write { pieces, .. } => {
-                    written += pieces.iter().map(Bytes::len).sum::<usize>()
-                }
-                Work::Read { bytes, .. } => read += *bytes as usize,
-                Work::Sync => is_synced = true,
-                _ => {}
+            done(shard, job.perform(&self.disk, syncs));
+            if can_wait {
+                // This thread looks for more work itself, so it needs to wake no other.
+                self.queue.lock().work.patient_threads -= 1;
             }
         }
-        match (self.can_wait(), is_synced) {
-            (true, true) => (Kind::Copy, written as u64),
-            (false, true) if written > 0 => (Kind::Wave, written as u64),
-            (false, _) if read > 0 => (Kind::Read, read as u64),
-            _ => (Kind::Other, 0),
+    }
+
+    /// The life of the journal's thread.
+    fn write_batches(&self, done: impl Fn(ShardId, Vec<FileDone>)) {
+        let take = |jobs: &mut VecDeque<Job>| {
+            let count = jobs.len().min(BATCH_WAVES_MAX);
+            (count > 0).then(|| jobs.drain(..count).collect::<Vec<Job>>())
+        };
+        while let Some(jobs) = self.small_waves.next(take) {
+            let begun = Instant::now();
+            let durable = self.write_batch(jobs);
+            let took = begun.elapsed();
+            let mut results: BTreeMap<ShardId, Vec<FileDone>> = BTreeMap::new();
+            for job in durable {
+                let results = results.entry(job.shard).or_default();
+                job.finish_wave(&self.disk, took, results);
+            }
+            for (shard, results) in results {
+                done(shard, results);
+            }
         }
     }
 
-    fn perform(
-        self,
-        store: &StoreDirectory,
-        syncs: Syncs<'_>,
-        reserve: &Reserve,
-        logger: &Logger,
-    ) -> (ShardId, Vec<FileDone>) {
-        let Job {
-            shard,
-            home,
-            stream,
-            orders,
-        } = self;
-        let report = |path: &Path, error| {
-            let advice = ownership::advice(path, &error);
-            let text = format!("Store: {}: {error}{advice}", path.display());
-            logger.log(Record::new(Level::Error, text));
+    /// Returns the waves that the journal has made durable. The others go to the workers, who deal
+    /// with all errors of segments.
+    fn write_batch(&self, mut jobs: Vec<Job>) -> Vec<Job> {
+        let mut added = Vec::with_capacity(jobs.len());
+        let result = self.journal.write_batch(|batch| {
+            added.extend(jobs.extract_if(.., |job| {
+                let wave = SmallWave::of(&job.orders).expect("only small waves wait here");
+                let stream = self.disk.store.of(&job.orders[0].directory);
+                batch.add(stream, &wave).is_ok()
+            }));
+        });
+        if let Some(Err(error)) = result {
+            let text = format!("Store: the journal could not be written: {error}");
+            self.disk.logger.log(Record::new(Level::Warn, text));
+            self.disk.figures.count_failure();
+            jobs.append(&mut added);
+        }
+        jobs.into_iter().for_each(|job| self.give_to_worker(job));
+        added
+    }
+
+    /// The life of the thread that flushes segments later.
+    fn flush_later(&self, sync_interval: SyncInterval) {
+        let disk = &self.disk;
+        if let (Some(unsynced), SyncInterval::Every(interval)) = (&self.unsynced, sync_interval) {
+            return unsynced.sync_every(interval, &disk.logger);
+        }
+        let keeper = Keeper {
+            journal: Arc::clone(&self.journal),
+            store: Arc::clone(&disk.store),
+            figures: Arc::clone(&disk.figures),
+            logger: disk.logger.clone(),
         };
-        let results = work::perform_with_reserve(store, syncs, Some(reserve), orders, report);
-        let done = |(ticket, result)| FileDone {
-            home,
-            stream,
-            ticket,
-            result,
-        };
-        (shard, results.into_iter().map(done).collect())
+        keeper.run();
     }
 }
 
@@ -309,10 +303,11 @@ mod tests {
     use crate::runtime::store::directory::tests::Scratch;
     use crate::runtime::store::recovery::recover;
     use std::sync::mpsc::{Receiver, channel};
-    use trunkline_configuration::base::ids::Slot;
+    use std::time::Duration;
+    use trunkline_configuration::base::ids::{ConnectionId, Slot};
     use trunkline_configuration::config::Options;
     use trunkline_configuration::subject::Subject;
-    use trunkline_jetstream::home::Restored;
+    use trunkline_jetstream::home::{Restored, StreamId};
     use trunkline_jetstream::store::{Log, Lookup, NewMessage, StreamDirectory};
 
     const HOME: ConnectionId = ConnectionId {
@@ -435,9 +430,8 @@ mod tests {
         let mut log = Log::in_files(directory(), 1, 1);
         append(&mut log, 10);
         stage.settle(&mut log);
-        let late = &stage.workers.queue.late;
-        let (unsynced, _) = late.as_ref().expect("files wait");
-        let unsynced = Arc::clone(unsynced);
+        let shared = Arc::clone(&stage.workers.threads.shared);
+        let unsynced = shared.unsynced.as_ref().expect("files wait");
         assert_eq!(unsynced.count(), 1);
         drop(stage);
         assert_eq!(unsynced.count(), 0);

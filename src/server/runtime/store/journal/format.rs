@@ -1,0 +1,185 @@
+//! The bytes of one half of the journal.
+//!
+//! ```text
+//! head, in a block of its own: magic and version [8] | epoch u64 | salt u64 | crc u32
+//! batch: salt u64 | length u32 | crc u32 of the entries, which begins with the batch's offset
+//! entry: lengths of path and data, offset, 1 if it has an anchor, anchor: u32 each | path | data
+//! ```
+//!
+//! The salt is secret and new for each use of a half, so neither an earlier batch nor the content
+//! of a message passes for a batch.
+
+use crc32c::{crc32c, crc32c_append};
+
+/// Direct I/O takes whole blocks, from memory that is aligned alike.
+pub(super) const BLOCK: usize = 4096;
+pub(super) const HALF_BYTES: usize = 8 << 20;
+pub(super) const BATCH_HEAD_BYTES: usize = 16;
+pub(super) const ENTRY_HEAD_BYTES: usize = 20;
+const MAGIC: [u8; 8] = *b"TRKLJNL\x01";
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Head {
+    /// Of the two halves, the one with the lower epoch was written first.
+    pub(super) epoch: u64,
+    pub(super) salt: u64,
+}
+
+/// Bytes that were added to a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Entry<'a> {
+    /// Relative to the store.
+    pub(super) path: &'a [u8],
+    pub(super) offset: u32,
+    /// The checksum of the bytes before `offset`, unless the half has them too.
+    pub(super) anchor: Option<u32>,
+    pub(super) data: &'a [u8],
+}
+
+pub(super) fn narrow(number: usize) -> u32 {
+    u32::try_from(number).expect("a half is far smaller than 4 GiB")
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+impl Head {
+    pub(super) fn to_bytes(self) -> Vec<u8> {
+        let mut bytes = [MAGIC, self.epoch.to_le_bytes(), self.salt.to_le_bytes()].concat();
+        bytes.extend(crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Head> {
+        let (epoch, salt) = (u64_at(bytes, 8)?, u64_at(bytes, 16)?);
+        let head = Head { epoch, salt };
+        bytes.starts_with(&head.to_bytes()).then_some(head)
+    }
+
+    /// What stands before the entries of a batch at this offset of the half.
+    pub(super) fn of_batch(self, at: usize, entries: &[u8]) -> Vec<u8> {
+        let mut bytes = self.salt.to_le_bytes().to_vec();
+        bytes.extend(narrow(entries.len()).to_le_bytes());
+        bytes.extend(crc32c_append(narrow(at), entries).to_le_bytes());
+        bytes
+    }
+
+    /// Gives `take` the entries of all valid batches. Returns whether one is missing before a
+    /// valid one: an invalid batch at the end is only a write that was not finished.
+    pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(Entry<'a>)) -> bool {
+        let (mut end, mut has_gap) = (BLOCK, false);
+        for at in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
+            let Some(mut entries) = self.batch_at(half, at).filter(|_| at >= end) else {
+                continue;
+            };
+            has_gap |= at > end;
+            end = at + BATCH_HEAD_BYTES + entries.len();
+            while let Some((entry, rest)) = Entry::first(entries) {
+                take(entry);
+                entries = rest;
+            }
+            has_gap |= !entries.is_empty();
+        }
+        has_gap
+    }
+
+    fn batch_at(self, half: &[u8], at: usize) -> Option<&[u8]> {
+        let length = u32_at(half, at + 8)? as usize;
+        let entries = half.get(at + BATCH_HEAD_BYTES..)?.get(..length)?;
+        half[at..]
+            .starts_with(&self.of_batch(at, entries))
+            .then_some(entries)
+    }
+}
+
+impl<'a> Entry<'a> {
+    pub(super) fn write(&self, batch: &mut Vec<u8>) {
+        let numbers = [
+            narrow(self.path.len()),
+            narrow(self.data.len()),
+            self.offset,
+            u32::from(self.anchor.is_some()),
+            self.anchor.unwrap_or(0),
+        ];
+        batch.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
+        batch.extend_from_slice(self.path);
+        batch.extend_from_slice(self.data);
+    }
+
+    fn first(bytes: &'a [u8]) -> Option<(Entry<'a>, &'a [u8])> {
+        let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
+        let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
+        let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
+        let anchor = (u32_at(bytes, 12)? == 1).then_some(u32_at(bytes, 16)?);
+        let offset = u32_at(bytes, 8)?;
+        Some((
+            Entry {
+                path,
+                offset,
+                anchor,
+                data,
+            },
+            rest,
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: Head = Head {
+        epoch: 3,
+        salt: 0x1234_5678_9abc_def0,
+    };
+
+    /// A half with one batch for each piece of data, and where the batches end.
+    fn half(data: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
+        let (mut half, mut ends) = (HEAD.to_bytes(), Vec::new());
+        half.resize(BLOCK, 0);
+        for data in data {
+            let mut entries = Vec::new();
+            let entry = Entry {
+                path: b"a.seg",
+                offset: 64,
+                anchor: None,
+                data,
+            };
+            entry.write(&mut entries);
+            half.extend(HEAD.of_batch(half.len(), &entries));
+            half.extend(entries);
+            ends.push(half.len());
+        }
+        (half, ends)
+    }
+
+    fn read(head: Head, half: &[u8]) -> (Vec<&[u8]>, bool) {
+        let mut data = Vec::new();
+        let has_gap = head.read(half, |entry| data.push(entry.data));
+        (data, has_gap)
+    }
+
+    #[test]
+    fn a_torn_batch_is_absent_and_a_damaged_one_is_a_gap() {
+        let (whole, ends) = half(&[b"one", b"two"]);
+        assert_eq!(read(HEAD, &whole), (vec![&b"one"[..], b"two"], false));
+        for at in BLOCK..ends[1] {
+            let mut half = whole.clone();
+            half[at] ^= 1;
+            let left: &[u8] = if at < ends[0] { b"two" } else { b"one" };
+            assert_eq!(read(HEAD, &half), (vec![left], at < ends[0]), "{at}");
+            assert_eq!(read(HEAD, &whole[..at]).0.len(), usize::from(at >= ends[0]));
+        }
+    }
+
+    #[test]
+    fn batches_of_an_earlier_use_do_not_count() {
+        let renewed = Head { epoch: 5, salt: 7 };
+        assert_eq!(read(renewed, &half(&[b"one"]).0), (Vec::new(), false));
+    }
+}
