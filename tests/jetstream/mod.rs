@@ -3,13 +3,16 @@
 
 mod dialogue;
 
-use crate::support::{Folder, Launch, RawClient, Server};
+use crate::support::{Folder, Launch, RawClient, Server, wait_until};
 use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
+
+/// How long a look is repeated until it shows the expected state.
+const LAG_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 fn nats_server_says_the_same() {
@@ -41,6 +44,7 @@ fn play_all(launch: impl Fn() -> Launch) {
 
 /// Plays a dialogue on a server of its own. Returns the differences.
 fn play(text: &str, launch: Launch) -> Vec<String> {
+    let is_trunkline = launch.is_trunkline();
     let store = Folder::create().expect("a folder");
     let limits = "max_file_store: 1TB, max_memory_store: 1TB";
     let (own, others) = (rows(text, "j"), rows(text, "c"));
@@ -73,10 +77,25 @@ fn play(text: &str, launch: Launch) -> Vec<String> {
             client.sync().expect("the server answers");
         }
         if let Some(step) = step {
-            differences.extend(take(step, (user, client), &mut last));
+            thread::sleep(step.wait);
+            // A timer may be late on a busy machine, and nats-server does much after an answer.
+            let may_lag = is_a_look(step) && (!is_trunkline || !step.wait.is_zero());
+            let mut difference = None;
+            wait_until(LAG_MAX * u32::from(may_lag), || {
+                difference = take(step, (user, &mut *client), &mut last);
+                difference.is_none()
+            });
+            differences.extend(difference);
         }
     }
     differences
+}
+
+/// Whether the step asks for a state and changes none, so that it can be repeated.
+fn is_a_look(step: &Step) -> bool {
+    let looks = ["INFO", "STREAM.INFO.", "STREAM.MSG.GET.", "CONSUMER.INFO."];
+    let request = step.subject.strip_prefix("$JS.API.").unwrap_or_default();
+    step.answers.len() == 1 && looks.iter().any(|look| request.starts_with(look))
 }
 
 /// What the rows of this kind say.
@@ -95,13 +114,13 @@ fn join(server: &Server, user: &str) -> RawClient {
     let mut client = server.join(&format!("{{{options}{credentials}}}"));
     let subscribe = format!("SUB reply.{user}_.* 1\r\nSUB push 2\r\nSUB fast.> 4\r\n");
     client.send(subscribe.as_bytes()).expect("the server reads");
+    client.sync().expect("the server answers");
     client
 }
 
 /// Sends one message. Returns the difference, if the answers are others. `last` is the reply
 /// subject of the last message from a consumer.
 fn take(step: &Step, (user, client): (&str, &mut RawClient), last: &mut String) -> Option<String> {
-    thread::sleep(step.wait);
     let reply = match &*step.reply {
         "" => String::new(),
         reply => match reply.strip_prefix("reply.") {

@@ -44,6 +44,13 @@ impl RawClient {
             .expect("the server reads");
     }
 
+    /// Publishes a message and waits until the broker has handled it. A client needs that before it
+    /// closes: with an unread `INFO` the close is a reset, which discards what is not sent yet.
+    pub(crate) fn publish_and_sync(&mut self, subjects: &str, body: &[u8]) {
+        self.publish(subjects, body);
+        self.sync().expect("the server answers");
+    }
+
     /// Subscribes, with the subject as its id, and waits until the subscription counts.
     pub(crate) fn subscribe(&mut self, subject: &str) {
         self.send(format!("SUB {subject} {subject}\r\n").as_bytes())
@@ -153,7 +160,7 @@ impl RawClient {
             _ => return Err(unexpected("a message", line)),
         };
         let size: usize = size.parse().map_err(|_| unexpected("a message", line))?;
-        let mut body = self.exactly(size + 2)?;
+        let mut body = self.rest_of_message(size + 2)?;
         if !body.ends_with(b"\r\n") {
             return Err(unexpected("CRLF behind the payload", &body[size..]));
         }
@@ -264,7 +271,25 @@ impl RawClient {
 
     /// Reads the next `length` bytes.
     pub(crate) fn exactly(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        self.exactly_by(length, Instant::now() + self.patience)
+    }
+
+    /// Reads the `length` bytes that follow the line of a message. A short patience, with which a
+    /// test polls for messages, does not hold here: a timeout would lose the line.
+    pub(crate) fn rest_of_message(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        self.exactly_by(length, Instant::now() + self.patience.max(READ_PATIENCE))
+    }
+
+    /// Reads as many bytes as `expected` has, after the broker's `PING`s unless it begins like one.
+    pub(crate) fn as_many_as(&mut self, expected: &[u8]) -> io::Result<Vec<u8>> {
         let deadline = Instant::now() + self.patience;
+        if !expected.starts_with(PING) && !PING.starts_with(expected) {
+            self.await_bytes(deadline)?;
+        }
+        self.exactly_by(expected.len(), deadline)
+    }
+
+    fn exactly_by(&mut self, length: usize, deadline: Instant) -> io::Result<Vec<u8>> {
         while self.unread.len() < length {
             self.fill(deadline)?;
         }

@@ -25,16 +25,20 @@ mod macros;
 
 pub(crate) mod actors;
 mod client;
+mod delays;
 pub(crate) mod filter;
 pub(crate) mod http;
 pub(crate) mod jetstream;
 mod log;
 pub(crate) mod peer;
+mod port;
 mod server;
 mod tls;
 pub(crate) mod tokens;
 pub(crate) mod websocket;
 
 pub(crate) use client::{Message, RawClient};
+pub(crate) use delays::Delays;
+pub(crate) use port::ClosedPort;
 pub(crate) use server::{Folder, Launch, Server, wait_until};
 pub(crate) use tls::Certificates;

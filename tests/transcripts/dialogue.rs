@@ -108,6 +108,11 @@ fn step(
         Step::On { connection, act } => match act {
             Act::Connect => open(connections, connection, peer.address()).map(drop),
             Act::Join(options) => join(open(connections, connection, peer.address())?, options),
+            Act::JoinSoon(options) => {
+                let client = join_soon(peer, options)?;
+                connections.insert(connection.clone(), client);
+                Ok(())
+            }
             Act::Close => connections
                 .remove(connection)
                 .map(drop)
@@ -120,7 +125,7 @@ fn step(
 /// `reply` is the reply subject of the last message that had one.
 fn perform(client: &mut RawClient, act: &Act, reply: &mut Vec<u8>) -> Result<(), String> {
     match act {
-        Act::Connect | Act::Join(_) | Act::Close => {
+        Act::Connect | Act::Join(_) | Act::JoinSoon(_) | Act::Close => {
             Err("this act is not about an open connection".to_owned())
         }
         Act::Sign {
@@ -146,7 +151,7 @@ fn perform(client: &mut RawClient, act: &Act, reply: &mut Vec<u8>) -> Result<(),
             }
         }
         Act::Bytes(wanted) => {
-            let found = client.exactly(wanted.len()).map_err(told)?;
+            let found = client.as_many_as(wanted).map_err(told)?;
             if found == *wanted {
                 Ok(())
             } else {
@@ -155,6 +160,10 @@ fn perform(client: &mut RawClient, act: &Act, reply: &mut Vec<u8>) -> Result<(),
         }
         Act::Info(fields) => info(client, fields).map(drop),
         Act::End => client.end().map_err(told),
+        Act::Leave => client
+            .finish_sending()
+            .and_then(|()| client.end())
+            .map_err(told),
         Act::Silence(span) => client.silence(*span).map_err(told),
     }
 }
@@ -199,6 +208,17 @@ fn join(client: &mut RawClient, options: &str) -> Result<(), String> {
     } else {
         Ok(())
     }
+}
+
+/// Joins again and again until the server has room.
+fn join_soon(peer: &dyn Peer, options: &str) -> Result<RawClient, String> {
+    let mut joined = Err(String::new());
+    wait_until(TEST_TIMEOUT, || {
+        let client = RawClient::connect(peer.address()).map_err(told);
+        joined = client.and_then(|mut client| join(&mut client, options).map(|()| client));
+        joined.is_ok()
+    });
+    joined
 }
 
 /// Sends `CONNECT` with a signature of the nonce in `INFO`.
@@ -292,7 +312,7 @@ fn message(client: &mut RawClient, head: &Pattern) -> Result<bool, String> {
         .and_then(|size| std::str::from_utf8(size).ok());
     match size.and_then(|size| size.parse::<usize>().ok()) {
         Some(size) if head.matches(&line) => {
-            client.exactly(size + 2).map_err(told)?;
+            client.rest_of_message(size + 2).map_err(told)?;
             Ok(true)
         }
         _ => Err(format!("got: {}", shown(&line))),

@@ -256,16 +256,16 @@ mod the_runner {
             ("A connects\nA<< INFX", ":2: A<< INFX\n    got: INFO"),
             ("A connects\nA< EOF", ":2: A< EOF\n    wanted the end"),
             (
-                "A connects\nA silent 200ms",
-                ":2: A silent 200ms\n    wanted silence",
+                "A connects\nA silent 20000ms",
+                ":2: A silent 20000ms\n    wanted silence",
             ),
             (
                 "A connects\nA<info\nA> QUIT\nA syncs",
                 ":4: A syncs\n    the broker closed",
             ),
             (
-                "A connects\nA<info\nA> QUIT\nA silent 200ms",
-                ":4: A silent 200ms\n    the broker closed",
+                "A connects\nA<info\nA> QUIT\nA silent 20000ms",
+                ":4: A silent 20000ms\n    the broker closed",
             ),
             (
                 "A connects\nA<info\nA> LF\nA< LF",
@@ -280,8 +280,8 @@ mod the_runner {
                 ":5: share A: 1 of MSG {*}\n    A, after",
             ),
             (
-                "A connects\nsleep 100ms",
-                ": at the end, A: wanted silence, got \"INFO",
+                "A connects\nA<< IN\nsleep 1ms",
+                ": at the end, A: wanted silence, got \"FO",
             ),
             ("A> PING", ":1: A> PING\n    A is not connected"),
             (

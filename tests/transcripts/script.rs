@@ -72,6 +72,8 @@ pub(crate) enum Act {
     /// Connect, read `INFO`, send `CONNECT` with this JSON, and wait until the server has handled
     /// it.
     Join(String),
+    /// The same, repeated while the server refuses.
+    JoinSoon(String),
     /// Read `INFO`, and send `CONNECT` with this JSON and a signature of the nonce.
     Sign {
         field: String,
@@ -82,6 +84,8 @@ pub(crate) enum Act {
     Trickle(Vec<u8>),
     Sync,
     Close,
+    /// Close the sending direction, and wait until the server closes the connection.
+    Leave,
     Line(Pattern),
     Bytes(Vec<u8>),
     Info(Vec<(String, Field)>),
@@ -244,7 +248,10 @@ fn parse_act(text: &str) -> Result<Act, String> {
         ("joins", "") => Ok(Act::Join(
             r#"{"verbose":false,"pedantic":false}"#.to_owned(),
         )),
-        ("joins", options) => Ok(Act::Join(options.to_owned())),
+        ("joins", options) => Ok(match options.strip_prefix("soon ") {
+            Some(options) => Act::JoinSoon(options.to_owned()),
+            None => Act::Join(options.to_owned()),
+        }),
         ("signs", rest) => {
             let mut words = rest.splitn(3, ' ').map(str::to_owned);
             match (words.next(), words.next(), words.next()) {
@@ -258,6 +265,7 @@ fn parse_act(text: &str) -> Result<Act, String> {
         }
         ("syncs", "") => Ok(Act::Sync),
         ("closes", "") => Ok(Act::Close),
+        ("leaves", "") => Ok(Act::Leave),
         ("silent", span) => parse_span(span).map(Act::Silence),
         _ => Err(format!("no such act: {text}")),
     }

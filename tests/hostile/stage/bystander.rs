@@ -2,8 +2,7 @@
 //! `PING`, and measures the time until both have come back. Time in which its thread or its shard
 //! waited for a core is recorded separately: on a busy machine that is not the broker's fault.
 
-use super::delays::Delays;
-use crate::support::RawClient;
+use crate::support::{Delays, RawClient};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,10 +37,11 @@ impl Bystander {
     pub(crate) fn start(mut client: RawClient, shard: Delays) -> Bystander {
         let stop = Arc::new(AtomicBool::new(false));
         let is_over = Arc::clone(&stop);
+        let port = client.local_address().expect("an address").port();
+        let subject = format!("bystander.{port}");
+        // The subscription belongs to the load before the attack, however late the thread starts.
+        client.patience(LONGEST_WAIT).subscribe(&subject);
         let thread = thread::spawn(move || {
-            client.patience(LONGEST_WAIT);
-            let subject = format!("bystander.{}", client.local_address()?.port());
-            client.send(format!("SUB {subject} 1\r\n").as_bytes())?;
             let request = format!("PUB {subject} 2\r\nhi\r\nPING\r\n");
             let delays = shard.with_own();
             let mut trips = Vec::new();

@@ -11,14 +11,12 @@
 //! much memory, if connections, subscriptions or descriptors are left, or if the broker ends.
 
 mod bystander;
-mod delays;
 mod figures;
 mod table;
 mod target;
 
-use crate::support::{Folder, Launch, Server, http, wait_until};
+use crate::support::{Delays, Folder, Launch, Server, http, wait_until};
 use bystander::{Bystander, RoundTrip};
-use delays::Delays;
 use figures::{Figures, Memory, Waits};
 use std::env;
 use std::fmt::Write as _;

@@ -1,9 +1,7 @@
 //! The broker from the attackers' side: connections to the attacked shard or to the other one,
 //! floods, and the time limit.
 
-use super::delays::Delays;
-use crate::support::actors;
-use crate::support::{RawClient, Server, http};
+use crate::support::{Delays, RawClient, Server, actors, http};
 use rustix::io::Errno;
 use rustix::net::{self, RecvFlags};
 use rustls::ClientConfig;
