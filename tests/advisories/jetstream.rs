@@ -1,8 +1,9 @@
 //! JetStream: its requests, and the files of its store.
 
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Folder, Launch, RawClient, Server, http, wait_until};
 use std::fs;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 on_both_servers!(
     advisory_2026_12,
@@ -225,9 +226,7 @@ fn a_stored_subject_opens_no_other_account(launch: Launch) {
     }
     assert_eq!(service.message().expect("a request").subject, "svc");
     let mut stored = || owner.ask("$JS.API.STREAM.MSG.GET.S", r#"{"seq":1}"#);
-    assert!(wait_until(Duration::from_secs(10), || stored()["message"]
-        ["subject"]
-        == "s"));
+    assert!(wait_until(TEST_TIMEOUT, || stored()["message"]["subject"] == "s"));
 }
 
 /// An empty answer to such a reply subject deletes the stream in nats-server.
@@ -302,7 +301,7 @@ fn a_pull_that_no_client_can_get_ends(launch: Launch) {
             let info = b.ask("$JS.API.CONSUMER.INFO.S.C", "");
             info["delivered"]["consumer_seq"] == deliveries && info["num_waiting"] == 0
         };
-        assert!(wait_until(Duration::from_secs(10), has_ended), "{reply}");
+        assert!(wait_until(TEST_TIMEOUT, has_ended), "{reply}");
     }
 }
 
@@ -322,9 +321,11 @@ fn join(server: &Server, user: &str) -> RawClient {
 
 /// The answer with its headers. It comes even if nothing responds: then it says so.
 fn request(client: &mut RawClient, subject: &str, body: &str) -> String {
-    let length = body.len();
-    // The subscription ends with the answer, so it cannot get that of another client.
-    let text = format!("SUB in 9\r\nUNSUB 9 1\r\nPUB {subject} in {length}\r\n{body}\r\n");
+    static REQUESTS: AtomicU32 = AtomicU32::new(0);
+    // The subscription ends with the answer, so it cannot get that of another client. nats-server
+    // may free its id only after it has sent the answer.
+    let (sid, length) = (REQUESTS.fetch_add(1, Ordering::Relaxed), body.len());
+    let text = format!("SUB in {sid}\r\nUNSUB {sid} 1\r\nPUB {subject} in {length}\r\n{body}\r\n");
     client.send(text.as_bytes()).expect("the server reads");
     let answer = client.message().expect("an answer");
     String::from_utf8_lossy(&answer.body).into_owned()

@@ -2,6 +2,7 @@
 //!
 //! `tests/store` has one for each format. `WRITE_STORE=DIR` writes such a store with this version.
 
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Folder, Launch, RawClient, Server};
 use serde_json::Value;
 use std::fs;
@@ -15,7 +16,7 @@ fn a_store_of_format_1_is_read() {
     // The second start reads what the first one has added in the present format.
     for _ in 0..2 {
         let mut server = check_and_start(&store);
-        let stopped = server.stop("TERM", std::time::Duration::from_secs(10));
+        let stopped = server.stop("TERM", TEST_TIMEOUT);
         assert!(stopped.expect("the server stops").success());
     }
 }
@@ -106,7 +107,7 @@ fn write(folder: &Path) {
     client.message().expect("the ack is durable");
     // The second start cuts off space that was reserved, and writes checkpoints.
     for _ in 0..2 {
-        let stopped = server.stop("TERM", std::time::Duration::from_secs(10));
+        let stopped = server.stop("TERM", TEST_TIMEOUT);
         assert!(stopped.expect("the server stops").success());
         server = launch(folder).start().expect("the server starts");
     }

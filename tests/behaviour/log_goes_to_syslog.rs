@@ -2,7 +2,8 @@
 //! missing syslog server prevents the start, but does not disturb a running broker.
 
 use crate::support::actors::{TEST_TIMEOUT, join};
-use crate::support::{Folder, Launch, wait_until};
+use crate::support::{ClosedPort, Folder, Launch, wait_until};
+use rustix::net::{Shutdown, shutdown};
 use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
 
@@ -73,8 +74,9 @@ fn a_missing_syslog_server_does_not_block(shards: u32) {
         .config_line(&config)
         .start()
         .expect("the server starts");
-    // Now the syslog server is gone.
-    drop(syslog);
+    // Now the syslog server is gone, even if a process that another test is starting has a copy of
+    // its socket.
+    shutdown(&syslog, Shutdown::Both).expect("it listens");
     for _ in 0..20 {
         join(server.address()).sync().expect("the server answers");
     }
@@ -90,9 +92,8 @@ fn a_missing_syslog_server_does_not_block(shards: u32) {
 
 #[test]
 fn a_missing_syslog_server_prevents_the_start() {
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a socket");
-    let address = gone.local_addr().expect("an address");
-    drop(gone);
+    let closed = ClosedPort::take();
+    let address = closed.address();
     let url = format!("tcp://{address}");
     for launch in [Ok(Launch::trunkline(1)), Launch::nats_server()] {
         let Ok(launch) = launch else { continue };

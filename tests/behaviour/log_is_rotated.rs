@@ -40,7 +40,7 @@ fn leaves_the_files_of_nats_server(launch: Launch, is_limited: bool) {
     if is_limited {
         launch = launch.config_line(&format!("logfile_max_num: {FILES}"));
     }
-    let server = launch.start().expect("the server starts");
+    let mut server = launch.start().expect("the server starts");
     let mut moved = 0;
     let enough = || {
         let mut client = join(server.address());
@@ -50,7 +50,8 @@ fn leaves_the_files_of_nats_server(launch: Launch, is_limited: bool) {
         moved >= 100 && backups(folder.path()).len() >= FILES - 1
     };
     assert!(wait_until(TEST_TIMEOUT, enough), "so much was logged");
-    drop(server);
+    // A kill would lose queued lines, or end a rotation between its steps.
+    server.stop("INT", TEST_TIMEOUT).expect("the server ends");
 
     let backups = backups(folder.path());
     if is_limited {

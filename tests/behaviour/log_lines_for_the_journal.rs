@@ -2,7 +2,7 @@
 //! Lines for other destinations do not.
 
 use crate::support::Launch;
-use std::time::Duration;
+use crate::support::actors::TEST_TIMEOUT;
 
 on_1_2_and_4_shards!(
     lines_for_the_journal_have_levels,
@@ -18,7 +18,8 @@ fn lines_for_the_journal_have_levels(shards: u32) {
         .config_line("debug: true")
         .start()
         .expect("the server starts");
-    drop(server.connect());
+    server.connect().line().expect("the server greets");
+    assert!(server.logs_within("[DBG]", TEST_TIMEOUT));
     assert_eq!(server.reload("max_payload: -"), Ok(false));
     let log = server.log();
     for line in log.lines().filter(|line| line.contains("] [")) {
@@ -41,7 +42,7 @@ fn lines_for_other_files_have_no_levels(shards: u32) {
             .prelude(&format!("export JOURNAL_STREAM={stream}"))
             .start()
             .expect("the server starts");
-        let is_there = server.logs_within("Server is ready", Duration::from_secs(20));
+        let is_there = server.logs_within("Server is ready", TEST_TIMEOUT);
         let log = server.log();
         assert!(is_there && log.starts_with('['), "{log}");
     }

@@ -33,14 +33,17 @@ fn the_log_contains_whole_lines(shards: u32) {
     assert!(server.logs_within(why, TEST_TIMEOUT), "{}", server.log());
     let said = server.log();
     assert_eq!(said.matches(why).count(), 1, "it is told once: {said}");
-    let page = http::get(server.monitor(), "/metrics")
-        .expect("the server replies")
-        .text();
-    let lost = page
-        .lines()
-        .find(|line| line.starts_with("trunkline_log_lines_dropped_total"));
-    let lost = lost.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-    assert!(lost.is_some_and(|lost| lost > 0.0), "{page}");
+    let is_counted = || {
+        let page = http::get(server.monitor(), "/metrics")
+            .expect("the server replies")
+            .text();
+        let lost = page
+            .lines()
+            .find(|line| line.starts_with("trunkline_log_lines_dropped_total"));
+        let lost = lost.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        lost.is_some_and(|lost| lost > 0.0)
+    };
+    assert!(wait_until(TEST_TIMEOUT, is_counted), "the loss is counted");
     let before = whole_lines(&log);
     assert!(before.len() > 5, "{before:?}");
 
@@ -48,7 +51,7 @@ fn the_log_contains_whole_lines(shards: u32) {
     let told = || {
         talk(&server, 1);
         let text = fs::read_to_string(&log).expect("the log");
-        if text.contains(" lines dropped (file too large)") {
+        if text.contains(" lines dropped (file too large)") && text.lines().count() > 1 {
             return true;
         }
         if is_full() {

@@ -13,6 +13,8 @@ fn the_limit_holds_over_all_shards(shards: u32) {
         .flags(["--max_connections", &LIMIT.to_string()])
         .start()
         .expect("the server starts");
+    // Until then the ports file may be open.
+    assert!(server.logs_within("Server is ready", TEST_TIMEOUT));
     let files = server.open_files();
     for _ in 0..5 {
         let mut clients: Vec<_> = (0..LIMIT).map(|_| join(server.address())).collect();

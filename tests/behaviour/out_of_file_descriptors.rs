@@ -5,7 +5,6 @@
 use crate::support::actors::{QUIET, TEST_TIMEOUT, is_served, join, subscribe};
 use crate::support::{Launch, RawClient, Server, http, wait_until};
 use std::io;
-use std::time::Duration;
 
 /// Descriptors for connections, in addition to the broker's own.
 const ROOM: usize = 30;
@@ -29,7 +28,7 @@ fn only_new_connections_are_refused(shards: u32) {
     let mut second = join(server.address());
     subscribe(&mut first, "talk 1");
     let mut served = Vec::new();
-    while let Some(client) = try_join(&server, Duration::from_millis(500)) {
+    while let Some(client) = try_join(&server) {
         served.push(client);
         assert!(served.len() <= ROOM, "the limit does not hold");
     }
@@ -73,7 +72,7 @@ fn only_new_connections_are_refused(shards: u32) {
     }
     drop(waiting);
     served.truncate(2);
-    let served_again = || try_join(&server, Duration::from_secs(3)).is_some();
+    let served_again = || try_join(&server).is_some();
     assert!(
         wait_until(TEST_TIMEOUT, served_again),
         "when some have left, new ones are served"
@@ -82,13 +81,13 @@ fn only_new_connections_are_refused(shards: u32) {
 }
 
 /// Connects, if the broker accepts and serves the connection.
-fn try_join(server: &Server, patience: Duration) -> Option<RawClient> {
+fn try_join(server: &Server) -> Option<RawClient> {
     let mut client = server.connect();
-    client.patience(patience).line().ok()?;
+    client.patience(TEST_TIMEOUT).line().ok()?;
     client
         .send(format!("CONNECT {QUIET}\r\n").as_bytes())
         .ok()?;
-    client.patience(TEST_TIMEOUT).sync().ok()?;
+    client.sync().ok()?;
     Some(client)
 }
 

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 on_1_2_and_4_shards!(
+    a_comparison_does_not_stop_messages,
     logins_do_not_stop_messages,
     a_slow_comparison_times_out,
     a_reload_does_not_accept_a_wrong_password,
@@ -19,6 +20,9 @@ on_1_2_and_4_shards!(
 /// Hashes of `secret`. A check of an expensive one takes a good part of a second, and several
 /// seconds with the unoptimised code of a test.
 const HASH_COST_4: &str = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
+
+/// A comparison with this takes hours, so it is still running whenever a test looks.
+const ENDLESS_HASH: &str = "$2b$28$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
 
 fn hash(cost: u32) -> String {
     bcrypt::hash("secret", cost).expect("a hash")
@@ -49,19 +53,27 @@ fn begin_login_from(server: &Server, header: &str, user: &str, password: &str) -
     client
 }
 
+fn a_comparison_does_not_stop_messages(shards: u32) {
+    let server = start(shards, "300", ENDLESS_HASH);
+    let bystanders = Bystanders::start(server.address());
+    let mut logins: Vec<_> = (0..2 * shards)
+        .map(|_| begin_login(&server, "slow", "secret"))
+        .collect();
+    // If a shard compared them itself, it would serve no other client until the end.
+    bystanders.expect_progress();
+    bystanders.finish();
+    assert!(!logins.iter_mut().any(is_answered), "they still wait");
+}
+
 fn logins_do_not_stop_messages(shards: u32) {
     let server = start(shards, "300", &hash(11));
     let bystanders = Bystanders::start(server.address());
     let passwords = ["secret", "guess", "secret", ""];
-    let mut logins: Vec<_> = (0..24)
+    let logins: Vec<_> = (0..24)
         .map(|index| begin_login(&server, "slow", passwords[index % 4]))
         .collect();
     let quick = begin_login(&server, "quick", "secret");
-    // If the shard compared them itself, it would serve no other client until the end.
     bystanders.expect_progress();
-    let last = logins.last_mut().expect("one of them");
-    let is_waiting = last.silence(Duration::from_millis(1)).is_ok();
-    assert!(is_waiting, "the others had to wait for the last");
     for (index, mut login) in logins.into_iter().enumerate() {
         if passwords[index % 4] == "secret" {
             login.expect_line("PONG");
@@ -78,7 +90,7 @@ fn logins_do_not_stop_messages(shards: u32) {
 }
 
 fn a_slow_comparison_times_out(shards: u32) {
-    let server = start(shards, "0.2", &hash(14));
+    let server = start(shards, "2", ENDLESS_HASH);
     let mut slow = begin_login(&server, "slow", "secret");
     slow.expect_line("-ERR 'Authentication Timeout'");
     slow.end().expect("the server closes the connection");
@@ -151,8 +163,10 @@ fn unknown_users_wait_as_long_as_known_ones(shards: u32) {
     let server = start(shards, "300", &hash(10));
     // Earlier logins may still be running on the other threads when a later one is answered.
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    // And each shard may be late with its last login.
+    let count = 4 + threads + shards as usize;
     for name in ["nobody", "plain"] {
-        let mut before: Vec<_> = (0..4 + threads)
+        let mut before: Vec<_> = (0..count)
             .map(|index| begin_login(&server, "slow", &format!("{name} {index}")))
             .collect();
         let mut client = begin_login(&server, name, "guess");

@@ -197,7 +197,8 @@ fn an_incomplete_header_is_logged(launch: Launch) {
 
 fn a_header_can_precede_tls(shards: u32) {
     let certificates = Certificates::create();
-    for more in ["", "handshake_first: true", "handshake_first: \"auto\""] {
+    // With `auto`, the client would have only 50 ms to begin.
+    for more in ["", "handshake_first: true", "handshake_first: \"20s\""] {
         let server = start(shards, &certificates.block(more));
         let mut client = server.connect();
         client.patience(TEST_TIMEOUT);

@@ -57,9 +57,9 @@ fn it_ends_in_time(shards: u32) {
     let mut server = Launch::trunkline(shards)
         .flags([
             "--lame_duck_duration",
-            "2s",
+            "8s",
             "--lame_duck_grace_period",
-            "1s",
+            "7s",
         ])
         .config_line("max_payload: 100")
         .start()
@@ -67,6 +67,7 @@ fn it_ends_in_time(shards: u32) {
     let mut clients: Vec<_> = (0..12).map(|_| join(server.address())).collect();
     server.signal("USR2").expect("the server runs");
     assert!(server.logs_within("Entering lame duck mode", TEST_TIMEOUT));
+    // The grace period is long enough for all of these on a busy machine.
     for payload in 101..120 {
         let config = format!("max_payload: {payload}");
         assert_eq!(server.reload(&config), Ok(true), "{}", server.log());

@@ -122,6 +122,8 @@ fn messages_go_on(shards: u32) {
         let all: BTreeSet<_> = (0..WRITERS)
             .flat_map(|writer| (0..written[writer]).map(move |number| (writer, number)))
             .collect();
+        // The responder has to stay for the last request.
+        assert!(join_thread(requests) > RELOADS / 2, "requests were made");
         let mut for_the_end = join_as(address, "here", "p");
         for_the_end
             .send(b"PUB end 0\r\n\r\n")
@@ -133,7 +135,6 @@ fn messages_go_on(shards: u32) {
         let shares: Vec<_> = members.into_iter().flat_map(join_thread).collect();
         assert_eq!(shares.len(), all.len(), "one copy for the group");
         assert_eq!(BTreeSet::from_iter(shares), all);
-        assert!(join_thread(requests) > RELOADS / 2, "requests were made");
     });
     bystanders.finish();
 }

@@ -138,8 +138,15 @@ fn silent_clients_are_pinged_at_the_new_interval(launch: Launch) {
     reload(&server, "ping_interval: \"150ms\"\nping_max: 1");
     is_logged(&server, "[INF] Reloaded: ping_interval = 150ms");
     is_logged(&server, "[INF] Reloaded: ping_max = 1");
-    for mut client in many(&server) {
-        client.leave_pings().expect_line("PING");
+    // The clients wait for no `PONG`: on a busy machine they may be stale before it comes.
+    let connect = |_| {
+        let mut client = server.connect();
+        drop(client.send(format!("CONNECT {QUIET}\r\n").as_bytes()));
+        client
+    };
+    for mut client in (0..CLIENTS).map(connect).collect::<Vec<_>>() {
+        client.leave_pings().line().expect("the server greets");
+        client.expect_line("PING");
         let line = loop {
             match &client.line().expect("it is closed, and told why")[..] {
                 b"PING\r\n" => {}

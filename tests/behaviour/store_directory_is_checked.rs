@@ -172,11 +172,7 @@ fn overwritten_messages_free_their_space(shards: u32) {
     let limit = 2 * live as u64 + 32_000_000;
     let is_small = || used_bytes(store.path()) < limit;
     let used = || used_bytes(store.path());
-    assert!(
-        wait_until(Duration::from_secs(10), is_small),
-        "{} bytes",
-        used()
-    );
+    assert!(wait_until(TEST_TIMEOUT, is_small), "{} bytes", used());
 }
 
 /// The length of all files below a folder.

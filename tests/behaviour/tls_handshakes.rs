@@ -87,17 +87,18 @@ fn tls_may_come_first(shards: u32) {
 
 fn tls_may_come_first_or_info_after_a_while(shards: u32) {
     let certificates = Certificates::create();
-    let server = start(shards, &certificates.block("handshake_first: \"300ms\""));
+    let server = start(shards, &certificates.block("handshake_first: \"2s\""));
+    let config = certificates.client();
     let mut eager = connect(&server);
     eager
-        .secure(&certificates.client(), "localhost")
+        .secure(&config, "localhost")
         .expect("the handshake succeeds");
     assert!(info(&mut eager).contains("INFO {"));
     say_hello(&mut eager);
     let began = Instant::now();
     let mut patient = connect(&server);
     assert!(info(&mut patient).contains("\"tls_required\":true"));
-    assert!(began.elapsed() >= Duration::from_millis(300));
+    assert!(began.elapsed() >= Duration::from_secs(2));
     patient
         .secure(&certificates.client(), "localhost")
         .expect("the handshake succeeds");
@@ -196,7 +197,7 @@ fn a_reset_is_logged_as_a_reset(launch: Launch) {
 
 fn slow_handshakes_are_closed(shards: u32) {
     let certificates = Certificates::create();
-    let server = start(shards, &certificates.block("timeout: 0.5"));
+    let server = start(shards, &certificates.block("timeout: 3"));
     let bytes: [&[u8]; 3] = [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc"];
     let began = Instant::now();
     let mut slow: Vec<_> = (0..12)
@@ -210,7 +211,7 @@ fn slow_handshakes_are_closed(shards: u32) {
     for client in &mut slow {
         client.end().expect("it is closed without a word");
     }
-    assert!(began.elapsed() >= Duration::from_millis(500));
+    assert!(began.elapsed() >= Duration::from_secs(3));
     let count = |text: &str| server.log().matches(text).count();
     assert!(wait_until(TEST_TIMEOUT, || count(CLOSED) == 12));
     assert_eq!(count("TLS handshake timeout"), 12);

@@ -316,7 +316,7 @@ fn tokens_expire_while_clients_are_connected(launch: Launch) {
     let mut realm = Realm::new();
     let (account, brief) = (KeyPair::new_account(), KeyPair::new_account());
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let soon = now.expect("a time after 1970").as_secs() + 4;
+    let soon = now.expect("a time after 1970").as_secs() + 8;
     realm.add(again(&account), "long", json!({}), json!({}));
     realm.add(again(&brief), "brief", json!({}), json!({"exp": soon}));
     let server = realm.start(launch);

@@ -185,7 +185,7 @@ fn imports_end_with_their_activation_tokens(launch: Launch) {
     let mut realm = Realm::new();
     let (bank, shop) = (KeyPair::new_account(), KeyPair::new_account());
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let soon = now.expect("a time after 1970").as_secs() + 5;
+    let soon = now.expect("a time after 1970").as_secs() + 8;
     let activation = json!({"subject": "rates", "kind": "stream"});
     let activation = token(&bank, &shop, "activation", activation, json!({"exp": soon}));
     let exports = json!([{"subject": "rates", "type": "stream", "token_req": true}]);

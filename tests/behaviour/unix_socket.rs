@@ -35,10 +35,15 @@ impl Local {
         self.0.get_mut().write_all(bytes).expect("the server reads");
     }
 
+    /// The next line other than the broker's `PING`, which comes two seconds after `CONNECT`.
     fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.0.read_line(&mut line).expect("a line");
-        line
+        loop {
+            let mut line = String::new();
+            self.0.read_line(&mut line).expect("a line");
+            if line != "PING\r\n" {
+                return line;
+            }
+        }
     }
 
     /// Connects and logs in. Returns the `INFO` and the answer.

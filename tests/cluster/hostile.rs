@@ -64,7 +64,7 @@ fn idle_strangers_keep_no_server_out() {
         .collect();
     // The oldest ones have made room for the last 256.
     strangers[143].end().expect("it is closed");
-    assert!(mesh.servers[0].open_files() <= before + 256);
+    assert!(poll(|| mesh.servers[0].open_files() <= before + 256));
     mesh.add(Trunkline(1), config);
     mesh.await_links(4);
 }

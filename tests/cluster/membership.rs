@@ -246,7 +246,7 @@ fn a_seed_that_is_killed_and_started_again_is_found() {
         );
         mesh.await_links(4);
         mesh.settle(QUIET);
-        mesh.servers[2].join(QUIET).publish("kept", b"x");
+        mesh.servers[2].join(QUIET).publish_and_sync("kept", b"x");
         assert_eq!(subscriber.message().expect("the message").body, b"x");
     }
 }
@@ -265,7 +265,7 @@ fn a_paused_server_is_given_up_and_comes_back() {
             .all(|one| links(one).len() == 4)));
         mesh.servers[2].signal("CONT").expect("the server runs");
         assert!(poll(|| {
-            mesh.servers[1].join(QUIET).publish("kept", b"x");
+            mesh.servers[1].join(QUIET).publish_and_sync("kept", b"x");
             !received(&mut subscriber).is_empty()
         }));
         mesh.await_links(4);

@@ -291,7 +291,9 @@ fn an_account_that_a_reload_adds_gets_the_interest_of_the_others() {
             Ok(true)
         );
         mesh.settle(&user("c"));
-        mesh.servers[0].join(&user("c")).publish("early", b"x");
+        mesh.servers[0]
+            .join(&user("c"))
+            .publish_and_sync("early", b"x");
         assert_eq!(subscriber.message().expect("the message").body, b"x");
     }
 }

@@ -36,7 +36,9 @@ fn routez_and_varz_have_the_fields_and_figures_of_nats_server() {
         .iter()
         .all(|server| carrier(server).is_some())));
     for server in &mesh.servers {
-        say(&mut server.join(QUIET), &"PUB a.1 3\r\nabc\r\n".repeat(5));
+        let mut publisher = server.join(QUIET);
+        say(&mut publisher, &"PUB a.1 3\r\nabc\r\n".repeat(5));
+        publisher.sync().expect("the server answers");
     }
     assert!(poll(|| mesh.servers.iter().all(
         |server| carrier(server).is_some_and(|link| link["in_msgs"] == 5)

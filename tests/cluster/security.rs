@@ -88,7 +88,7 @@ fn links_are_encrypted_and_compressed() {
             .map(|place| place.wrapping_mul(place).to_le_bytes()[1])
             .collect();
         for server in &mesh.servers {
-            server.join(QUIET).publish("large", &body);
+            server.join(QUIET).publish_and_sync("large", &body);
             for subscriber in &mut subscribers {
                 assert!(subscriber.message().expect("the message").body == body);
             }
@@ -201,7 +201,7 @@ fn accounts_of_an_operator_span_the_cluster() {
         let mut subscriber = mesh.subscriber(1, &login, &["early"]);
         mesh.settle(&login);
         for server in &mesh.servers {
-            server.join(&login).publish("early", b"x");
+            server.join(&login).publish_and_sync("early", b"x");
             assert_eq!(subscriber.message().expect("the message").body, b"x");
         }
     }

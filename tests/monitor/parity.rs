@@ -6,7 +6,6 @@ use crate::support::http::{Reply, ask, get};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// Fields that only one of the servers has, with the reason.
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
@@ -321,7 +320,7 @@ fn a_lame_duck_is_not_healthy() {
         assert!(
             scene
                 .server
-                .logs_within("Healthcheck failed: ", Duration::from_secs(5))
+                .logs_within("Healthcheck failed: ", TEST_TIMEOUT)
         );
     }
 }

@@ -1,8 +1,8 @@
 //! Too many requests, and invalid ones, to the services of the system account: the server goes on
 //! answering, and messages go on flowing.
 
-use crate::support::{Launch, RawClient, http};
-use crate::system::stage::{Stage, ask_as};
+use crate::support::{Delays, Launch, RawClient, http, wait_until};
+use crate::system::stage::{Stage, TEST_TIMEOUT, ask_as};
 use memchr::memmem;
 use std::io::Read;
 use std::sync::Arc;
@@ -200,12 +200,11 @@ impl Flood {
         }
     }
 
-    fn end(self) -> usize {
+    fn end(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             thread.join().expect("it does not panic");
         }
-        self.refused.load(Ordering::Relaxed)
     }
 }
 
@@ -215,6 +214,23 @@ fn a_flood_of_another_account_does_not_delay_operators() {
         let mut stage = Stage::set(Launch::trunkline(shards).flags(["-m", "-1"]));
         let monitor = stage.server.monitor();
         let flood = Flood::begin(&stage);
+        let is_refused = || flood.refused.load(Ordering::Relaxed) > 0;
+        assert!(
+            wait_until(TEST_TIMEOUT, is_refused),
+            "more is asked than can wait"
+        );
+        // On a busy machine, each thread on the way may wait long for a core. They wait at the
+        // same time, so only the longest of these delays is taken off.
+        let threads = ["monitor", "shard-0", "shard-1"];
+        let delays = threads.map(|name| Delays::of(stage.server.pid(), name).with_own());
+        let wait_of = |ask: &mut dyn FnMut()| {
+            let (lost_before, asked_at) = (delays.each_ref().map(Delays::sum), Instant::now());
+            ask();
+            let took = asked_at.elapsed();
+            let lost = delays.iter().zip(lost_before);
+            let lost = lost.map(|(delays, before)| delays.sum().saturating_sub(before));
+            took.saturating_sub(lost.max().unwrap_or_default())
+        };
         let subjects = [
             "$SYS.REQ.SERVER.PING.IDZ",
             "$SYS.REQ.SERVER.PING.CONNZ",
@@ -224,17 +240,18 @@ fn a_flood_of_another_account_does_not_delay_operators() {
         let mut longest = Duration::ZERO;
         for _ in 0..10 {
             for subject in subjects {
-                let asked_at = Instant::now();
-                assert!(!stage.ask(subject, r#"{"cid":0}"#).is_empty(), "{subject}");
-                longest = longest.max(asked_at.elapsed());
+                let mut ask =
+                    || assert!(!stage.ask(subject, r#"{"cid":0}"#).is_empty(), "{subject}");
+                longest = longest.max(wait_of(&mut ask));
             }
-            let asked_at = Instant::now();
-            let health = http::get(monitor, "/healthz").expect("the server replies");
-            assert_eq!(health.status, 200);
-            longest = longest.max(asked_at.elapsed());
+            let status = || {
+                http::get(monitor, "/healthz")
+                    .expect("the server replies")
+                    .status
+            };
+            longest = longest.max(wait_of(&mut || assert_eq!(status(), 200)));
         }
-        let refused = flood.end();
-        assert!(refused > 0, "more was asked than can wait");
+        flood.end();
         // Behind the requests of the flood, a request would wait for seconds.
         assert!(longest < Duration::from_secs(1), "{longest:?}");
         let mut other = stage.join("a2");

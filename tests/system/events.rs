@@ -3,7 +3,6 @@
 use crate::support::{Launch, RawClient};
 use crate::system::stage::{Stage, TEST_TIMEOUT, plain, servers};
 use serde_json::Value;
-use std::time::Duration;
 
 /// Subscriptions of the watcher. Periodic statistics are not among them.
 const LISTENED: &str = "SUB $SYS.ACCOUNT.> 1\r\nSUB $SYS.SERVER.ACCOUNT.> 2\r\nSUB $SYS.SERVER.*.CLIENT.> 3\r\n\
@@ -285,5 +284,5 @@ fn a_server_may_have_no_system_account() {
         .expect("the server reads");
     let answer = client.message().expect("an answer arrives");
     assert!(answer.body.starts_with(b"NATS/1.0 503"), "{answer:?}");
-    assert!(server.logs_within("Server is ready", Duration::from_secs(5)));
+    assert!(server.logs_within("Server is ready", TEST_TIMEOUT));
 }

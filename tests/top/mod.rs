@@ -246,9 +246,8 @@ fn it_writes_to_a_file() {
 
 #[test]
 fn errors_say_why_there_is_no_answer() {
-    let closed = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = closed.local_addr().expect("an address").to_string();
-    drop(closed);
+    let closed = support::ClosedPort::take();
+    let address = closed.address().to_string();
     let error = failure(&[&address, "-o", "-"]);
     assert!(
         error.contains(&address) && error.contains("Connection refused"),
@@ -349,13 +348,11 @@ fn a_live_view_in_a_terminal() {
         terminal.shows("both clients", |text| {
             text.contains("Connections: 2") && text.contains("  ann ") && text.contains("  bob ")
         });
-        assert!(
-            terminal
-                .text()
-                .lines()
+        terminal.shows("the keys in the last line", |text| {
+            text.lines()
                 .last()
                 .is_some_and(|line| line.contains("q quit"))
-        );
+        });
         bob.send(b"PUB ann.1 5\r\nhello\r\n")
             .expect("the server reads");
         terminal.shows("a message", |text| text.contains("Out: Msgs: 1 "));

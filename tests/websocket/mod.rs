@@ -5,10 +5,10 @@ mod conformance;
 mod http2;
 mod options;
 
+use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::get;
 use crate::support::websocket::{WebSocket, request, response};
 use crate::support::{Certificates, Launch, RawClient, Server};
-use std::time::Duration;
 use trunkline::wire::websocket::head::Opcode;
 
 const QUIET: &str = r#"{"verbose":false,"protocol":1}"#;
@@ -108,7 +108,7 @@ fn compression_is_for_clients_that_ask() {
         without.say_compressed("PING\r\n");
         without.end();
         let line = "compressed frame received without negotiated permessage-deflate";
-        assert!(server.logs_within(line, Duration::from_secs(5)));
+        assert!(server.logs_within(line, TEST_TIMEOUT));
     });
 }
 
@@ -171,10 +171,7 @@ fn requests_are_refused_with_the_same_status() {
             assert!(head.contains("Sec-Websocket-Version: 13\r\n"), "{head}");
         }
         let reason = "websocket handshake error: request method must be GET";
-        assert!(
-            server.logs_within(reason, Duration::from_secs(5)),
-            "{is_ours}"
-        );
+        assert!(server.logs_within(reason, TEST_TIMEOUT), "{is_ours}");
     });
 }
 
@@ -192,7 +189,7 @@ fn a_close_frame_is_answered() {
         assert!(farewell.is_some() || !is_ours);
         assert!(farewell.is_none_or(|farewell| farewell == expected));
         let line = "read error: invalid continuation frame";
-        assert!(server.logs_within(line, Duration::from_secs(5)));
+        assert!(server.logs_within(line, TEST_TIMEOUT));
     });
 }
 
@@ -213,7 +210,7 @@ fn pages_show_how_clients_have_come() {
             "host": "127.0.0.1", "port": server.websocket().port(), "no_tls": true,
         });
         assert_eq!(varz["websocket"], expected);
-        assert!(server.logs_within(" - wid:", Duration::from_secs(5)));
+        assert!(server.logs_within(" - wid:", TEST_TIMEOUT));
         assert!(server.log().contains("192.0.2.7/127.0.0.1:"));
         let address = server.websocket();
         let line = format!("Listening for websocket clients on ws://{address}");
@@ -319,13 +316,17 @@ fn tls_comes_before_the_request() {
 /// Limits that nats-server does not have, or has without a default.
 #[test]
 fn requests_and_answers_have_limits() {
-    let launch = Launch::trunkline(1).config_line(&format!(
-        "websocket {{ {PLAIN}, handshake_timeout: 300ms }}"
-    ));
-    let server = launch.start().unwrap_or_else(|error| panic!("{error}"));
-    let address = server.websocket();
-    let mut silent = RawClient::connect(address).expect("the server accepts connections");
+    let start = |timeout: &str| {
+        let block = format!("websocket {{ {PLAIN}, handshake_timeout: {timeout} }}");
+        let launch = Launch::trunkline(1).config_line(&block);
+        launch.start().unwrap_or_else(|error| panic!("{error}"))
+    };
+    let hasty = start("300ms");
+    let mut silent = RawClient::connect(hasty.websocket()).expect("the server accepts connections");
     silent.end().expect("the server does not wait for ever");
+
+    let server = start("60");
+    let address = server.websocket();
     let mut long = RawClient::connect(address).expect("the server accepts connections");
     let header = format!("X: {}\r\n", "x".repeat(64 << 10));
     long.send(request(address, &header).as_bytes())

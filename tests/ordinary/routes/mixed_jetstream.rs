@@ -1,7 +1,7 @@
 //! A server without JetStream in a cluster of nats-servers that have it.
 
 use crate::cluster::mesh::Kind::{self, NatsServer, Trunkline};
-use crate::cluster::mesh::{Config, Mesh, poll, say};
+use crate::cluster::mesh::{Config, Mesh, poll, received, say};
 use crate::support::Folder;
 use crate::support::jetstream::ApiClient;
 use crate::support::tokens::{free, token, unlimited};
@@ -74,7 +74,7 @@ fn create(client: &mut ApiClient, request: &str, config: &str) {
     let unsubscribe = format!("UNSUB {inbox}\r\n");
     client.raw.send(unsubscribe.as_bytes()).expect("it reads");
     // Answers to earlier attempts may be on their way.
-    while client.next_within(Duration::from_millis(100)).is_some() {}
+    received(&mut client.raw);
 }
 
 /// A client of the last server, once the others can place a stream.
