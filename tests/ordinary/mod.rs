@@ -6,5 +6,6 @@ mod consumers;
 mod disks;
 mod listeners;
 mod logins;
+mod origins;
 mod routes;
 mod streams;

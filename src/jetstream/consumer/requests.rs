@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::slab::Slab;
+use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Tells which subjects of the account have a subscriber, on any shard.
 pub trait Interest {
@@ -30,6 +31,17 @@ pub trait Interest {
     /// Whether there is a subscription of exactly this subject, in this queue group or in none.
     /// Wildcards do not count: who looks at all subjects does not want to take messages away.
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool;
+
+    /// The client of the message that a home is taking. `None` if a service import has brought the
+    /// message: then its header describes the client.
+    fn requester(&self) -> Option<ClientInfo> {
+        None
+    }
+
+    /// Whether the publisher of that message is paused when its stream is behind.
+    fn is_publisher_paced(&self) -> bool {
+        false
+    }
 }
 
 /// A pull request that was accepted.

@@ -92,7 +92,7 @@ impl Responder {
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientInfo>> {
         let is_audited = call.is_counted() && clients.exists(AUDIT_SUBJECT.as_bytes());
-        is_audited.then(|| Box::new(self.client_of(message.headers)))
+        is_audited.then(|| Box::new(self.client_of(message.headers, clients)))
     }
 
     /// Where the answer to a request goes: to its reply subject, or to a ticket if it is reported.
@@ -113,12 +113,14 @@ impl Responder {
         self.audits.add(audited, message.reply).into()
     }
 
-    /// The client that asks, as the server's header tells.
-    fn client_of(&self, block: &[u8]) -> ClientInfo {
-        let mut headers = headers::iter(block);
-        let own = headers.find(|(name, _)| *name == REQUEST_INFO.as_bytes());
-        let client = own.and_then(|(_, value)| serde_json::from_slice(value).ok());
-        let mut client: ClientInfo = client.unwrap_or_default();
+    /// The client that asks.
+    fn client_of(&self, block: &[u8], clients: &dyn Interest) -> ClientInfo {
+        let imported = || {
+            let mut headers = headers::iter(block);
+            let (_, info) = headers.find(|(name, _)| *name == REQUEST_INFO.as_bytes())?;
+            serde_json::from_slice(info).ok()
+        };
+        let mut client = clients.requester().or_else(imported).unwrap_or_default();
         if *client.account != *self.account {
             // It asks through an import.
             client.service = self.account.to_string();

@@ -62,6 +62,7 @@ use super::store::{Checkpoint, FileOp, FileResult, Opened, Ticket};
 use super::stream::{Outgoing, Publication, Resting};
 use front::Front;
 use host::Host;
+use interests::Role;
 use letters::Content;
 use restore::Part;
 use std::collections::VecDeque;
@@ -238,6 +239,11 @@ impl Home {
         self.pass_letters(clients);
         self.front_mut().take(id, message, clients);
         self.pass_letters(clients);
+    }
+
+    /// Whether a subscription is for the messages of a stream, and not for requests or acks.
+    pub fn is_for_messages(&self, id: InterestId) -> bool {
+        matches!(self.host.interests.get(id), Some((_, Role::Messages)))
     }
 
     /// Refuses what a subscription has got, because there was no room for it.

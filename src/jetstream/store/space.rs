@@ -55,6 +55,12 @@ impl DiskSpace {
         self.waiting_max.load(Relaxed)
     }
 
+    /// Bytes that wait in all logs.
+    #[inline]
+    pub fn waiting(&self) -> u64 {
+        self.waiting.load(Relaxed)
+    }
+
     /// Whether what waits in all logs takes more memory than it may.
     pub fn is_behind(&self) -> bool {
         self.waiting.load(Relaxed) > self.waiting_max()

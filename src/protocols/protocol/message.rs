@@ -11,6 +11,7 @@
 //! So the router copies the tail unchanged, after a head that `interest` keeps.
 
 use std::ops::Range;
+use trunkline_configuration::base::bytes::write_decimal;
 
 /// A message in the usual form: single blanks and CRLF. Its tail can be copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -291,7 +292,7 @@ fn write_line(into: &mut Vec<u8>, reply: &[u8], lengths: &[usize]) {
         if index > 0 {
             into.push(b' ');
         }
-        into.extend_from_slice(length.to_string().as_bytes());
+        write_decimal(*length as u64, into);
     }
     into.extend_from_slice(CRLF);
 }

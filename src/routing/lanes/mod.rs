@@ -85,7 +85,7 @@ use trunkline_protocols::protocol::message::Run;
 
 pub use drain::Fed;
 pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket};
-pub use sender::Sender;
+pub use sender::{Origin, Sender};
 
 /// The lane ends of one shard.
 #[derive(Debug)]

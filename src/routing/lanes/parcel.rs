@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `Wants` | how many subscriptions the sender has for a pattern and group | see below |
 //! | `Messages` | a run of messages for its subscriptions | see below |
-//! | `Pause` | one of its publishers fills an outbox here | the publisher is not slowed |
+//! | `Pause` | one of its publishers fills an outbox or a stream | the publisher is not slowed |
 //! | `Resume` | that outbox has drained | a pause ends by itself |
 //! | `Responder` | who publishes the response that comes next | a measurement lacks a name |
 //! | `Traced` | a message with a trace | see below |
@@ -147,15 +147,21 @@ pub struct Routing {
 pub enum Pause {
     /// A consumer is slower than the publisher.
     Short,
-    /// The shard of its consumers is behind with sending.
+    /// The shard of its consumers is behind with sending, or a sink is too long.
     Long,
+    /// A stream is behind. Only [`Pause::Lifted`] ends this pause early: a consumer that has
+    /// drained does not.
+    Held,
+    /// The stream has caught up.
+    Lifted,
 }
 
 impl Pause {
     pub fn duration(self) -> Duration {
         match self {
             Pause::Short => limits::PAUSE,
-            Pause::Long => limits::PAUSE_LONG,
+            Pause::Long | Pause::Held => limits::PAUSE_LONG,
+            Pause::Lifted => Duration::ZERO,
         }
     }
 }
@@ -170,8 +176,10 @@ const TRACED: u8 = 6;
 const REPORT: u8 = 7;
 const MOVE: u8 = 8;
 const SHOWN: u8 = 9;
-const LETTER: u8 = 13;
 const PAUSE_LONG: u8 = 10;
+const PAUSE_HELD: u8 = 11;
+const PAUSE_LIFTED: u8 = 12;
+const LETTER: u8 = 13;
 
 impl Parcel {
     /// An empty parcel with the buffer of an old one.

@@ -1,41 +1,97 @@
 //! Who has published a message. *Hot path.*
 
+use std::cmp::Ordering;
 use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
 
-/// The publisher of a message, on any shard: a connection, or the server itself.
+/// The publisher of a message, on any shard: a session, or the server itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender {
     pub shard: ShardId,
-    /// [`NO_CONNECTION`] for the server.
+    /// The highest bits of its slot are the [`Origin`]. A field of its own would take room and time
+    /// in every message on a lane.
     pub(super) connection: ConnectionId,
 }
 
-/// An `Option` would take more room in every message on a lane.
-const NO_CONNECTION: ConnectionId = ConnectionId {
-    slot: Slot(u32::MAX),
-    reuse: u32::MAX,
-};
+/// The kind of a publisher. It stays with a message across lanes and imports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    Client = 0,
+    /// Another server.
+    Link = 1,
+    /// A stream or a consumer of this server.
+    Stream = 2,
+    /// An event or an answer of the server itself.
+    Server = 3,
+}
+
+/// Bits of a slot. A shard has far fewer connections.
+const SLOT_BITS: u32 = 30;
+const SLOT_MAX: u32 = (1 << SLOT_BITS) - 1;
 
 impl Sender {
+    /// A client.
     #[inline]
     pub const fn new(shard: ShardId, connection: ConnectionId) -> Sender {
         Sender { shard, connection }
     }
 
+    /// The link on which another server has sent the message.
+    #[inline]
+    pub const fn link(shard: ShardId, connection: ConnectionId) -> Sender {
+        Sender::of(Origin::Link, shard, connection)
+    }
+
+    /// A session that speaks for streams.
+    #[inline]
+    pub const fn stream(shard: ShardId, connection: ConnectionId) -> Sender {
+        Sender::of(Origin::Stream, shard, connection)
+    }
+
     /// The server itself, on one of its shards. It has no subscriptions, and cannot be paused.
     pub const fn server(shard: ShardId) -> Sender {
-        Sender::new(shard, NO_CONNECTION)
+        let (slot, reuse) = (Slot(SLOT_MAX), u32::MAX);
+        Sender::of(Origin::Server, shard, ConnectionId { slot, reuse })
+    }
+
+    #[inline]
+    const fn of(origin: Origin, shard: ShardId, mut connection: ConnectionId) -> Sender {
+        connection.slot.0 |= (origin as u32) << SLOT_BITS;
+        Sender { shard, connection }
+    }
+
+    #[inline]
+    pub fn origin(self) -> Origin {
+        match self.connection.slot.0 >> SLOT_BITS {
+            0 => Origin::Client,
+            1 => Origin::Link,
+            2 => Origin::Stream,
+            _ => Origin::Server,
+        }
     }
 
     /// `None` for the server.
     pub fn connection(self) -> Option<ConnectionId> {
-        Some(self.connection).filter(|connection| *connection != NO_CONNECTION)
+        let (slot, reuse) = (self.slot(), self.connection.reuse);
+        (self.origin() != Origin::Server).then_some(ConnectionId { slot, reuse })
     }
 
     /// The slot of its connection. No connection has the slot of the server.
     #[inline]
     pub fn slot(self) -> Slot {
-        self.connection.slot
+        Slot(self.connection.slot.0 & SLOT_MAX)
+    }
+}
+
+impl Ord for Sender {
+    fn cmp(&self, other: &Sender) -> Ordering {
+        let key = |one: &Sender| (one.shard, one.connection.slot, one.connection.reuse);
+        key(self).cmp(&key(other))
+    }
+}
+
+impl PartialOrd for Sender {
+    fn partial_cmp(&self, other: &Sender) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -44,11 +100,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_server_is_no_connection() {
-        let slot = Slot(3);
+    fn a_sender_keeps_its_origin_and_its_connection() {
+        let (shard, slot) = (ShardId(2), Slot(3));
         let id = ConnectionId { slot, reuse: 1 };
-        let client = Sender::new(ShardId(2), id);
-        assert_eq!((client.connection(), client.slot()), (Some(id), slot));
-        assert_eq!(Sender::server(ShardId(2)).connection(), None);
+        for (sender, origin) in [
+            (Sender::new(shard, id), Origin::Client),
+            (Sender::link(shard, id), Origin::Link),
+            (Sender::stream(shard, id), Origin::Stream),
+        ] {
+            let parts = (sender.origin(), sender.connection(), sender.slot());
+            assert_eq!(parts, (origin, Some(id), slot));
+        }
+        let server = Sender::server(shard);
+        assert_eq!(
+            (server.origin(), server.connection()),
+            (Origin::Server, None)
+        );
     }
 }

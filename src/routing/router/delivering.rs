@@ -7,7 +7,7 @@
 //! Invariant: a delivery is counted once, whether it is observed or not.
 
 use super::observed::Observed;
-use super::outbox::{Delivered, Passage};
+use super::outbox::{Delivered, Incoming, Passage, StreamTicket};
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
 use super::{Counters, Links, Outboxes};
@@ -290,8 +290,8 @@ impl<W: Watch> Delivering<'_, W> {
             self.watch.saw(slot, id, Some(Miss::Spent));
             return false;
         }
-        if self.watch.is_traced() && self.outboxes.is_read_here(slot) {
-            return self.deliver_to_streams(copy, slot, id, head);
+        if self.watch.is_traced() && self.outboxes.is_sink(slot) {
+            return self.deliver_traced_to_sink(copy, slot, id, head);
         }
         if !self.watch.delivers() {
             self.watch.saw(slot, id, None);
@@ -324,46 +324,62 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Gives a traced message to the streams of an account, also one that is only traced. They
-    /// report what becomes of it.
-    #[cold]
+    /// Delivers to a session without a socket.
     #[inline(never)]
-    fn deliver_to_streams(
+    fn deliver_to_sink(
         &mut self,
         copy: &Copy<'_>,
         slot: Slot,
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let message = &copy.run.first;
-        let (outboxes, size) = (&mut *self.outboxes, message.size());
-        let import = self.subscribers.import_of(id);
-        let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
-        let mut delivered = None;
-        let mut up_to_sid = head.strip_suffix(b" ").unwrap_or(head).to_vec();
-        self.watch
-            .reach_streams(id, may_be_shown, &mut up_to_sid, &mut |head| {
-                head.push(b' ');
-                let head = client::head_for(head, message);
-                delivered = Some(outboxes.deliver(slot, head, message.tail, copy.shared, size));
-                delivered != Some(Delivered::No)
-            });
-        if delivered == Some(Delivered::No) {
-            return self.refused(copy, slot, id, head);
+        let incoming = incoming(copy, head, None);
+        if !self.outboxes.deliver_to_sink(slot, incoming) {
+            self.counters.refused_closing += 1;
+            return false;
         }
-        if self.watch.delivers() {
-            self.counters.delivered.count(size);
+        if self.tallies.count(id) {
+            self.spent.push(id);
         }
-        if delivered == Some(Delivered::OverShare) {
-            self.outboxes.over_share(slot, copy.routing.publisher);
-        }
+        self.counters.delivered.count(copy.run.first.size());
         true
     }
 
-    /// The outbox has not taken a message: its connection moves, or is about to be closed.
+    /// Gives a traced message to the streams of an account, also one that is only traced. They
+    /// report what becomes of it.
+    #[cold]
+    #[inline(never)]
+    fn deliver_traced_to_sink(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let import = self.subscribers.import_of(id);
+        let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
+        let (outboxes, mut is_taken) = (&mut *self.outboxes, true);
+        self.watch.reach_streams(id, may_be_shown, &mut |trace| {
+            is_taken = outboxes.deliver_to_sink(slot, incoming(copy, head, trace));
+            is_taken
+        });
+        if !is_taken {
+            self.counters.refused_closing += 1;
+            self.watch.saw(slot, id, Some(Miss::Closed));
+        } else if self.watch.delivers() {
+            self.counters.delivered.count(copy.run.first.size());
+        }
+        is_taken
+    }
+
+    /// The outbox has not taken a message: its slot has a sink, or its connection moves or is about
+    /// to be closed.
     #[cold]
     #[inline(never)]
     fn refused(&mut self, copy: &Copy<'_>, slot: Slot, id: SubscriptionId, head: &[u8]) -> bool {
+        if self.outboxes.is_sink(slot) {
+            return self.deliver_to_sink(copy, slot, id, head);
+        }
         match self.outboxes.passage(slot) {
             Passage::Here => {
                 self.outboxes.open_gate(slot);
@@ -522,6 +538,22 @@ impl<W: Watch> Delivering<'_, W> {
             let copy = Copy { routing, ..copy };
             self.watch.send(self.lanes, shard, copy, names);
         }
+    }
+}
+
+/// A message for a sink. The ids of the subscriptions of a sink are decimal numbers.
+#[inline]
+fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) -> Incoming<'a> {
+    let (subject, sid) = client::split_head(head);
+    let add = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
+    Incoming {
+        key: sid.iter().fold(0, add),
+        subject,
+        message: &copy.run.first,
+        shared: copy.shared,
+        sender: copy.routing.publisher,
+        is_imported: copy.routing.scope.audience() == Audience::SERVED,
+        trace,
     }
 }
 

@@ -10,7 +10,7 @@
 //! | `delivering` | the way to each kind of recipient |
 //! | `sharing` | runs of messages for a queue group |
 //! | `links`, `forwarding` | interest and messages between this server and others |
-//! | `outbox`, `batch` | bytes for each connection |
+//! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
 //! | `receivers` | whether a message of JetStream would reach anybody |
 //! | `shown` | permissions for deliveries of JetStream |
 //! | `budget` | what routing may cost |
@@ -63,12 +63,15 @@ use trunkline_configuration::base::rng::Rng;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::subject::{Pattern, PatternSet};
 
-pub use crate::lanes::Sender;
+pub use crate::lanes::{Origin, Sender};
 pub use batch::Batch;
 pub use delivering::Copy;
 pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
-pub use outbox::{BacklogLimits, Filler, MovedOutbox, OutboxLimits, Outboxes, Traffic};
+pub use outbox::{
+    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, SinkBatch, SinkMessage,
+    StreamTicket, Traffic,
+};
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};

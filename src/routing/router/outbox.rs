@@ -15,6 +15,7 @@ mod borrowing;
 mod moving;
 mod pressure;
 mod queue;
+mod sink;
 
 use super::batch::Batch;
 use crate::lanes::{Pause, Sender};
@@ -22,6 +23,7 @@ use borrowing::Borrowing;
 use bytes::Bytes;
 use pressure::Pressure;
 use queue::SendQueue;
+use sink::Sinks;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -38,6 +40,8 @@ use moving::Gate;
 pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
 pub use pressure::BacklogLimits;
+pub(super) use sink::Incoming;
+pub use sink::{Feeders, SinkBatch, SinkMessage, StreamTicket};
 
 /// A connection that has taken no bytes for this long may not pause publishers.
 const STUCK_AFTER: Duration = Duration::from_millis(250);
@@ -55,7 +59,8 @@ pub struct Outboxes {
     now: Now,
     waiting: Waiting,
     queue: SendQueue,
-    pauses: Vec<(Sender, Pause)>,
+    /// Oldest first: a hold must not overtake its end.
+    pauses: VecDeque<(Sender, Pause)>,
     resumes: Vec<Sender>,
     spare: Vec<Vec<u8>>,
     /// Of connections that move from or to this shard; mostly none.
@@ -64,6 +69,7 @@ pub struct Outboxes {
     source: ShardId,
     borrowing: Borrowing,
     pressure: Pressure,
+    sinks: Sinks,
 }
 
 /// Slots whose outboxes wait for something.
@@ -74,8 +80,6 @@ struct Waiting {
     /// Those of them that hold enough for a send in the middle of the turn.
     heavy: Vec<Slot>,
     overflowed: Vec<Slot>,
-    /// Outboxes with messages for a session of this shard ([`Outboxes::read_here`]).
-    unread: Vec<Slot>,
 }
 
 /// What became of a delivery.
@@ -109,7 +113,6 @@ struct Outbox {
     accepts: bool,
     is_dirty: bool,
     is_heavy: bool,
-    is_read_here: bool,
     dialect: Dialect,
     /// When the kernel last took bytes, or when it got the batch in flight.
     progress: Now,
@@ -172,13 +175,14 @@ impl Outboxes {
             now: Now::ZERO,
             waiting: Waiting::default(),
             queue: SendQueue::default(),
-            pauses: Vec::new(),
+            pauses: VecDeque::new(),
             resumes: Vec::new(),
             spare: Vec::new(),
             gates: Vec::new(),
             source: ShardId(0),
             borrowing: Borrowing::default(),
             pressure: Pressure::default(),
+            sinks: Sinks::default(),
         }
     }
 
@@ -233,6 +237,7 @@ impl Outboxes {
     fn take_out(&mut self, slot: Slot) -> Outbox {
         self.forget(slot);
         self.remove_gate(slot);
+        self.sinks.close(slot, &mut self.resumes);
         let mut outbox = std::mem::take(&mut self.boxes[slot.index()]);
         self.resumes.append(&mut outbox.feeders);
         outbox
@@ -245,7 +250,6 @@ impl Outboxes {
             &mut waiting.dirty,
             &mut waiting.heavy,
             &mut waiting.overflowed,
-            &mut waiting.unread,
         ] {
             slots.retain(|other| *other != slot);
         }
@@ -272,30 +276,6 @@ impl Outboxes {
     /// Sets how messages are written for a connection.
     pub fn set_dialect(&mut self, slot: Slot, dialect: Dialect) {
         self.boxes[slot.index()].dialect = dialect;
-    }
-
-    /// From now on the session of the connection takes the messages itself. It has no socket, so
-    /// the driver has nothing to send.
-    pub fn read_here(&mut self, slot: Slot) {
-        self.boxes[slot.index()].is_read_here = true;
-    }
-
-    /// Whether the session of the connection takes the messages itself.
-    pub fn is_read_here(&self, slot: Slot) -> bool {
-        self.boxes[slot.index()].is_read_here
-    }
-
-    /// An outbox with messages for a session of this shard.
-    pub fn next_unread(&mut self) -> Option<Slot> {
-        let slot = self.waiting.unread.pop()?;
-        self.boxes[slot.index()].is_dirty = false;
-        Some(slot)
-    }
-
-    /// Whether [`Outboxes::next_unread`] has one.
-    #[inline]
-    pub fn has_unread(&self) -> bool {
-        !self.waiting.unread.is_empty()
     }
 
     pub(super) fn dialect(&self, slot: Slot) -> Dialect {
@@ -482,7 +462,7 @@ impl Outboxes {
             outbox.paused_at = Some(self.now);
             outbox.credit = outbox.credit.saturating_sub(PAUSE_EARNED_BY_BYTES);
         }
-        self.pauses.push((publisher, Pause::Short));
+        self.pauses.push_back((publisher, Pause::Short));
         if outbox.feeders.len() < FEEDERS_MAX && !outbox.feeders.contains(&publisher) {
             outbox.feeders.push(publisher);
         }
@@ -543,8 +523,6 @@ impl Outboxes {
         outbox.in_flight = false;
         // The rest of a batch that was given up will not be sent.
         outbox.pending -= std::mem::take(&mut outbox.unsent);
-        // Nothing closes a session of this process that was above its limit.
-        outbox.accepts |= outbox.is_read_here && outbox.pending <= self.limits.pending / 2;
         if outbox.pending > 0 {
             outbox.wait_for_send(slot, &mut self.waiting);
         }
@@ -578,9 +556,16 @@ impl Outboxes {
         !self.waiting.overflowed.is_empty()
     }
 
+    /// Asks for a pause of a publisher on any shard, or for the end of a hold.
+    pub fn pause(&mut self, publisher: Sender, pause: Pause) {
+        if self.pauses.back() != Some(&(publisher, pause)) {
+            self.pauses.push_back((publisher, pause));
+        }
+    }
+
     /// A publisher to pause.
     pub fn next_pause(&mut self) -> Option<(Sender, Pause)> {
-        self.pauses.pop()
+        self.pauses.pop_front()
     }
 
     /// Whether [`Outboxes::next_pause`] has a publisher.
@@ -653,15 +638,12 @@ impl Outbox {
         }
     }
 
-    /// Notes that there is something to send, or to read here.
+    /// Notes that there is something to send.
     #[inline(always)]
     fn wait_for_send(&mut self, slot: Slot, waiting: &mut Waiting) {
         if !self.is_dirty {
             self.is_dirty = true;
-            match self.is_read_here {
-                false => waiting.dirty.push(slot),
-                true => waiting.unread.push(slot),
-            }
+            waiting.dirty.push(slot);
         }
     }
 

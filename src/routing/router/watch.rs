@@ -3,7 +3,7 @@
 //!
 //! The code of [`super::delivering::Delivering`] is the same for all messages.
 
-use super::{Copy, OpenLink};
+use super::{Copy, OpenLink, StreamTicket};
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::Lanes;
 use trunkline_configuration::base::ids::{ShardId, Slot};
@@ -33,17 +33,15 @@ pub trait Watch {
         false
     }
 
-    /// Streams want a traced message. Writes what they need for their report behind the id of their
-    /// subscription, and calls `deliver`, which says whether the outbox has taken the message.
-    /// Unless they may be shown, they do not report.
+    /// Streams want a traced message. Calls `deliver` with what they need for their report, which
+    /// says whether the sink has taken the message. Unless they may be shown, they do not report.
     fn reach_streams(
         &mut self,
         _subscription: SubscriptionId,
         _may_be_shown: bool,
-        sid: &mut Vec<u8>,
-        deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool,
+        deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
-        deliver(sid);
+        deliver(None);
     }
 
     /// A link wants a message with these headers. Decides what the link gets.

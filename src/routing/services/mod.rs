@@ -43,6 +43,7 @@ mod recent;
 mod refusals;
 mod remote_latency;
 mod replies;
+mod requesters;
 mod requests;
 mod responses;
 mod server_quota;
@@ -63,6 +64,7 @@ use refusals::Refusals;
 use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{Awaited, Replies};
+pub use requesters::Requester;
 pub use requests::is_for_jetstream;
 use server_quota::ServerQuota;
 use std::borrow::Cow;
@@ -85,6 +87,8 @@ pub struct Services {
     /// The responses that requests of this shard await.
     replies: Replies,
     refusals: Recent<Refusals>,
+    /// The clients whose requests to JetStream may be reported.
+    requesters: Recent<ClientInfo>,
     remote: RemoteLatency,
     server_quota: ServerQuota,
     /// The accounts in which the other shards know that responses of this shard go to it.
@@ -113,6 +117,7 @@ impl Services {
             counters: ServiceCounters::default(),
             replies: Replies::new(secrets.child()),
             refusals: Recent::new(),
+            requesters: Recent::new(),
             remote: RemoteLatency::new(),
             server_quota: ServerQuota::new(),
             announced: HashSet::with_hasher(Keyed::with_seed(secrets.next_u64())),

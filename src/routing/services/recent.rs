@@ -11,7 +11,7 @@ const GENERATION_BYTES_MAX: usize = 2 << 20;
 /// Bytes that an entry counts beside its subject and what its value refers to.
 const ENTRY_BYTES: usize = 128;
 
-/// Values by the account and the subject of a response.
+/// Values by the account and the subject of a response, or another name.
 #[derive(Debug)]
 pub(super) struct Recent<T> {
     young: Generation<T>,
@@ -41,6 +41,11 @@ impl<T> Recent<T> {
         let bytes = ENTRY_BYTES + subject.len() + bytes;
         self.young_bytes += bytes;
         self.young.insert((account, subject.into()), (value, bytes));
+    }
+
+    pub(super) fn get(&self, account: AccountId, subject: &[u8]) -> Option<&T> {
+        let key = (account, subject.into());
+        Some(&self.young.get(&key).or_else(|| self.old.get(&key))?.0)
     }
 
     pub(super) fn take(&mut self, account: AccountId, subject: &[u8]) -> Option<T> {

@@ -7,13 +7,13 @@
 //! Invariant: the notes and the JSON made of them each take at most [`TRACE_PART_BYTES_MAX`] and
 //! one step. The journal counts the steps that there is no room for.
 
+use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
 use super::request::with_hop;
-use super::{StreamStep, StreamTicket};
 use crate::account::Accounts;
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::{Lanes, Report, Ticket};
-use crate::router::{Copy, Miss, Onward, OpenLink, Watch};
+use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
 use std::time::Duration;
 use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
 use trunkline_configuration::base::limits::TRACE_PART_BYTES_MAX;
@@ -150,8 +150,7 @@ impl Watch for &mut Journal {
         &mut self,
         subscription: SubscriptionId,
         may_be_shown: bool,
-        sid: &mut Vec<u8>,
-        deliver: &mut dyn FnMut(&mut Vec<u8>) -> bool,
+        deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
         let share = may_be_shown.then(|| self.share()).flatten();
         // A message that is only traced goes to streams for their report alone.
@@ -161,8 +160,7 @@ impl Watch for &mut Journal {
                 ..self.ticket
             });
             let origin = self.origin;
-            StreamTicket { origin, ticket }.write(sid);
-            if !deliver(sid) {
+            if !deliver(Some(StreamTicket { origin, ticket })) {
                 self.ticket.weight += ticket.weight;
                 return;
             }

@@ -17,7 +17,6 @@
 //! | this one | the traces of a shard |
 //! | [`request`] | what the headers of a message ask for |
 //! | `journal` | the steps of one message on one shard |
-//! | `stream_step` | how a trace follows its message into a stream |
 //! | `event` | the JSON of the event |
 //!
 //! In a cluster, each server makes an event of its own. For a message of another server, the shard
@@ -38,18 +37,17 @@
 mod event;
 mod journal;
 pub mod request;
-mod stream_step;
 #[cfg(test)]
 mod tests;
 
 use crate::account::Accounts;
 use crate::lanes::{Report, Ticket};
 use crate::router::Router;
+pub use crate::router::StreamTicket;
 use event::TraceStep;
 pub use journal::{Connection, Journal};
 use std::collections::BTreeMap;
 use std::time::Duration;
-pub use stream_step::StreamTicket;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::{Now, WallClock};
 use trunkline_configuration::base::encoding::{CONTENT_ENCODING, Encoding};

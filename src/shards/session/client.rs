@@ -327,9 +327,9 @@ impl Client {
         let now = context.now;
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         let unanswered_max = context.settings.options.ping_max;
-        if self.intake.is_checking() {
+        if self.intake.is_checking() || self.intake.is_held() {
             // Nothing that the client sends is handled now, and its first `PING` has to be answered
-            // before it gets one. The time limit for logging in says how long the check may take.
+            // before it gets one. A check and a hold have time limits of their own.
             self.liveness.put_off_ping(now, interval);
             return Ok(());
         }

@@ -15,6 +15,8 @@ pub struct Intake {
     is_queued: bool,
     /// The peer has hung up while the session was not open. What it had sent before still counts.
     hung_up: Option<CloseReason>,
+    /// A stream has asked for the present pause.
+    is_held: bool,
     pauses: u64,
 }
 
@@ -78,6 +80,16 @@ impl Intake {
         ends_earlier
     }
 
+    /// Makes the present pause a hold, which consumers cannot end.
+    pub fn hold(&mut self) {
+        self.is_held = self.paused_until().is_some();
+    }
+
+    /// Whether a stream has asked for the present pause.
+    pub fn is_held(&self) -> bool {
+        self.is_held
+    }
+
     /// The budget was not enough: the rest waits.
     pub fn fall_behind(&mut self) {
         if self.is_open() {
@@ -99,7 +111,7 @@ impl Intake {
     pub fn resume(&mut self) -> bool {
         let can_go_on = matches!(self.state, State::Paused { .. } | State::Behind);
         if can_go_on {
-            self.state = State::Open;
+            (self.state, self.is_held) = (State::Open, false);
         }
         can_go_on
     }

@@ -19,6 +19,7 @@
 //! | `endpoint` | the address of the peer, its name in the log, short answers to it |
 //! | `member` | the account that a session acts in, with its limits |
 //! | `subscriptions` | subscriptions, by the identifiers that the peer gives them |
+//! | `port` | the way into and out of streams, in place of a socket |
 //! | `carry` | bytes that cannot be handled yet |
 //! | `intake` | whether bytes are handled at all, or wait |
 //! | `liveness` | pings |
@@ -43,6 +44,7 @@ mod liveness;
 mod member;
 pub mod moving;
 mod permissions;
+mod port;
 mod profile;
 pub mod record;
 pub mod role;

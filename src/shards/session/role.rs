@@ -27,7 +27,7 @@ use trunkline_routing::account::Change;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::router::{Batch, Delivery, Router};
+use trunkline_routing::router::{Delivery, Router};
 use trunkline_routing::services::Services;
 use trunkline_routing::tracing::Traces;
 
@@ -65,11 +65,8 @@ pub trait Role: fmt::Debug {
     /// router is spent. The shard hands in the rest again, before any later byte.
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason>;
 
-    /// Takes a batch out of its own outbox. Only a session without a socket gets it in this way
-    /// ([`Outboxes::read_here`]), and gives it back to the outbox when it has read all messages.
-    ///
-    /// [`Outboxes::read_here`]: trunkline_routing::router::Outboxes::read_here
-    fn take_in(&mut self, _messages: Batch, _context: &mut Context<'_>) -> Handled {
+    /// Messages have come to its sink. Only a session without a socket has one.
+    fn take_in(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 

@@ -3,11 +3,6 @@
 //! A hash of an account's name chooses the shard of its front, so all shards know it without
 //! asking. There, the account has a session (`session::home`). On another shard it gets one with
 //! its first stream there.
-//!
-//! A session without a socket gets its messages in batches, as a socket does: the next one when it
-//! has read the last one. What waits has the limit of all outboxes (`max_pending`). Beyond it, the
-//! outbox refuses messages until the session has read half of them: clients hear that there is no
-//! responder, and try again.
 
 use super::Shard;
 use super::sessions::Sessions;
@@ -353,13 +348,10 @@ impl Sessions {
         }
     }
 
-    /// Gives a session without a socket the next messages of its outbox.
+    /// Lets a session without a socket read its sink.
     pub(super) fn hand_in(&mut self, slot: Slot) {
-        let Some(batch) = self.router.outboxes.take(slot) else {
-            return;
-        };
         let id = self.slots.id_of(slot);
-        self.step(id, |session, context| session.take_in(batch, context));
+        self.step(id, |session, context| session.take_in(context));
         self.enqueue(id);
     }
 }

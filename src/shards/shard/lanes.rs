@@ -20,6 +20,7 @@ use trunkline_configuration::base::histogram::Histogram;
 use trunkline_configuration::base::ids::{ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
+use trunkline_routing::services::Requester;
 
 /// A parcel that is being taken in.
 #[derive(Debug)]
@@ -191,8 +192,11 @@ impl Shard {
                 }
                 Item::Letter(account, place) => {
                     let left = items.left();
-                    self.sessions
-                        .take_letter(account, parcel.take_letter(place));
+                    let sessions = &mut self.sessions;
+                    match parcel.take_letter(place).downcast::<Requester>() {
+                        Ok(requester) => sessions.services.note_requester(account, *requester),
+                        Err(letter) => sessions.take_letter(account, letter),
+                    }
                     items = parcel.items_left(left);
                 }
                 Item::Move(moved) => self.sessions.note_move(peer, moved),

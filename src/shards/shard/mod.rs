@@ -379,7 +379,7 @@ impl Shard {
             sessions.router.charge(price::LOOK_UP);
             let intake = sessions.intake(id);
             if intake.is_some_and(|intake| intake.paused_until() == Some(until)) {
-                sessions.resume(id);
+                sessions.go_on(id);
             }
         }
         if sessions.router.outboxes.have_grown() {
@@ -568,7 +568,7 @@ impl Shard {
         let clients = slots.clients().map(|client| client.id());
         let outboxes = &self.sessions.router.outboxes;
         let others = (0..slots.bound()).map(Slot);
-        let others = others.filter(|slot| !outboxes.is_read_here(*slot));
+        let others = others.filter(|slot| !outboxes.is_sink(*slot));
         let all = clients.chain(others.map(|slot| slots.id_of(slot)));
         for id in all.collect::<Vec<_>>() {
             self.sessions.close(id, CloseReason::ServerShutdown);

@@ -5,8 +5,8 @@
 
 use super::Shard;
 use bytes::Bytes;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_configuration::base::ids::{ConnectionId, Slot};
 use trunkline_routing::router::Batch;
 
 impl Shard {
@@ -67,11 +67,24 @@ impl Shard {
     pub fn next_heavy(&mut self) -> Option<ConnectionId> {
         loop {
             let slot = self.sessions.router.outboxes.next_heavy()?;
-            if !self.sessions.router.outboxes.is_read_here(slot) {
+            if !self.sessions.router.outboxes.is_sink(slot) {
                 return Some(self.sessions.slots.id_of(slot));
             }
-            self.sessions.hand_in(slot);
+            self.read_heavy_sink(slot);
         }
+    }
+
+    /// Lets a session read its sink at the cost of the work that has filled it. So no publisher
+    /// outruns the processor, not even one that cannot be paused.
+    #[inline(never)]
+    fn read_heavy_sink(&mut self, slot: Slot) {
+        let router = &mut self.sessions.router;
+        let (mut budget, credit) = (router.budget(), router.outboxes.take_credit(slot));
+        router.grant(Budget::of(credit));
+        self.sessions.hand_in(slot);
+        let used = self.sessions.router.budget().used_of(credit);
+        budget.charge(usize::try_from(used).unwrap_or(0));
+        self.sessions.router.grant(budget);
     }
 
     /// Whether nothing may be sent to a connection now, because messages that its client has caused

@@ -189,7 +189,7 @@ impl Sessions {
         } else {
             self.waiting.end_later(session);
         }
-        if self.router.outboxes.is_read_here(id.slot) {
+        if self.router.outboxes.is_sink(id.slot) {
             // There is no socket for the driver to close.
             self.slots.socket_closed(id);
             self.router.outboxes.close(id.slot);

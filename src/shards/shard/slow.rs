@@ -79,11 +79,6 @@ impl Sessions {
     pub(super) fn close_overflowed(&mut self) {
         // The event about one closed connection may be too much for another one.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
-            if self.router.outboxes.is_read_here(slot) {
-                let text = "JetStream is behind: it refuses messages until it has caught up";
-                self.log.add(Level::Warn, text.to_owned());
-                continue;
-            }
             let max = self.settings.outbox.pending;
             let is_client = self.slots.client_in(slot).is_some();
             let text = match self.router.outboxes.pending(slot) {

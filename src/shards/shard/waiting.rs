@@ -56,8 +56,21 @@ impl Sessions {
         let Some(intake) = self.intake(id) else {
             return;
         };
+        if pause == Pause::Lifted {
+            if intake.is_held() {
+                // The session goes on in its turn: many may be lifted at once.
+                intake.resume();
+                intake.fall_behind();
+                self.enqueue(id);
+            }
+            return;
+        }
         let has_begun = intake.pause(until);
-        if has_begun || pause == Pause::Long && intake.prolong_pause(until) {
+        let ends_anew = has_begun || pause != Pause::Short && intake.prolong_pause(until);
+        if pause == Pause::Held {
+            intake.hold();
+        }
+        if ends_anew {
             let paused = &mut self.waiting.paused;
             paused.insert(
                 paused.partition_point(|(end, _)| *end <= until),
@@ -73,13 +86,13 @@ impl Sessions {
     /// Ends the pause of a publisher, if a consumer has asked for one.
     pub(super) fn resume(&mut self, id: ConnectionId) {
         let intake = self.intake(id);
-        if intake.is_some_and(|intake| intake.paused_until().is_some()) {
+        if intake.is_some_and(|intake| intake.paused_until().is_some() && !intake.is_held()) {
             self.go_on(id);
         }
     }
 
     /// Lets a session handle the bytes that came during a pause.
-    fn go_on(&mut self, id: ConnectionId) {
+    pub(super) fn go_on(&mut self, id: ConnectionId) {
         self.step(id, |session, context| session.resume(context));
         self.read_on(id);
     }
@@ -132,7 +145,7 @@ impl Sessions {
 
 /// Tells the driver whether to read from a connection, if it has a socket.
 fn tell_reader(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
-    if !sessions.router.outboxes.is_read_here(id.slot) {
+    if !sessions.router.outboxes.is_sink(id.slot) {
         sessions.effects.push(what(id));
     }
 }

@@ -92,7 +92,23 @@ impl Call {
 /// Runs `test`. For each call of the servers that it starts, `decide` says with which error the
 /// call fails, if any.
 pub(super) fn watch<T: Send>(
+    decide: impl FnMut(&Call) -> Option<i32>,
+    test: impl FnOnce() -> T + Send,
+) -> T {
+    supervise(decide, |_| false, test)
+}
+
+/// Runs `test`. A call of the servers that it starts waits while `must_wait` says so.
+pub(super) fn stall<T: Send>(
+    must_wait: impl Fn(&Call) -> bool,
+    test: impl FnOnce() -> T + Send,
+) -> T {
+    supervise(|_| None, must_wait, test)
+}
+
+fn supervise<T: Send>(
     mut decide: impl FnMut(&Call) -> Option<i32>,
+    must_wait: impl Fn(&Call) -> bool,
     test: impl FnOnce() -> T + Send,
 ) -> T {
     thread::scope(|scope| {
@@ -102,8 +118,14 @@ pub(super) fn watch<T: Send>(
             test()
         });
         let listener = receiver.recv().expect("a filter");
+        let mut stopped = Vec::new();
         while !test.is_finished() {
-            answer_next(&listener, &mut decide);
+            stopped.extend(next_stopped(&listener).map(|one| (one.id, call_on_store(&one))));
+            let may_go_on =
+                |(_, call): &mut (_, Option<Call>)| !call.as_ref().is_some_and(&must_wait);
+            for (id, call) in stopped.extract_if(.., may_go_on) {
+                answer(&listener, id, call.and_then(|call| decide(&call)));
+            }
         }
         let result = test.join();
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -143,8 +165,8 @@ fn install_filter() -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(listener) }
 }
 
-/// Answers the next call, if one comes soon.
-fn answer_next(listener: &OwnedFd, decide: &mut impl FnMut(&Call) -> Option<i32>) {
+/// The next call, if one comes soon.
+fn next_stopped(listener: &OwnedFd) -> Option<libc::seccomp_notif> {
     let mut wanted = libc::pollfd {
         fd: listener.as_raw_fd(),
         events: libc::POLLIN,
@@ -153,18 +175,22 @@ fn answer_next(listener: &OwnedFd, decide: &mut impl FnMut(&Call) -> Option<i32>
     // SAFETY: the pointer is to one entry.
     unsafe { libc::poll(&raw mut wanted, 1, 20) };
     if wanted.revents & libc::POLLIN == 0 {
-        return;
+        return None;
     }
     // SAFETY: it has numbers only, and the kernel wants them to be zero.
     let mut stopped: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: the request writes one value of this type.
     if unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut stopped) } != 0 {
         // The caller was killed or interrupted meanwhile.
-        return;
+        return None;
     }
-    let error = call_on_store(&stopped).and_then(|call| decide(&call));
+    Some(stopped)
+}
+
+/// Lets a call go on, or fail.
+fn answer(listener: &OwnedFd, id: u64, error: Option<i32>) {
     let mut answer = libc::seccomp_notif_resp {
-        id: stopped.id,
+        id,
         val: 0,
         error: -error.unwrap_or(0),
         flags: if error.is_some() { 0 } else { CONTINUE },

@@ -11,5 +11,6 @@ mod lost_records;
 mod missing_files;
 mod power_cuts;
 mod rig;
+mod slow_disk;
 mod tools;
 mod workload;

@@ -26,6 +26,15 @@ pub fn subject_of(head: &[u8], len: usize) -> &[u8] {
     &head[VERB.len()..VERB.len() + len]
 }
 
+/// The subject and the sid in a head.
+#[inline]
+pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
+    let words = &head[VERB.len()..head.len() - 1];
+    let blank = words.iter().rposition(|byte| *byte == b' ');
+    let blank = blank.expect("a head has two words");
+    (&words[..blank], &words[blank + 1..])
+}
+
 /// The form of a head for a message with or without headers.
 #[inline(always)]
 pub fn head_for<'h>(head: &'h [u8], message: &Message<'_>) -> &'h [u8] {
@@ -57,99 +66,6 @@ pub(super) fn write_without_headers(
     into.extend_from_slice(without_headers(head));
     message.write_tail_without_headers(into);
     message.payload().len()
-}
-
-/// Reads deliveries back from the bytes that were written for a client. Only a part of the server
-/// itself reads them, so they are known to be valid.
-#[derive(Debug)]
-pub struct Deliveries<'a, S> {
-    /// A head is in one slice. Its tail follows in the same slice, or is the next one.
-    slices: S,
-    left: &'a [u8],
-    bytes_read: usize,
-}
-
-/// A delivery that was read back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Delivered<'a> {
-    pub subject: &'a [u8],
-    pub sid: &'a [u8],
-    /// Empty without a reply subject.
-    pub reply: &'a [u8],
-    pub headers: &'a [u8],
-    pub payload: &'a [u8],
-}
-
-impl<'a, S: Iterator<Item = &'a [u8]>> Deliveries<'a, S> {
-    pub fn new(slices: S) -> Deliveries<'a, S> {
-        Deliveries {
-            slices,
-            left: b"",
-            bytes_read: 0,
-        }
-    }
-
-    /// The size of the deliveries that have been read so far.
-    pub fn bytes_read(&self) -> usize {
-        self.bytes_read
-    }
-}
-
-impl<'a, S: Iterator<Item = &'a [u8]>> Iterator for Deliveries<'a, S> {
-    type Item = Delivered<'a>;
-
-    fn next(&mut self) -> Option<Delivered<'a>> {
-        if self.left.is_empty() {
-            self.left = self.slices.next()?;
-        }
-        let has_headers = self.left.starts_with(VERB);
-        let verb_len = VERB.len() - usize::from(!has_headers);
-        let (subject, left) = split_at_blank(self.left.get(verb_len..)?)?;
-        let (sid, left) = split_at_blank(left)?;
-        let tail = match left {
-            b"" => self.slices.next()?,
-            _ => left,
-        };
-        let feed = memchr::memchr(b'\n', tail)?;
-        let line = tail.get(..feed.checked_sub(1)?)?;
-        let (line, size) = last_number(line)?;
-        let (reply, header_len) = match has_headers {
-            true => last_number(line)?,
-            false => (line, 0),
-        };
-        let (body, left) = tail
-            .get(feed + 1..)?
-            .split_at_checked(size + b"\r\n".len())?;
-        let (headers, payload) = body.get(..size)?.split_at_checked(header_len)?;
-        let head_len = verb_len + subject.len() + sid.len() + 2;
-        self.bytes_read += head_len + feed + 1 + body.len();
-        self.left = left;
-        Some(Delivered {
-            subject,
-            sid,
-            reply,
-            headers,
-            payload,
-        })
-    }
-}
-
-fn split_at_blank(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let blank = memchr::memchr(b' ', bytes)?;
-    Some((&bytes[..blank], &bytes[blank + 1..]))
-}
-
-/// The last word of a line as a number, and what comes before it.
-fn last_number(line: &[u8]) -> Option<(&[u8], usize)> {
-    let (line, digits) = match memchr::memrchr(b' ', line) {
-        Some(blank) => (&line[..blank], &line[blank + 1..]),
-        None => (&b""[..], line),
-    };
-    let number = digits.iter().try_fold(0usize, |number, digit| {
-        let digit = digit.checked_sub(b'0').filter(|digit| *digit < 10)?;
-        number.checked_mul(10)?.checked_add(usize::from(digit))
-    });
-    Some((line, number?))
 }
 
 /// The control line of a delivery.
@@ -233,41 +149,10 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_are_read_back() {
-        let texts = [
-            ("", "", ""),
-            ("", "", "hi"),
-            ("in", "", "a payload\r\nwith lines"),
-            ("", "NATS/1.0\r\n\r\n", ""),
-            ("in.1", "NATS/1.0\r\nA: b\r\n\r\n", "hi"),
-        ];
-        let expected = texts.map(|(reply, headers, payload)| Delivered {
-            subject: b"a.b",
-            sid: b"7",
-            reply: reply.as_bytes(),
-            headers: headers.as_bytes(),
-            payload: payload.as_bytes(),
-        });
-        // The tails of large messages are slices of their own.
-        for is_apart in [false, true] {
-            let mut slices = vec![Vec::new()];
-            for message in &expected {
-                let mut head = Vec::new();
-                let mut tail = Vec::new();
-                write_head(message.subject, message.sid, &mut head);
-                let (reply, headers, payload) = (message.reply, message.headers, message.payload);
-                let message = Message::write(b"", reply, headers, payload, &mut tail);
-                let last = slices.last_mut().expect("there is one");
-                last.extend_from_slice(head_for(&head, &message));
-                match is_apart {
-                    false => last.extend_from_slice(message.tail),
-                    true => slices.extend([message.tail.to_vec(), Vec::new()]),
-                }
-            }
-            let slices = slices.iter().map(Vec::as_slice);
-            let slices = slices.filter(|slice| !slice.is_empty());
-            assert_eq!(Deliveries::new(slices).collect::<Vec<_>>(), expected);
-        }
+    fn a_head_gives_its_parts_back() {
+        let mut head = Vec::new();
+        write_head(b"a.b", b"17", &mut head);
+        assert_eq!(split_head(&head), (&b"a.b"[..], &b"17"[..]));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    LETTER, MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT, RESPONDER, RESUME, Report,
-    Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
+    LETTER, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, Parcel, Pause, REPORT,
+    RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
@@ -117,6 +117,8 @@ impl Parcel {
         self.packed.push(match pause {
             Pause::Short => PAUSE,
             Pause::Long => PAUSE_LONG,
+            Pause::Held => PAUSE_HELD,
+            Pause::Lifted => PAUSE_LIFTED,
         });
         self.put_connection(publisher);
     }

@@ -2,8 +2,8 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, Item, LETTER, MESSAGES, MOVE, Move, PAUSE, PAUSE_LONG, Parcel, Pause, REPORT,
-    RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
+    Carried, Item, LETTER, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG,
+    Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
 };
 use crate::interest::{Layer, Scope};
 use bytes::Bytes;
@@ -101,6 +101,8 @@ impl<'a> Iterator for Items<'a> {
             PAUSE => Item::Pause(self.take_connection(), Pause::Short),
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
             LETTER => Item::Letter(AccountId(self.take_number()), self.take_number() as usize),
+            PAUSE_HELD => Item::Pause(self.take_connection(), Pause::Held),
+            PAUSE_LIFTED => Item::Pause(self.take_connection(), Pause::Lifted),
             RESUME => Item::Resume(self.take_connection()),
             TRACED => {
                 let ticket = self.take_ticket();

@@ -107,7 +107,7 @@ impl Outbox {
     /// Whether its next batch could be sent, but needs the budget.
     #[inline]
     fn needs_budget(&self) -> bool {
-        self.shared_in_next() > 0 && !self.in_flight && !self.is_read_here
+        self.shared_in_next() > 0 && !self.in_flight
     }
 }
 
@@ -176,7 +176,7 @@ impl Outboxes {
         let (queue, outbox) = (&mut self.queue, &self.boxes[slot.index()]);
         let waits_for_shard = queue.is_behind && outbox.needs_budget();
         if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
-            self.pauses.push((publisher, Pause::Long));
+            self.pauses.push_back((publisher, Pause::Long));
             if queue.paused.is_empty() {
                 queue.paused_until = self.now.after(Pause::Long.duration());
             }

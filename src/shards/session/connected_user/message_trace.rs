@@ -213,7 +213,7 @@ impl ConnectedUser {
 
 /// Whether another server could find a destination in a message that this one does not trace. That
 /// destination has not been checked against the permissions of the publisher.
-pub(super) fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
+fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
     context.settings.options.cluster.is_some() && headers::has(block, DESTINATION)
 }
 

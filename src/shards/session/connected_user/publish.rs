@@ -207,18 +207,11 @@ impl ConnectedUser {
         true
     }
 
-    /// Refuses subjects and replies that are reserved for the server. Some requests are published
-    /// in another way. Returns whether nothing is left to do.
+    /// Refuses subjects and replies that are reserved for the server, and returns whether it has.
+    /// Before some other messages, it says who publishes them.
     #[inline(never)]
-    fn handle_special(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
+    fn handle_special(&self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
         let message = &run.first;
-        let is_request =
-            |subject: &[u8]| subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.");
-        self.refuse_reserved(message, context)
-            || (is_request(message.subject) && self.publish_with_name(run, context))
-    }
-
-    fn refuse_reserved(&self, message: &Message<'_>, context: &mut Context<'_>) -> bool {
         let subject = message.subject;
         if self.is_server_subject(subject, context) {
             let text = format!("Publish Violation - Subject {}", quoted(subject));
@@ -239,6 +232,8 @@ impl ConnectedUser {
             self.endpoint.send_error(&error, context);
         } else if services::is_measured(subject) {
             self.introduce_as_responder(subject, context);
+        } else if subject.starts_with(b"$JS.") && !subject.starts_with(b"$JS.ACK.") {
+            self.introduce_as_requester(subject, context);
         }
         is_reserved
     }

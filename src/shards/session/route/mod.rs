@@ -333,7 +333,7 @@ impl Route {
     #[inline(always)]
     fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
         Publisher {
-            sender: Sender::new(router.lanes.shard(), self.endpoint.id),
+            sender: Sender::link(router.lanes.shard(), self.endpoint.id),
             scope: Scope::new(account, Audience::ROUTED),
             echo: true,
             memo: &mut self.memo,

@@ -1,0 +1,65 @@
+//! The clients that feed a queue while it is too long. *Off the hot path.*
+//!
+//! A client is paused only when it has added much. So a client that waits for each answer goes on
+//! beside a flood, with everything else that it sends.
+
+use crate::lanes::{Origin, Sender};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Bytes that a client may add before it is paused.
+const ALLOWANCE_BYTES: usize = 16 << 10;
+
+/// Who has fed one queue since it became too long.
+#[derive(Debug, Default)]
+pub struct Feeders {
+    added: BTreeMap<Sender, usize>,
+    /// Those beyond their allowance, in the order in which they went beyond it.
+    paused: VecDeque<Sender>,
+}
+
+impl Feeders {
+    /// Counts bytes of a publisher. Returns whether it must pause. Only clients are paused: a link
+    /// and a stream speak for many publishers.
+    pub fn add(&mut self, sender: Sender, bytes: usize) -> bool {
+        if sender.origin() != Origin::Client {
+            return false;
+        }
+        let added = self.added.entry(sender).or_default();
+        let was_paused = *added > ALLOWANCE_BYTES;
+        *added += bytes;
+        let must_pause = *added > ALLOWANCE_BYTES;
+        if must_pause && !was_paused {
+            self.paused.push_back(sender);
+        }
+        must_pause
+    }
+
+    pub fn paused(&self) -> impl Iterator<Item = Sender> {
+        self.paused.iter().copied()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.added.is_empty()
+    }
+
+    /// Lets the clients go on that have waited longest, until they are likely to send `bytes`
+    /// together. The clients that were not paused get a new allowance.
+    pub fn release(&mut self, bytes: usize, mut go_on: impl FnMut(Sender)) {
+        let mut expected = 0;
+        while expected < bytes
+            && let Some(sender) = self.paused.pop_front()
+        {
+            expected += self.added.remove(&sender).expect("it was counted");
+            go_on(sender);
+        }
+        self.added.retain(|_, added| *added > ALLOWANCE_BYTES);
+    }
+
+    /// Lets all clients go on.
+    #[inline]
+    pub fn release_all(&mut self, go_on: impl FnMut(Sender)) {
+        if !self.is_empty() {
+            self.release(usize::MAX, go_on);
+        }
+    }
+}

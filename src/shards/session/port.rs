@@ -1,0 +1,298 @@
+//! The way into and out of streams: what a session without a socket has in place of one. *Hot path*
+//! for the messages of streams.
+//!
+//! A port subscribes and publishes in one account. Messages come through its sink, each with the
+//! number of its subscription and its origin.
+//!
+//! Invariants
+//! - The receiver gets the messages in the order in which they came, and none waits here for a
+//!   stream. So a stream whose disk is behind holds up no request and no other stream. Its own
+//!   publishers are paused instead (`holds`).
+//! - Nothing that a port publishes is a request to JetStream.
+
+mod holds;
+
+use super::role::Context;
+use super::subscriptions::{Subscribe, Subscriptions};
+use holds::{Burst, Holds};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::subject::Subject;
+use trunkline_jetstream::home::{InterestChange, InterestId};
+use trunkline_jetstream::stream::{Outgoing, Publication};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::router::{
+    Origin, Published, Publisher, Sender, SinkBatch, SinkMessage, StreamTicket,
+};
+use trunkline_routing::services::is_for_jetstream;
+
+/// The end of a session without a socket in its account.
+#[derive(Debug)]
+pub(super) struct Port {
+    id: ConnectionId,
+    account: AccountId,
+    pub(super) subscriptions: Subscriptions,
+    /// While the port rests: the subscriptions that it had.
+    resting: Option<Vec<Ended>>,
+    /// A batch that is not read to its end, and the index of its next message.
+    reading: Option<(SinkBatch, usize)>,
+    /// How many messages have ever been read.
+    read: u64,
+    holds: Holds,
+    /// Where the answer for its last subject was found.
+    memo: Memo,
+    /// For writing a message.
+    tail: Vec<u8>,
+}
+
+/// A subscription that begins again when the port goes on.
+#[derive(Debug)]
+struct Ended {
+    sid: Box<[u8]>,
+    pattern: Box<[u8]>,
+}
+
+/// A message that a subscription of a port has got.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival<'a> {
+    pub(super) id: InterestId,
+    pub(super) message: Publication<'a>,
+    pub(super) sender: Sender,
+    /// A service import has brought it from another account.
+    pub(super) is_imported: bool,
+    /// Its publisher is held if the stream is behind.
+    pub(super) is_paced: bool,
+    pub(super) trace: Option<StreamTicket>,
+    /// There was no room for its headers and payload. The publisher gets an error.
+    pub(super) is_refused: bool,
+}
+
+/// The streams behind a port.
+pub(super) trait Receiver {
+    /// Takes a message, and charges the work beyond that of an ordinary one.
+    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>);
+
+    /// Bytes of the messages of a subscription that were taken and wait in memory, for the disk or
+    /// for their stream to open.
+    fn waiting_bytes(&self, id: InterestId) -> u64;
+}
+
+impl Port {
+    /// The port of a new session, whose outbox is open.
+    pub(super) fn open(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Port {
+        context.router.outboxes.open_sink(id.slot);
+        Port {
+            id,
+            account,
+            subscriptions: Subscriptions::new(),
+            resting: None,
+            reading: None,
+            read: 0,
+            holds: Holds::default(),
+            memo: Memo::default(),
+            tail: Vec::new(),
+        }
+    }
+
+    /// Gives the receiver what has come, as far as the budget allows, and at least one message.
+    /// Returns whether more is left. Then the session must call again by itself.
+    pub(super) fn read(&mut self, receiver: &mut impl Receiver, context: &mut Context<'_>) -> bool {
+        let slot = self.id.slot;
+        let mut may_go_on = true;
+        loop {
+            let outboxes = &mut context.router.outboxes;
+            let next = || Some((outboxes.take_from_sink(slot)?, 0));
+            let Some((batch, mut index)) = self.reading.take().or_else(next) else {
+                return false;
+            };
+            let mut burst: Option<Burst> = None;
+            while may_go_on && let Some(message) = batch.get(index) {
+                let (id, sender) = (InterestId(message.key), message.sender);
+                if let Some(ended) = burst.take_if(|one| (one.id, one.sender) != (id, sender)) {
+                    self.holds.note(ended, receiver, context);
+                }
+                let bytes = 0;
+                burst.get_or_insert(Burst { id, sender, bytes }).bytes += weight_of(&message);
+                let is_paced = sender.origin() == Origin::Client && !self.holds.is_stuck(id);
+                give(&message, is_paced, receiver, context);
+                index += 1;
+                self.read += 1;
+                may_go_on = !context.router.is_spent();
+            }
+            if let Some(ended) = burst {
+                self.holds.note(ended, receiver, context);
+            }
+            if batch.get(index).is_some() {
+                self.reading = Some((batch, index));
+                return true;
+            }
+            context.router.outboxes.finish_reading(slot, batch);
+        }
+    }
+
+    /// Stands for all messages that have come so far.
+    pub(super) fn mark(&self, context: &Context<'_>) -> u64 {
+        context.router.outboxes.arrived_at_sink(self.id.slot)
+    }
+
+    /// Whether the receiver has got all messages that had come at a [`Port::mark`].
+    pub(super) fn has_read(&self, mark: u64) -> bool {
+        self.read >= mark
+    }
+
+    /// Lets publishers go on whose streams have caught up. It is called whenever the streams have
+    /// worked. Returns when it must be called at the latest.
+    pub(super) fn pace(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
+        self.holds.review(receiver, context)
+    }
+
+    /// Publishes what a stream says. Returns whether a subscription has got it.
+    #[inline]
+    pub(super) fn publish(&mut self, outgoing: &Outgoing<'_>, context: &mut Context<'_>) -> bool {
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let &Outgoing {
+            to,
+            shown,
+            reply,
+            headers,
+            payload,
+        } = outgoing;
+        let own = (self.account, self.id.slot);
+        if is_reserved(to) || services.takes_refusal(router, own, to, headers) {
+            return false;
+        }
+        self.tail.clear();
+        let message = Message::write(to, reply, headers, payload, &mut self.tail);
+        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        let sender = Sender::stream(router.lanes.shard(), self.id);
+        let publisher = Publisher {
+            sender,
+            scope: Scope::published(self.account),
+            echo: true,
+            memo: &mut self.memo,
+        };
+        match router.publish_unasked(publisher, message, shown) {
+            Published::Delivered => true,
+            Published::Undelivered => false,
+            Published::Imported => {
+                services.publish_shown(router, self.account, sender, &message, shown)
+            }
+        }
+    }
+
+    /// Begins or ends a subscription.
+    pub(super) fn change_interest(&mut self, change: &InterestChange, context: &mut Context<'_>) {
+        match change {
+            InterestChange::Add { id, pattern } => {
+                let sid = id.0.to_string();
+                self.subscribe(sid.as_bytes(), pattern.as_bytes(), context);
+            }
+            InterestChange::Remove { id } => {
+                let sid = id.0.to_string();
+                self.subscriptions
+                    .end_after(sid.as_bytes(), None, None, context);
+            }
+        }
+    }
+
+    pub(super) fn is_resting(&self) -> bool {
+        self.resting.is_some()
+    }
+
+    /// Ends all subscriptions, until [`Port::go_on`].
+    pub(super) fn rest(&mut self, context: &mut Context<'_>) {
+        if self.is_resting() {
+            return;
+        }
+        let interest = context.router.interest();
+        let known = self.subscriptions.ids().map(|id| Ended {
+            sid: interest.subscription(id).sid.as_slice().into(),
+            pattern: interest.wish_of(id).1.into(),
+        });
+        self.resting = Some(known.collect());
+        while !self.subscriptions.end_some(None, context) {}
+    }
+
+    /// Begins the subscriptions again that [`Port::rest`] has ended.
+    pub(super) fn go_on(&mut self, context: &mut Context<'_>) {
+        for Ended { sid, pattern } in self.resting.take().unwrap_or_default() {
+            self.subscribe(&sid, &pattern, context);
+        }
+    }
+
+    fn subscribe(&mut self, sid: &[u8], pattern: &[u8], context: &mut Context<'_>) {
+        let subscribe = Subscribe {
+            subject: pattern,
+            queue: b"",
+            sid,
+        };
+        let added = self
+            .subscriptions
+            .add(self.account, self.id.slot, subscribe, context.router);
+        if let Err(error) = added {
+            let account = context.settings.accounts.name(self.account);
+            let pattern = String::from_utf8_lossy(pattern);
+            let error = error.text();
+            let text = format!(
+                "JetStream of account {account:?} cannot subscribe to {pattern:?}: {error}"
+            );
+            context.log.add(Level::Error, text);
+        }
+    }
+}
+
+/// Gives one message to the receiver.
+#[inline]
+fn give(
+    message: &SinkMessage<'_>,
+    is_paced: bool,
+    receiver: &mut impl Receiver,
+    context: &mut Context<'_>,
+) {
+    let price = match message.subject.starts_with(b"$JS.API.") {
+        true => price::STREAM_REQUEST,
+        false => price::STORED,
+    };
+    let size = message.headers.len() + message.payload.len();
+    context.router.charge(price + size / price::COPIED);
+    // The transform of an import may make a subject that is none.
+    let Some(subject) = Subject::new(message.subject) else {
+        context.router.counters.dropped_no_interest += 1;
+        if let Some(ticket) = message.trace {
+            context.traces.report_stream(ticket, None, context.router);
+        }
+        return;
+    };
+    let arrival = Arrival {
+        id: InterestId(message.key),
+        message: Publication {
+            subject,
+            reply: message.reply,
+            headers: message.headers,
+            payload: message.payload,
+        },
+        sender: message.sender,
+        is_imported: message.is_imported,
+        is_paced,
+        trace: message.trace,
+        is_refused: message.is_refused,
+    };
+    receiver.take(&arrival, context);
+}
+
+/// About the bytes that a message takes while it waits.
+#[inline]
+fn weight_of(message: &SinkMessage<'_>) -> usize {
+    const RECORD_BYTES: usize = 32;
+    RECORD_BYTES + message.subject.len() + message.headers.len() + message.payload.len()
+}
+
+/// Whether JetStream takes the subject for a request, an ack or an answer to flow control. Clients
+/// choose where answers and deliveries go, and the system services cannot see a message's origin.
+#[inline]
+pub(super) fn is_reserved(subject: &[u8]) -> bool {
+    subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
+}

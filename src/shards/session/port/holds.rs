@@ -1,0 +1,160 @@
+//! Backpressure from streams: a client that publishes faster than the disk writes is not read until
+//! the stream has caught up. *Hot path: one look for each burst of messages.*
+//!
+//! A stream takes each message at once, so the order of messages and requests stays. Between the
+//! mark at which clients are held and the limit at which a stream refuses, there is room for what
+//! is on its way, and for publishers that cannot be held: other streams, and the server itself.
+//!
+//! Invariants
+//! - A hold ends by itself unless it is renewed, so no client is forgotten.
+//! - A stream holds clients only while it drains. After [`STUCK_AFTER`] without progress they go
+//!   on, and get errors when the stream is at its limit.
+
+use super::Receiver;
+use crate::session::role::Context;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_jetstream::home::InterestId;
+use trunkline_jetstream::store::DiskSpace;
+use trunkline_routing::lanes::Pause;
+use trunkline_routing::router::{Feeders, Sender};
+
+/// Bytes that wait in one stream before its publishers are held, where memory is plentiful.
+const MARK_BYTES: u64 = 16 << 20;
+
+/// The mark when all streams together have used half of their memory for waiting messages.
+const CROWDED_MARK_BYTES: u64 = 32 << 10;
+
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// Far less than the duration of [`Pause::Held`].
+const RENEW_EVERY: Duration = Duration::from_millis(250);
+
+/// Clients go on in groups, so that a crowd does not fill the stream at once. The messages of one
+/// group come within this time.
+const RELEASE_EVERY: Duration = Duration::from_millis(1);
+
+/// Consecutive messages of one publisher for one subscription.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Burst {
+    pub(super) id: InterestId,
+    pub(super) sender: Sender,
+    pub(super) bytes: usize,
+}
+
+/// The subscriptions whose streams are behind.
+#[derive(Debug, Default)]
+pub(super) struct Holds {
+    behind: BTreeMap<InterestId, Behind>,
+}
+
+#[derive(Debug)]
+struct Behind {
+    feeders: Feeders,
+    /// The bytes that waited at the last look, and when they last became fewer.
+    waiting: u64,
+    drained_at: Now,
+    is_stuck: bool,
+    renew_at: Now,
+    release_at: Now,
+}
+
+impl Holds {
+    /// Whether the stream has given up holding its publishers.
+    #[inline]
+    pub(super) fn is_stuck(&self, id: InterestId) -> bool {
+        self.behind.get(&id).is_some_and(|behind| behind.is_stuck)
+    }
+
+    /// The receiver has taken a burst. Holds its publisher if the stream is behind.
+    #[inline]
+    pub(super) fn note(
+        &mut self,
+        burst: Burst,
+        receiver: &impl Receiver,
+        context: &mut Context<'_>,
+    ) {
+        let waiting = receiver.waiting_bytes(burst.id);
+        let disk = &context.settings.capacity.disk;
+        if waiting > 0 && waiting > mark_of(disk) {
+            self.hold(burst, waiting, context);
+        }
+    }
+
+    #[cold]
+    fn hold(&mut self, burst: Burst, waiting: u64, context: &mut Context<'_>) {
+        let now = context.now;
+        let behind = self.behind.entry(burst.id).or_insert_with(|| Behind {
+            feeders: Feeders::default(),
+            waiting,
+            drained_at: now,
+            is_stuck: false,
+            renew_at: now.after(RENEW_EVERY),
+            release_at: now,
+        });
+        behind.observe(waiting, now);
+        context.router.charge(price::LOOK_UP);
+        if !behind.is_stuck && behind.feeders.add(burst.sender, burst.bytes) {
+            context.router.outboxes.pause(burst.sender, Pause::Held);
+        }
+    }
+
+    /// Lifts and renews holds. Returns when that is due again, if no stream drains before.
+    pub(super) fn review(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
+        if self.behind.is_empty() {
+            return Now::NEVER;
+        }
+        let (now, mark) = (context.now, mark_of(&context.settings.capacity.disk));
+        context.router.charge(self.behind.len() * price::NODE);
+        let outboxes = &mut context.router.outboxes;
+        let mut next = Now::NEVER;
+        self.behind.retain(|id, behind| {
+            behind.observe(receiver.waiting_bytes(*id), now);
+            let has_caught_up = behind.waiting <= mark / 4 * 3;
+            let lift = |sender| outboxes.pause(sender, Pause::Lifted);
+            if behind.is_stuck {
+                behind.feeders.release_all(lift);
+            } else if has_caught_up && behind.release_at <= now {
+                let room = usize::try_from(mark - behind.waiting).unwrap_or(usize::MAX);
+                behind.feeders.release(room.max(1), lift);
+                behind.release_at = now.after(RELEASE_EVERY);
+            }
+            if behind.feeders.is_empty() {
+                return !has_caught_up;
+            }
+            if behind.renew_at <= now {
+                let held = behind.feeders.paused();
+                held.for_each(|sender| outboxes.pause(sender, Pause::Held));
+                behind.renew_at = now.after(RENEW_EVERY);
+            }
+            next = next.min(behind.renew_at);
+            if has_caught_up {
+                next = next.min(behind.release_at);
+            }
+            true
+        });
+        next
+    }
+}
+
+impl Behind {
+    fn observe(&mut self, waiting: u64, now: Now) {
+        if waiting < std::mem::replace(&mut self.waiting, waiting) {
+            self.drained_at = now;
+        }
+        self.is_stuck = now.since(self.drained_at) >= STUCK_AFTER;
+    }
+}
+
+/// Bytes that may wait in a stream before it holds its publishers.
+#[inline]
+fn mark_of(disk: &DiskSpace) -> u64 {
+    let of_all = disk.waiting_max();
+    let mark = MARK_BYTES.min(of_all / 4);
+    match disk.waiting() > of_all / 2 {
+        true => mark.min(CROWDED_MARK_BYTES),
+        false => mark,
+    }
+}
