@@ -135,7 +135,10 @@ impl Host {
             return 0;
         };
         let slot = &self.streams[key];
-        let held = slot.held();
-        slot.backlog.bytes() as u64 + held.map_or(0, |held| held.stream.log().waiting_bytes())
+        // The publishers of a log with a fault get errors, and need not wait for them.
+        let held = slot
+            .held()
+            .filter(|held| held.stream.log().fault().is_none());
+        slot.backlog.bytes() as u64 + held.map_or(0, |held| held.stream.waiting_bytes())
     }
 }

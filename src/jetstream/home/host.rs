@@ -212,7 +212,8 @@ impl Host {
                 let Some(held) = self.streams[key].held_mut() else {
                     return self.refuse_offline_message(key, message);
                 };
-                let room = self.usage.room(held, Some(message));
+                let mut room = self.usage.room(held, Some(message));
+                room.is_paced = clients.is_publisher_paced();
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
@@ -287,6 +288,10 @@ impl Host {
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
+        let refused = stream.take_busy_refusals();
+        if refused > 0 {
+            self.note_backlog_refusals(key, refused);
+        }
         if let Some((shortage, count)) = shortage {
             self.note_shortage(shortage, storage, count);
         }

@@ -35,7 +35,8 @@ impl Home {
         if host.streams[key].is_open()
             && let Some(held) = host.streams[key].held_mut()
         {
-            let room = host.usage.room(held, Some(&message));
+            let mut room = host.usage.room(held, Some(&message));
+            room.is_paced = clients.is_publisher_paced();
             let step = held.stream.publish_traced(&message, is_only, &room, time);
             host.touch(key);
             return Some(step);

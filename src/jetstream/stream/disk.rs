@@ -12,6 +12,10 @@ use crate::store::Storage;
 /// Bytes of messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 
+/// The same for publishers that are paused long before. A crowd gets so far, because none of its
+/// clients can be paused before its first message has come.
+const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
+
 /// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
 const WAITING_BYTES_MIN: u64 = 64 << 10;
 
@@ -40,10 +44,13 @@ impl Stream {
 
     /// Whether so much waits to be written that nothing more is taken.
     #[inline]
-    pub(super) fn is_disk_behind(&self) -> bool {
+    pub(super) fn is_disk_behind(&self, is_paced: bool) -> bool {
+        let max = match is_paced {
+            true => PACED_WAITING_BYTES_MAX,
+            false => WAITING_BYTES_MAX,
+        };
         let waiting = self.log.waiting_bytes();
-        waiting > WAITING_BYTES_MIN
-            && (waiting > WAITING_BYTES_MAX || self.server.capacity.disk.is_behind())
+        waiting > WAITING_BYTES_MIN && (waiting > max || self.server.capacity.disk.is_behind())
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.

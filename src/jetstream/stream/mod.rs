@@ -238,7 +238,7 @@ impl Stream {
     /// If existing consumers ask for more than it allows them, too much waits for the disk, or
     /// there is no memory for it. Then nothing has changed.
     pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
-        if self.is_disk_behind() {
+        if self.is_disk_behind(false) {
             return Err(STREAM_TOO_MANY_REQUESTS);
         }
         let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);

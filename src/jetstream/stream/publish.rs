@@ -40,7 +40,7 @@ impl Stream {
     /// [`Stream::run`].
     pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
         self.time = time;
-        if self.is_overloaded() {
+        if self.is_overloaded(quota) {
             return self.refuse_busy(message);
         }
         if self.has_queue() || !self.publish_now(message, quota) {
@@ -76,8 +76,9 @@ impl Stream {
 
     /// Whether so much waits for the disk that no message is taken.
     #[inline]
-    pub(super) fn is_overloaded(&self) -> bool {
-        self.is_disk_behind() || self.jobs.awaits_read() && self.jobs.is_too_busy_for(0)
+    pub(super) fn is_overloaded(&self, quota: &Quota) -> bool {
+        self.is_disk_behind(quota.is_paced)
+            || self.jobs.awaits_read() && self.jobs.is_too_busy_for(0)
     }
 
     /// Whether a new message must wait behind others, or for their removals.

@@ -40,7 +40,7 @@ impl Stream {
             }
             Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
             _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
-            _ if saves_state(kind) && self.is_disk_behind() => {
+            _ if saves_state(kind) && self.is_disk_behind(false) => {
                 Err(errors::STREAM_TOO_MANY_REQUESTS)
             }
             Kind::StreamInfo => self.show(request),

@@ -22,7 +22,7 @@ impl Stream {
             stream: self.config.name.clone(),
             ..StreamStep::default()
         };
-        if self.is_overloaded() {
+        if self.is_overloaded(quota) {
             self.refuse_busy(message);
             step.error = self.trace_text(&errors::STREAM_TOO_MANY_REQUESTS, message);
             return step;

@@ -19,6 +19,8 @@ on_1_2_and_4_shards!(
 /// 16 MiB may wait for the disk.
 const LITTLE_MEMORY: &str = "memory_limit: 192MB";
 
+const TOO_MANY_REQUESTS: u64 = 10167;
+
 /// A disk whose flushes do not end while it is stopped.
 #[derive(Default)]
 struct Disk(AtomicBool);
@@ -200,5 +202,62 @@ fn a_publisher_that_leaves_while_it_waits_loses_nothing(shards: u32) {
         await_standstill(&server, &floods);
         disk.go_on();
         assert!(wait_until(PATIENCE, || other.state("S")["messages"] == 420));
+    });
+}
+
+/// None can be paused before its message has come, and together they send more than 64 MiB.
+#[test]
+fn a_crowd_with_one_large_message_each_is_not_refused() {
+    Disk::with(|disk| {
+        let server = start(2, "memory_limit: 2GB");
+        server.client().add_stream("S", r#""subjects":["s"]"#);
+        let clients: Vec<ApiClient> = (0..80).map(|_| server.client()).collect();
+        disk.stop();
+        let flood =
+            |(client, number)| Flood::begin(client, "s", &format!("a.{number}"), 1, 1 << 20);
+        let floods: Vec<Flood> = clients.into_iter().zip(0..).map(flood).collect();
+        await_standstill(&server, &floods);
+        disk.go_on();
+        floods.into_iter().for_each(Flood::assert_all_stored);
+    });
+}
+
+#[test]
+fn messages_of_another_stream_are_refused_counted_and_logged() {
+    Disk::with(|disk| {
+        let server = start(2, LITTLE_MEMORY);
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"]"#);
+        let source = r#""subjects":["m"],"storage":"memory","max_msgs":1"#;
+        client.add_stream(
+            "M",
+            &format!(r#"{source},"republish":{{"src":"m","dest":"s"}}"#),
+        );
+        disk.stop();
+        Flood::begin(server.client(), "m", "a", 400, 64 << 10).assert_all_stored();
+        let line = r#"stream "S" of account "$G" refuses messages"#;
+        assert!(server.server().logs_within(line, PATIENCE));
+        disk.go_on();
+        assert!(wait_until(PATIENCE, || {
+            client.state("S")["messages"] == 400 - refusals(&server)
+        }));
+    });
+}
+
+#[test]
+fn publishers_get_errors_when_the_disk_stands_still() {
+    Disk::with(|disk| {
+        let server = start(2, LITTLE_MEMORY);
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"]"#);
+        disk.stop();
+        let flood = Flood::begin(server.client(), "s", "a", 400, 64 << 10);
+        assert!(wait_until(2 * PATIENCE, || refusals(&server) > 0));
+        disk.go_on();
+        let answers = flood.answers();
+        let is_refused = |ack: &&Value| ack["error"]["err_code"] == TOO_MANY_REQUESTS;
+        let refused = answers.iter().filter(is_refused).count();
+        assert_eq!(refused, refusals(&server));
+        assert_eq!(client.state("S")["messages"], 400 - refused);
     });
 }

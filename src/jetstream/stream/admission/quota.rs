@@ -27,6 +27,8 @@ pub struct Quota {
     pub has_index: bool,
     /// For the messages of this stream's open batches.
     pub batches: usize,
+    /// Whether the publisher is paused when the disk is behind. Then more may wait.
+    pub is_paced: bool,
 }
 
 impl Quota {
@@ -35,6 +37,7 @@ impl Quota {
         server: u64::MAX,
         has_index: true,
         batches: BATCHES_BYTES_MAX,
+        is_paced: false,
     };
 
     /// What is left when a stream has grown from `before` bytes to `now`.

@@ -424,7 +424,7 @@ impl Stream {
             .schedules
             .fire(&mut self.log, due, self.time.wall)?;
         // Without room this time is left out too.
-        if let Some(fired) = fired.filter(|_| !self.is_overloaded())
+        if let Some(fired) = fired.filter(|_| !self.is_overloaded(quota))
             && let Some(subject) = Subject::new(&fired.target)
         {
             let message = Publication {
