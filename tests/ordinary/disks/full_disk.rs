@@ -150,8 +150,9 @@ fn frees_a_disk_that_others_have_filled(free: impl FnOnce(&mut ApiClient)) {
     publish_many(&mut client, "jobs", 3000, 1000);
     volume.fill_up();
     let is_full = || health(volume.server.server())["status"] != "ok";
+    // Large messages soon use up the space that the segment has reserved.
     assert!(wait_until(PATIENCE, || {
-        client.store("jobs", b"x");
+        client.store("jobs", &[0; 10_000]);
         is_full()
     }));
     assert_eq!(client.store("jobs", b"x")["error"]["err_code"], 10023);
