@@ -10,6 +10,7 @@
 //! | `socket` | the sockets of the shard, and what is in flight on each |
 //! | [`balance`] | which shard serves a connection |
 //! | [`idle`] | what a shard does without work: spin, linger or sleep |
+//! | `trimming` | when freed memory goes back to the system |
 //! | [`pulse`] | what a pump counts of its own work |
 //! | **connections** | |
 //! | [`listener`], [`unix_listener`] | listening sockets |
@@ -65,5 +66,6 @@ mod socket;
 pub mod store;
 pub mod tasks;
 pub mod thread;
+mod trimming;
 pub mod unix_listener;
 mod work_queue;

@@ -36,6 +36,7 @@ use super::idle::Idle;
 use super::machine::cores::ThreadId;
 use super::password_worker::PasswordWorkers;
 use super::store::workers::StoreWorkers;
+use super::trimming::Trimming;
 use crate::logger::Logger;
 use directives::Mailbox;
 use moving::Moving;
@@ -83,6 +84,7 @@ pub(super) struct Pump {
     account_changes: AccountChanges,
     moving: Moving,
     idle: Idle,
+    trimming: Trimming,
     /// When glommio's own timers and files last had their turn.
     made_way_at: Now,
     /// When the log last said that the kernel has no memory for I/O.
@@ -128,6 +130,7 @@ impl Pump {
             account_changes,
             moving: Moving::default(),
             idle: Idle::new(idle_policy),
+            trimming: Trimming::default(),
             made_way_at: Now::ZERO,
             refusal_told_at: None,
         }

@@ -7,6 +7,7 @@ use super::shard_io::ShardIo;
 use crate::runtime::acceptor::Acceptor;
 use crate::runtime::clock;
 use crate::runtime::idle::LINGER_ARRIVALS;
+use crate::runtime::trimming::trim;
 use glommio::timer::Timer;
 use std::io;
 use std::time::Duration;
@@ -89,16 +90,22 @@ impl Pump {
     /// Sleeps until there is something to do.
     fn sleep(&mut self) -> io::Result<()> {
         let id = self.io.id();
-        let slept_at = self.io.clock.now();
+        let mut slept_at = self.io.clock.now();
+        if self.store.is_some() && self.trimming.falls_asleep(slept_at) {
+            trim();
+            slept_at = self.io.clock.now();
+        }
         self.io.pulse.parks += 1;
         self.io.bells.fall_asleep(id);
         if !self.io.has_arrivals() {
             let at_most = self.wake_at().map(|at| at.since(slept_at));
+            let at_most = at_most.into_iter().chain(self.trimming.sleep_max()).min();
             self.io.driver.sleep(at_most)?;
         }
         self.io.bells.wake_up(id);
         let asleep = self.io.clock.now().since(slept_at);
         self.idle.slept(asleep);
+        self.trimming.has_slept(asleep);
         Ok(())
     }
 
