@@ -83,6 +83,31 @@ impl fmt::Debug for Keyed {
     }
 }
 
+/// A hash key whose hashes depend on its seed alone, so that a later process can compare them.
+#[derive(Clone)]
+pub struct Lasting(u64, SharedSeed);
+
+impl Lasting {
+    /// `seed` is a secret.
+    pub fn with_seed(seed: u64) -> Lasting {
+        let mut seeds = Rng::from_seed(seed);
+        Lasting(seeds.next_u64(), SharedSeed::from_u64(seeds.next_u64()))
+    }
+
+    #[inline]
+    pub fn hash_bytes(&self, bytes: &[u8]) -> u64 {
+        let mut hasher = FoldHasher::with_seed(self.0, &self.1);
+        hasher.write(bytes);
+        hasher.finish()
+    }
+}
+
+impl fmt::Debug for Lasting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[REDACTED]")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
 use crate::consumer::Moment;
-use crate::store::{Checkpoint, Log, Opening, StreamDirectory};
+use crate::store::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 use crate::stream::{Resting, Stream};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub(super) struct Unloaded {
     checkpoint: Checkpoint,
     consumers: usize,
-    loads_at_once: bool,
+    loads_at_once: Option<Fit>,
 }
 
 impl Unloaded {
@@ -21,7 +21,7 @@ impl Unloaded {
         let unloaded = Unloaded {
             checkpoint,
             consumers: resting.consumers,
-            loads_at_once: false,
+            loads_at_once: resting.loads_at_once,
         };
         let entry = Entry {
             config: resting.config,
@@ -30,9 +30,9 @@ impl Unloaded {
         (unloaded, entry)
     }
 
-    /// Whether the stream has something to do before a client asks for it.
+    /// Whether the stream loads before a client asks for it. Then its figures may be out of date.
     pub(super) fn loads_at_once(&self) -> bool {
-        self.loads_at_once
+        self.loads_at_once.is_some()
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -49,7 +49,8 @@ impl Unloaded {
 
     /// Begins to read its files.
     pub(super) fn opening(&self, directory: Arc<StreamDirectory>, seed: u64) -> Opening {
-        Opening::new(directory, self.checkpoint.files.clone(), 1, seed).of_durable_files()
+        let fit = self.loads_at_once.unwrap_or(Fit::Exact);
+        Opening::new(directory, self.checkpoint.files.clone(), 1, seed).with_fit(fit)
     }
 
     /// The next consumers by name, after the one called `after`.

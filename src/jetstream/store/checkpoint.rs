@@ -11,13 +11,13 @@
 //! states, each with name length u16, name, values u32, each with length u32, value | crc u32
 //! ```
 //!
-//! A large log adds a *body*, from which it is opened: `opening/resuming.rs`.
+//! A large log has another form, which may add a *body* from which the log is opened: `body.rs`.
 //!
 //! ```text
-//! magic and version [8] | length of the head u32 | head | body | crc u32
+//! magic and version [8] | length of the head u32 | head | body
 //! ```
 
-use super::checkpointing::{add_part, next_part};
+use super::body::{add_field, next_field};
 use super::orders::FileNumber;
 use super::record::{length, sequence_at, u32_at, u64_at};
 use super::{LogState, SavedState};
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
-const MAGIC_WITH_BODY: [u8; 8] = *b"TRKLCHK\x02";
+const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
 
 /// A log as its files have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +33,20 @@ pub struct Checkpoint {
     /// Ascending.
     pub files: Vec<(FileNumber, u64)>,
     pub state: LogState,
+    /// It has the form for a large log, which replaces it as soon as the configuration changes.
+    pub is_large: bool,
     /// As they are written: there can be many, and few are asked for.
     states: Box<[u8]>,
+}
+
+/// How the segments of a log compare with its checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fit {
+    Exact,
+    /// The log has gone on, or there is no checkpoint.
+    Behind,
+    /// They have its lengths, but another program has changed them later.
+    Touched,
 }
 
 impl Checkpoint {
@@ -56,11 +68,12 @@ impl Checkpoint {
         Checkpoint {
             files,
             state,
+            is_large: false,
             states: bytes.into(),
         }
     }
 
-    /// What is in the checkpoint's file. `stream` is the number of the stream.
+    /// The file up to its body. `stream` is the number of the stream.
     pub fn to_bytes(&self, stream: u64) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(stream.to_le_bytes());
@@ -82,15 +95,20 @@ impl Checkpoint {
         }
         bytes.extend_from_slice(&self.states);
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        bytes
+        if !self.is_large {
+            return bytes;
+        }
+        let mut large = MAGIC_OF_LARGE.to_vec();
+        add_field(&mut large, |out| out.extend(bytes));
+        large
     }
 
     /// Reads the checkpoint of a stream. `None` if it is of another one, or if a byte is not what
     /// was written.
     pub fn from_bytes(bytes: &[u8], stream: u64) -> Option<Checkpoint> {
-        let bytes = match bytes.strip_prefix(&MAGIC_WITH_BODY) {
-            Some(mut rest) => next_part(&mut rest)?,
-            None => bytes,
+        let (bytes, is_large) = match bytes.strip_prefix(&MAGIC_OF_LARGE) {
+            Some(mut rest) => (next_field(&mut rest)?, true),
+            None => (bytes, false),
         };
         let (content, crc) = bytes.split_last_chunk::<4>()?;
         let is_valid = content.starts_with(&MAGIC)
@@ -116,6 +134,7 @@ impl Checkpoint {
         Some(Checkpoint {
             files: files.collect::<Option<_>>()?,
             state,
+            is_large,
             states: states.into(),
         })
     }
@@ -125,7 +144,7 @@ impl Checkpoint {
 
     /// How much of a file that begins with `start` [`Checkpoint::from_bytes`] needs.
     pub fn head_bytes(start: &[u8]) -> u64 {
-        let head = start.strip_prefix(&MAGIC_WITH_BODY);
+        let head = start.strip_prefix(&MAGIC_OF_LARGE);
         let head = head.and_then(|rest| u32_at(rest, 0));
         head.map_or(u64::MAX, |head| Checkpoint::START_BYTES + u64::from(head))
     }
@@ -135,28 +154,6 @@ impl Checkpoint {
         let is_segment = |file: &&(FileNumber, u64)| file.0.is_segment();
         let mut own = self.files.iter().filter(is_segment).peekable();
         own.peek().is_some() && own.eq(listed.iter().filter(is_segment))
-    }
-
-    /// The file, with the body that `write` appends.
-    pub(super) fn with_body(&self, stream: u64, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-        let mut bytes = MAGIC_WITH_BODY.to_vec();
-        add_part(&mut bytes, |out| out.extend(self.to_bytes(stream)));
-        write(&mut bytes);
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        bytes
-    }
-
-    /// The reverse of [`Checkpoint::with_body`].
-    pub(super) fn with_body_from(bytes: &[u8], stream: u64) -> Option<(Checkpoint, &[u8])> {
-        let (content, crc) = bytes.split_last_chunk::<4>()?;
-        let mut rest = content.strip_prefix(&MAGIC_WITH_BODY)?;
-        let head = Checkpoint::from_bytes(next_part(&mut rest)?, stream)?;
-        (u32::from_le_bytes(*crc) == crc32c::crc32c(content)).then_some((head, rest))
-    }
-
-    /// Whether a file of which these bytes could be read may have a body.
-    pub(super) fn may_have_body(bytes: &[u8]) -> bool {
-        !bytes.starts_with(&MAGIC)
     }
 
     /// The states beside the messages.

@@ -1,41 +1,56 @@
-//! When a log writes its checkpoint, and what goes into it. *Control path.*
+//! When a log writes its checkpoint. *Control path.*
 //!
-//! A checkpoint is taken when waves have all changes, and written when these are durable. That
-//! happens at a clean stop, and in the background when so much was written that the checkpoint is
-//! small beside it. A small log has a head only: to read its segments is as quick as a body.
+//! | when | what |
+//! |---|---|
+//! | a clean stop | all; of a small log the head, as its segments are as quick to read as a body |
+//! | so much was written that a checkpoint is small beside it | all |
+//! | a log becomes large, or the configuration of a large one changes | the head at least |
+//! | damage is found | a head that fits no files, so that each start finds the damage again |
 //!
-//! Invariants
-//! - A checkpoint never says more than the segments do.
-//! - A log with damage has a checkpoint that fits no files. So each start finds the damage again.
+//! A checkpoint begins when waves have all changes (`draft.rs`). It takes the place of the last one
+//! when all that it says is durable.
+//!
+//! Invariant: a checkpoint never says more than the segments do.
 
 use super::checkpoint::Checkpoint;
+use super::draft::Draft;
 use super::files::Purpose;
 use super::orders::{FileError, FileNumber, Work};
-use super::record::{Record, length};
-use super::saving::NamesWritten;
+use super::record::Record;
 use super::segment::Segment;
 use super::{Log, SavedState, Sequence};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::base::budget::price;
 
 /// What a log keeps for its checkpoints.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    /// The states, as the records so far have them.
-    pub(super) values: BTreeMap<Box<[u8]>, SavedState>,
+    /// The states, as the records so far have them, and their memory.
+    values: BTreeMap<Box<[u8]>, SavedState>,
+    values_bytes: usize,
     /// States with so many changes that a new value would be shorter.
     overgrown: Vec<Box<[u8]>>,
-    /// Taken, and written when so many changes are durable.
-    taken: Option<(u64, Bytes, Kind)>,
-    /// The changes and the length of all segments at the last one.
+    draft: Option<Box<Draft>>,
+    /// The file of the draft may exist.
+    pub(super) has_draft_file: bool,
+    /// One is due, and waits for the copy of a segment.
+    is_waiting: bool,
+    /// The changes and the length of all segments at the last one, if a stop can leave it.
     pub(super) last: Option<(u64, u64)>,
+    /// The length of the last one, if it has a body.
     pub(super) last_bytes: u64,
     /// Bytes that were written to segments since.
     pub(super) written_since: u64,
-    /// The file has a body that does not fit the segments, and could seem to later.
-    pub(super) is_misleading: bool,
+    /// See [`Checkpoint::is_large`].
+    pub(super) is_large: bool,
+    /// The last one has another configuration, or a body that does not fit the segments and could
+    /// seem to later.
+    pub(super) is_outdated: bool,
     is_void: bool,
-    is_out: bool,
+    out: Option<Out>,
+    /// Writes that have failed one after the other.
+    failures: u32,
     /// The open segment is being cut to its length, so no wave may begin.
     pub(super) is_cutting: bool,
     is_eager: bool,
@@ -47,8 +62,30 @@ pub(super) struct Checkpoints {
 #[derive(Debug)]
 pub struct Memo {
     pub next: Sequence,
-    pub bytes: Vec<u8>,
+    pub parts: VecDeque<Bytes>,
 }
+
+/// How far the owner has written its memo. The log only keeps the last two fields.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoPlace {
+    /// The memo is about the messages before this one.
+    pub next: Sequence,
+    pub section: u8,
+    pub from: Sequence,
+}
+
+impl MemoPlace {
+    pub fn before(next: Sequence) -> MemoPlace {
+        MemoPlace {
+            next,
+            section: 0,
+            from: 0,
+        }
+    }
+}
+
+/// Appends the next part of a memo, and moves the place behind it. No bytes end the memo.
+pub type MemoSource<'a> = dyn FnMut(&mut MemoPlace, &mut Vec<u8>) + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -58,48 +95,81 @@ enum Kind {
     Whole,
 }
 
+/// What the orders that are out do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Out {
+    Slice,
+    LastSlice,
+    Removal,
+}
+
+/// The name of the state that is the configuration of the log's owner.
+pub const CONFIG_STATE: &[u8] = b".";
+
 /// Segments that are as long as this together get no body.
 pub const SMALL_LOG_BYTES: u64 = 4 << 20;
 
 /// Between two checkpoints in the background, segments get so many bytes at least, and this
-/// multiple of the last checkpoint.
+/// multiple of a checkpoint.
 const BETWEEN_BYTES_MIN: u64 = 32 << 20;
 const BETWEEN_FACTOR: u64 = 16;
 
-/// A checkpoint is taken in one turn. In the background that is worth it only if the messages take
-/// this multiple of their index, or if the index is small.
-const WORTH_FACTOR: u64 = 64;
-const SMALL_INDEX_BYTES: u64 = 8 << 20;
+/// The index in memory is about this multiple of a checkpoint.
+const INDEX_FACTOR: u64 = 2;
 
-/// The longest file that one order can write and read.
-pub(super) const CHECKPOINT_BYTES_MAX: u64 = 1 << 31;
+/// One turn adds parts until it has so many bytes.
+const SLICE_BYTES: usize = 128 << 10;
+
+/// An outdated checkpoint is replaced again at once after so many failures at most.
+const ATTEMPTS: u32 = 3;
 
 /// After so many changes, a state is written anew if they are longer than its value.
 const CHANGES_STEP: usize = 128;
 
+/// The memory of a value or a change beside its bytes.
+const VALUE_EXTRA_BYTES: usize = 40;
+
+fn memory_of(state: &SavedState) -> usize {
+    let values = std::iter::once(&state.value).chain(&state.changes);
+    values.map(|value| value.len() + VALUE_EXTRA_BYTES).sum()
+}
+
 impl Checkpoints {
+    /// The states that an opening has found.
+    pub(super) fn set_values(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
+        self.values.clone_from(values);
+        self.values_bytes = values.values().map(memory_of).sum();
+    }
+
     /// Follows a record of a state.
     pub(super) fn note_state(&mut self, record: &Record<'_>) {
-        match *record {
+        let replaced = match *record {
             Record::PutState { name, value } => {
                 let (value, changes) = (value.to_vec(), Vec::new());
-                self.values
-                    .insert(name.into(), SavedState { value, changes });
+                let state = SavedState { value, changes };
+                self.is_outdated |=
+                    self.is_large && name == CONFIG_STATE && self.values.get(name) != Some(&state);
+                self.values_bytes += memory_of(&state);
+                self.values.insert(name.into(), state)
             }
-            Record::ChangeState { name, change } => {
-                let Some(state) = self.values.get_mut(name) else {
-                    return;
-                };
-                state.changes.push(change.to_vec());
-                let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
-                let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
-                let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
-                if is_long && bytes() > state.value.len() && !is_known() {
-                    self.overgrown.push(name.into());
-                }
-            }
-            Record::RemoveState { name } => drop(self.values.remove(name)),
-            _ => {}
+            Record::ChangeState { name, change } => return self.note_change(name, change),
+            Record::RemoveState { name } => self.values.remove(name),
+            _ => None,
+        };
+        self.values_bytes -= replaced.as_ref().map_or(0, memory_of);
+    }
+
+    fn note_change(&mut self, name: &[u8], change: &[u8]) {
+        let Some(state) = self.values.get_mut(name) else {
+            return;
+        };
+        state.changes.push(change.to_vec());
+        self.values_bytes += change.len() + VALUE_EXTRA_BYTES;
+        let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
+        let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
+        let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
+        if is_long && bytes() > state.value.len() && !is_known() {
+            self.overgrown.push(name.into());
         }
     }
 
@@ -107,17 +177,42 @@ impl Checkpoints {
     pub(super) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
         match (purpose, error) {
             (Purpose::Wave(wave), None) => self.written_since += wave.bytes(),
-            (Purpose::Wave(_), Some(_)) if self.taken.is_some() => {
-                (self.taken, self.last) = (None, None);
+            (Purpose::Wave(_), Some(_)) => self.give_up(),
+            (Purpose::Checkpoint, _) => {
+                self.is_cutting = false;
+                match (self.out.take().expect("its orders were out"), error) {
+                    (Out::LastSlice, None) => {
+                        self.has_draft_file &= !self.is_large;
+                        self.failures = 0;
+                    }
+                    (Out::Slice | Out::LastSlice, Some(_)) => {
+                        self.draft = None;
+                        self.failures += 1;
+                        self.is_outdated |= self.failures < ATTEMPTS;
+                    }
+                    (Out::Slice, None) | (Out::Removal, _) => {}
+                }
             }
-            (Purpose::Checkpoint, _) => (self.is_out, self.is_cutting) = (false, false),
             _ => {}
+        }
+    }
+
+    /// Whether the copy of a segment must not begin.
+    pub(super) fn is_pending(&self) -> bool {
+        self.draft.is_some() || self.is_waiting
+    }
+
+    /// Ends the draft. The reason for it may still hold, so another one follows.
+    fn give_up(&mut self) {
+        self.is_waiting = false;
+        if self.draft.take().is_some() {
+            self.is_outdated = true;
         }
     }
 }
 
 impl Log {
-    /// Lets even a small log take whole checkpoints, and often. For tests.
+    /// Lets even a small log take whole checkpoints, often, and in small slices. For tests.
     pub fn checkpoint_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.is_eager = true;
@@ -129,59 +224,104 @@ impl Log {
         self.files.as_mut()?.checkpoints.overgrown.pop()
     }
 
+    /// The memory of the states, which the log keeps for checkpoints.
+    pub fn states_bytes(&self) -> u64 {
+        let files = self.files.as_ref();
+        files.map_or(0, |files| files.checkpoints.values_bytes as u64)
+    }
+
     /// What the owner has given to the checkpoint from which the log was opened.
     pub fn take_memo(&mut self) -> Option<Memo> {
         self.files.as_mut()?.checkpoints.memo.take()
     }
 
-    /// Whether [`Log::take_checkpoint`] is due. To be asked after [`Log::take_orders`].
+    /// Whether the owner must call [`Log::write_checkpoint`] or [`Log::put_off_checkpoint`], and
+    /// then take orders again. To be asked after [`Log::take_orders`].
     #[inline]
     pub fn wants_checkpoint(&self) -> bool {
-        self.due_checkpoint().is_some()
+        self.files.as_ref().is_some_and(|files| {
+            let own = &files.checkpoints;
+            let has_work = || own.is_pending() || own.has_draft_file || self.due().is_some();
+            own.out.is_none() && !files.is_deleted && has_work()
+        })
     }
 
-    fn due_checkpoint(&self) -> Option<Kind> {
-        let files = self.files.as_ref()?;
-        let (own, is_stopping) = (&files.checkpoints, files.end_mark.is_wanted);
-        let must_void = files.report.is_some() && !own.is_void;
-        let between = match own.is_eager {
-            true => own.last_bytes,
-            false => BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes),
+    /// The owner has no memo yet, or the disk is full.
+    pub fn put_off_checkpoint(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.checkpoints.give_up();
+        }
+        self.remove_draft_file();
+    }
+
+    /// Does a slice of the checkpoint that is due. The result of its order leads to the next one.
+    pub fn write_checkpoint(&mut self, memo: &mut MemoSource<'_>) {
+        if !self.wants_checkpoint() {
+            return;
+        }
+        let Some(files) = &mut self.files else {
+            return;
         };
-        let is_oversized = !own.is_eager && own.last_bytes > SMALL_LOG_BYTES + self.bytes();
-        let must_replace = own.is_misleading || is_oversized;
-        if !(is_stopping || must_void || must_replace || own.written_since > between) {
-            return None;
+        let own = &mut files.checkpoints;
+        let is_overtaken = match files.report {
+            Some(_) => !own.is_void,
+            None => files.end_mark.is_wanted && own.last.is_none(),
+        };
+        if is_overtaken {
+            own.give_up();
         }
-        if own.is_out || own.taken.is_some() || files.is_deleted {
-            return None;
+        let slice_bytes = if own.is_eager { 1 } else { SLICE_BYTES };
+        let Some(mut draft) = own.draft.take().or_else(|| self.begin_draft()) else {
+            return self.remove_draft_file();
+        };
+        let mut has_more = draft.add_part(self, memo);
+        while has_more && draft.file.waiting_bytes() < slice_bytes {
+            has_more = draft.add_part(self, memo);
         }
+        let is_finished = !has_more && draft.finish(self);
+        if has_more || is_finished {
+            self.meter.count(draft.file.waiting_bytes() / price::COPIED);
+            self.order_slice(&mut draft, is_finished);
+        }
+        if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
+            // Without an order, a draft with more parts has become too long.
+            files.checkpoints.draft =
+                (!has_more || files.checkpoints.out.is_some()).then_some(draft);
+        }
+    }
+
+    #[inline]
+    fn due(&self) -> Option<Kind> {
+        let files = self.files.as_ref()?;
+        let own = &files.checkpoints;
         if files.report.is_some() {
-            return must_void.then_some(Kind::Void);
+            return (!own.is_void || own.is_outdated).then_some(Kind::Void);
         }
-        let index = self.memory().index;
-        let is_worth = own.is_eager || index <= SMALL_INDEX_BYTES.max(self.bytes() / WORTH_FACTOR);
-        if !(is_stopping || must_replace || is_worth) {
+        if files.end_mark.is_wanted {
+            let bytes = self.segments_bytes();
+            let is_due = own.is_outdated || own.last != Some((self.changes, bytes));
+            return is_due.then_some(match own.is_eager || bytes > SMALL_LOG_BYTES {
+                true => Kind::Whole,
+                false => Kind::Head,
+            });
+        }
+        if own.is_eager {
+            let is_due = own.is_outdated || own.written_since > own.last_bytes;
+            return is_due.then_some(Kind::Whole);
+        }
+        let has_become_large = !own.is_large && self.bytes() > SMALL_LOG_BYTES;
+        let is_oversized = own.last_bytes > SMALL_LOG_BYTES + self.bytes();
+        let must_replace = own.is_outdated || has_become_large || is_oversized;
+        if !must_replace && own.written_since <= BETWEEN_BYTES_MIN {
             return None;
         }
-        let open = self.segments.back()?;
-        let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
-        let is_copied = |segment: &Segment| files.compactor.has(segment.number());
-        if !is_written || !self.have_waves_all() || self.segments.iter().any(is_copied) {
-            return None;
+        let expected = self.memory().index / INDEX_FACTOR;
+        let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
+        // A start reads all of a log that is no longer than that.
+        match self.bytes() > between {
+            true => (must_replace || own.written_since > between).then_some(Kind::Whole),
+            false => must_replace.then_some(Kind::Head),
         }
-        let bytes = self.segments_bytes();
-        if is_stopping {
-            let is_at_rest = files
-                .orders
-                .purposes()
-                .all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)));
-            if !is_at_rest || own.last == Some((self.changes, bytes)) {
-                return None;
-            }
-        }
-        let has_body = own.is_eager || bytes > SMALL_LOG_BYTES && (is_stopping || is_worth);
-        Some(if has_body { Kind::Whole } else { Kind::Head })
     }
 
     /// The length of all segments.
@@ -190,76 +330,64 @@ impl Log {
         ends.map(u64::from).sum()
     }
 
-    /// Takes a checkpoint if one is due. `memo` is what the owner has derived from all messages so
-    /// far. A later [`Log::take_orders`] writes it.
-    pub fn take_checkpoint(&mut self, memo: &[u8]) {
-        let (Some(kind), Some(files)) = (self.due_checkpoint(), &self.files) else {
-            return;
+    /// `None` if no checkpoint is due, or if this is not the moment for it.
+    fn begin_draft(&mut self) -> Option<Box<Draft>> {
+        let open = self.segments.back()?;
+        let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
+        let can_write = is_written && self.fault().is_none();
+        let kind = self.due().filter(|kind| can_write || *kind == Kind::Void);
+        let have_waves_all = self.have_waves_all();
+        let files = self.files.as_mut()?;
+        files.checkpoints.is_waiting = can_write && kind.is_some();
+        let (kind, is_stopping) = (kind?, files.end_mark.is_wanted);
+        let is_copied = |segment: &Segment| files.compactor.has(segment.number());
+        let is_at_rest = || {
+            let mut purposes = files.orders.purposes();
+            purposes.all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)))
         };
+        let can_begin = || {
+            have_waves_all && !self.segments.iter().any(is_copied) && (!is_stopping || is_at_rest())
+        };
+        if kind != Kind::Void && !can_begin() {
+            return None;
+        }
+        let (files, bytes) = (self.files.as_ref()?, self.segments_bytes());
         let named = self.segments.iter().filter(|_| kind != Kind::Void);
         let named = named.map(|segment| (segment.number(), segment.content.end().into()));
-        let head = Checkpoint::new(named.collect(), self.state(), &files.checkpoints.values);
-        let stream = files.orders.directory.number;
-        let whole = (kind == Kind::Whole)
-            .then(|| head.with_body(stream, |out| self.write_body(memo, out)))
-            .filter(|bytes| bytes.len() as u64 <= CHECKPOINT_BYTES_MAX);
-        let bytes = whole.unwrap_or_else(|| head.to_bytes(stream));
-        let (changes, segments_bytes) = (self.changes, self.segments_bytes());
+        let mut head = Checkpoint::new(named.collect(), self.state(), &files.checkpoints.values);
+        head.is_large = kind == Kind::Whole || bytes.max(self.bytes()) > SMALL_LOG_BYTES;
+        let mut draft = Draft::of_head(self, &head, files.orders.directory.number);
+        if kind == Kind::Whole {
+            draft = draft.with_body(self);
+        }
+        let own = &mut self.files.as_mut()?.checkpoints;
+        // One in the background leaves the reserved space, so the stop needs another.
+        own.last = is_stopping.then_some((self.changes, bytes));
+        own.last_bytes = 0;
+        (own.is_large, own.is_void) = (head.is_large, kind == Kind::Void);
+        (own.is_outdated, own.is_waiting) = (false, false);
+        own.written_since = match kind {
+            Kind::Whole => 0,
+            Kind::Head | Kind::Void => bytes,
+        };
+        Some(Box::new(draft))
+    }
+
+    /// Orders what the draft has, unless it has become too long.
+    fn order_slice(&mut self, draft: &mut Draft, is_last: bool) {
         let Some(files) = &mut self.files else {
             return;
         };
         let own = &mut files.checkpoints;
-        // One in the background leaves the reserved space, so the stop needs another.
-        own.last = files
-            .end_mark
-            .is_wanted
-            .then_some((changes, segments_bytes));
-        own.last_bytes = if kind == Kind::Whole {
-            bytes.len() as u64
-        } else {
-            0
-        };
-        (own.written_since, own.is_misleading) = (0, false);
-        own.taken = Some((changes, bytes.into(), kind));
-    }
-
-    /// The form is in `opening/resuming.rs`, which reads it.
-    fn write_body(&self, memo: &[u8], out: &mut Vec<u8>) {
-        let Some(files) = &self.files else {
-            return;
-        };
-        add_part(out, |out| out.extend_from_slice(memo));
-        add_part(out, |out| files.states.save(out));
-        add_part(out, |out| {
-            if let Some(manifest) = &files.manifests.written {
-                out.extend(manifest.file.0.to_le_bytes());
-                out.extend(manifest.to_bytes());
-            }
-        });
-        let mut names = NamesWritten::default();
-        for (index, segment) in self.segments.iter().enumerate() {
-            let file = segment.file.as_ref().expect("the log is in files");
-            add_part(out, |out| {
-                out.extend(segment.base.to_le_bytes());
-                out.extend(file.salt.0.to_le_bytes());
-                out.extend(file.other_bytes.to_le_bytes());
-                out.extend(file.removed_in.iter().flat_map(|file| file.0.to_le_bytes()));
-            });
-            add_part(out, |out| self.save_messages(index, &mut names, out));
+        if draft.has_body {
+            own.last_bytes = draft.file.bytes();
         }
-    }
-
-    /// Orders the checkpoint that was taken, as soon as all in it is durable.
-    pub(super) fn write_checkpoint(&mut self) {
-        let Some(files) = &mut self.files else {
-            return;
-        };
-        let (own, durable) = (&mut files.checkpoints, files.waves.durable());
-        let Some((_, bytes, kind)) = own.taken.take_if(|(changes, ..)| *changes <= durable) else {
+        let Some((offset, bytes)) = draft.file.take() else {
             return;
         };
         let mut works = Vec::new();
-        if files.end_mark.is_wanted
+        if is_last
+            && files.end_mark.is_wanted
             && files.orders.wave().is_none()
             && let Some(open) = self.segments.back_mut()
             && let Some(file) = open.file.as_mut()
@@ -272,34 +400,34 @@ impl Log {
             works.push((file.number, Work::Truncate { bytes }));
             own.is_cutting = true;
         }
-        // A body must not be durable before the segments, and takes the last one's place at once.
-        let file = match kind {
-            Kind::Whole => FileNumber::CHECKPOINT_DRAFT,
-            Kind::Void | Kind::Head => FileNumber::CHECKPOINT,
+        // That of a large log takes the last one's place in one step, and is durable then.
+        let file = match own.is_large {
+            true => FileNumber::CHECKPOINT_DRAFT,
+            false => FileNumber::CHECKPOINT,
         };
-        let (offset, pieces) = (0, vec![bytes]);
-        works.extend([(file, Work::Make), (file, Work::Write { offset, pieces })]);
-        if kind == Kind::Whole {
+        works.extend((offset == 0).then_some((file, Work::Make)));
+        let pieces = vec![bytes];
+        works.push((file, Work::Write { offset, pieces }));
+        if is_last && own.is_large {
             works.push((FileNumber::CHECKPOINT, Work::Replace { by: file }));
         }
-        (own.is_out, own.is_void) = (true, kind == Kind::Void);
+        own.has_draft_file |= own.is_large;
+        own.out = Some(match is_last {
+            true => Out::LastSlice,
+            false => Out::Slice,
+        });
         files.orders.add(Purpose::Checkpoint, works);
     }
-}
 
-/// Appends what `write` appends, behind its length.
-pub(super) fn add_part(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    let start = out.len();
-    out.extend([0; 4]);
-    write(out);
-    let bytes = length(out.len() - start - 4);
-    out[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
-}
-
-/// Takes what [`add_part`] has appended.
-pub(super) fn next_part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (bytes, after) = rest.split_first_chunk()?;
-    let (part, after) = after.split_at_checked(u32::from_le_bytes(*bytes) as usize)?;
-    *rest = after;
-    Some(part)
+    /// Frees the space of a draft that was given up.
+    fn remove_draft_file(&mut self) {
+        if let Some(files) = &mut self.files
+            && files.checkpoints.out.is_none()
+            && std::mem::take(&mut files.checkpoints.has_draft_file)
+        {
+            files.checkpoints.out = Some(Out::Removal);
+            let works = vec![(FileNumber::CHECKPOINT_DRAFT, Work::Remove)];
+            files.orders.add(Purpose::Checkpoint, works);
+        }
+    }
 }

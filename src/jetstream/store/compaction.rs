@@ -244,7 +244,7 @@ impl Files {
 
     fn begin_compaction(&mut self, segments: &Segments, bytes_max: usize) {
         self.compactor.room_wanted = 0;
-        if self.compactor.is_resting() {
+        if self.compactor.is_resting() || self.checkpoints.is_pending() {
             return;
         }
         // Not the last segment, and not the last closed one.

@@ -233,7 +233,6 @@ impl Log {
                 self.remove_empty_files();
             }
             self.write_end_mark();
-            self.write_checkpoint();
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
             }

@@ -36,12 +36,14 @@
 //! - Counts, first and last messages are exact at any time, in all and by subject.
 
 mod audit;
+mod body;
 mod cache;
 mod checkpoint;
 mod checkpointing;
 mod compaction;
 mod content;
 mod doubts;
+mod draft;
 mod dropping;
 mod emptied;
 mod end;
@@ -71,8 +73,8 @@ mod tally;
 mod waves;
 
 pub use cache::Shortage;
-pub use checkpoint::Checkpoint;
-pub use checkpointing::{Memo, SMALL_LOG_BYTES};
+pub use checkpoint::{Checkpoint, Fit};
+pub use checkpointing::{CONFIG_STATE, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
 pub use doubts::{Doubt, Place};
 pub use dropping::{Dropped, Forgotten, Leading};
 pub use filter::Filter;

@@ -21,7 +21,9 @@
 mod indexing;
 mod resuming;
 
-use super::checkpointing::CHECKPOINT_BYTES_MAX;
+use super::body::BodyReader;
+use super::checkpoint::Fit;
+use super::checkpointing::CONFIG_STATE;
 use super::doubts::{Doubt, Doubts, Place};
 use super::end::EndMark;
 use super::files::Files;
@@ -87,10 +89,15 @@ pub struct Opening {
     /// All files, with their lengths.
     listed: Vec<(FileNumber, u64)>,
     may_use_checkpoint: bool,
-    /// There may be a checkpoint with a body, and the log is not from it.
-    has_unused_body: bool,
+    /// There may be a checkpoint of a large log, and the log is not from it.
+    has_unused_checkpoint: bool,
     /// The length of the checkpoint that the log is from.
     resumed_bytes: Option<u64>,
+    /// How far the segments must reach for it, and the configuration that it has.
+    resumed_end: (FileNumber, u32),
+    resumed_config: Option<SavedState>,
+    /// The checkpoint, while the copy of a segment is read.
+    paused: Option<Box<Resuming>>,
     /// Bytes of segments that were read.
     read_bytes: u64,
     has_changed_files: bool,
@@ -102,8 +109,8 @@ enum Phase {
     /// Waits for the list of the files.
     Listing,
     Heads(Vec<(FileNumber, u64)>),
-    /// Waits for the checkpoint.
-    Checkpoint,
+    /// Waits for the head of the checkpoint.
+    Checkpoint(BodyReader),
     Resuming(Box<Resuming>),
     /// Waits for so many bytes of the first file.
     Content(u32),
@@ -251,10 +258,13 @@ impl Opening {
             manifest: None,
             last_written: FileNumber(0),
             starts: Vec::new(),
-            has_unused_body: listed.iter().any(|file| file.0 == FileNumber::CHECKPOINT),
+            has_unused_checkpoint: listed.iter().any(|file| file.0 == FileNumber::CHECKPOINT),
             listed,
             may_use_checkpoint: true,
             resumed_bytes: None,
+            resumed_end: (FileNumber(0), 0),
+            resumed_config: None,
+            paused: None,
             read_bytes: 0,
             has_changed_files: false,
             indexer: Indexer::default(),
@@ -275,9 +285,11 @@ impl Opening {
         opening
     }
 
-    /// Opens a log that is as it was when all files were synced. Nothing is written then.
-    pub fn of_durable_files(mut self) -> Opening {
-        self.is_durable = true;
+    /// Says how the files compare with the checkpoint. For [`Fit::Exact`] they must be durable, and
+    /// nothing is written then.
+    pub fn with_fit(mut self, fit: Fit) -> Opening {
+        self.is_durable = fit == Fit::Exact;
+        self.may_use_checkpoint = fit != Fit::Touched;
         self
     }
 
@@ -332,16 +344,8 @@ impl Opening {
                 }
                 Err(error) => Step::Failed(error),
             },
-            Phase::Checkpoint => {
-                let mut results = results;
-                // The others are those of files that are out of the way.
-                let file = results.pop().and_then(Result::ok);
-                match results.into_iter().find_map(Result::err) {
-                    Some(error) => Step::Failed(error),
-                    None => self.begin_resuming(file),
-                }
-            }
-            Phase::Resuming(resuming) => self.resume(resuming),
+            Phase::Checkpoint(body) => self.read_head(body, results),
+            Phase::Resuming(resuming) => self.resume(resuming, results),
             Phase::Content(asked) => self.begin_records(results, asked),
             Phase::Records(records) => self.take_in(records),
             Phase::MoreRecords(mut records, asked) => match results.last() {
@@ -437,38 +441,33 @@ impl Opening {
         }
     }
 
-    fn read_checkpoint(&mut self) -> Step {
-        let file = self.listed.last().copied();
-        let is_usable = |(number, bytes): &(FileNumber, u64)| {
-            *number == FileNumber::CHECKPOINT && (1..=CHECKPOINT_BYTES_MAX).contains(bytes)
-        };
-        let may_use = self.may_use_checkpoint && self.report == Report::default();
-        let Some((number, bytes)) = file.filter(|file| may_use && is_usable(file)) else {
-            return self.read_next();
-        };
-        let (offset, bytes) = (0, u32::try_from(bytes).unwrap_or(0));
-        self.order(number, Work::Read { offset, bytes }, false);
-        self.phase = Phase::Checkpoint;
-        Step::More
-    }
-
     fn read(&mut self, file: FileNumber, offset: u32, bytes: u32) {
         self.read_bytes += u64::from(bytes);
         self.order(file, Work::Read { offset, bytes }, false);
     }
 
+    /// Begins to read the first of the files that are left.
+    fn read_first_file(&mut self) -> Step {
+        let file = self.files.front().expect("a file is left");
+        let (number, from) = (file.number, file.read_from());
+        // Without a salt, only the end of the file can tell what it is.
+        let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
+        let bytes = most.min(file.bytes - from);
+        if bytes > 0 {
+            self.read(number, from, bytes);
+        }
+        self.phase = Phase::Content(bytes);
+        Step::More
+    }
+
     /// Reads the next segment. After the last one, syncs its end.
     fn read_next(&mut self) -> Step {
-        if let Some(file) = self.files.front() {
-            let (number, from) = (file.number, file.read_from());
-            // Without a salt, only the end of the file can tell what it is.
-            let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
-            let bytes = most.min(file.bytes - from);
-            if bytes > 0 {
-                self.read(number, from, bytes);
-            }
-            self.phase = Phase::Content(bytes);
+        if let Some(resuming) = self.paused.take() {
+            self.phase = Phase::Resuming(resuming);
             return Step::More;
+        }
+        if !self.files.is_empty() {
+            return self.read_first_file();
         }
         self.phase = Phase::Sync;
         if self.is_durable {
@@ -813,19 +812,23 @@ impl Opening {
         self.compare_with_manifest(&mut log);
         self.report_doubts(&mut log);
         self.report.remove_lost(&(0..=first.saturating_sub(1)));
-        let bytes = log.segments_bytes();
+        let (bytes, end) = (log.segments_bytes(), log.durable_place());
         let files = log.files.as_mut().expect("the log is in files");
         let is_there = |file| log.segments.with_file(file).is_some();
-        if self.resumed_bytes.is_some()
-            && (self.report != Report::default() || !files.states.files_with_values().all(is_there))
-        {
+        let has_states = files.states.files_with_values().all(is_there);
+        let is_sound = self.report == Report::default() && has_states && end >= self.resumed_end;
+        if self.resumed_bytes.is_some() && !is_sound {
             return self.begin_again();
         }
         let own = &mut files.checkpoints;
-        own.values.clone_from(&self.states);
+        own.set_values(&self.states);
         own.written_since = self.read_bytes;
         own.last_bytes = self.resumed_bytes.unwrap_or(0);
-        own.is_misleading = self.has_unused_body;
+        own.is_large = self.resumed_bytes.is_some();
+        own.is_outdated = self.has_unused_checkpoint
+            || own.is_large && self.resumed_config.as_ref() != self.states.get(CONFIG_STATE);
+        let mut listed = self.listed.iter();
+        own.has_draft_file = listed.any(|file| file.0 == FileNumber::CHECKPOINT_DRAFT);
         let has_all = self.resumed_bytes.is_some() || bytes <= super::SMALL_LOG_BYTES;
         own.last = (self.is_durable && has_all).then_some((0, bytes));
         log.mark_opened(self.next_ticket, &self.report);

@@ -10,7 +10,7 @@
 //! is in use now, the oldest one is given up as their place, and may be copied again.
 
 use super::Log;
-use super::checkpointing::{add_part, next_part};
+use super::body::{add_field, next_field};
 use super::files::Files;
 use super::orders::FileNumber;
 use super::record::{Record, u32_at, u64_at};
@@ -67,14 +67,14 @@ pub(super) enum Hold {
 impl States {
     /// Appends the part of a checkpoint. All removals are durable when that is written.
     pub(super) fn save(&self, out: &mut Vec<u8>) {
-        add_part(out, |out| {
+        add_field(out, |out| {
             for (file, bytes) in &self.in_copies {
                 out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
             }
         });
         for (_, name) in self.values.iter().chain(&self.removals) {
             let state = &self.by_name[name];
-            add_part(out, |out| {
+            add_field(out, |out| {
                 out.extend(state.latest.0.to_le_bytes());
                 out.extend(state.oldest.0.to_le_bytes());
                 out.extend(state.bytes.to_le_bytes());
@@ -87,7 +87,7 @@ impl States {
     /// The reverse of [`States::save`].
     pub(super) fn restore(mut rest: &[u8], exists: impl Fn(FileNumber) -> bool) -> Option<States> {
         let mut states = States::default();
-        for copy in next_part(&mut rest)?.chunks_exact(8) {
+        for copy in next_field(&mut rest)?.chunks_exact(8) {
             let file = FileNumber(u32_at(copy, 0)?);
             if exists(file) {
                 states.take_copied(file);
@@ -95,7 +95,7 @@ impl States {
             }
         }
         while !rest.is_empty() {
-            let (fields, name) = next_part(&mut rest)?.split_at_checked(17)?;
+            let (fields, name) = next_field(&mut rest)?.split_at_checked(17)?;
             let state = State {
                 latest: FileNumber(u32_at(fields, 0)?),
                 oldest: FileNumber(u32_at(fields, 4)?),

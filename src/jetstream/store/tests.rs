@@ -1,5 +1,6 @@
 //! Random operations on a log and on a list of messages, compared.
 
+mod checkpoints;
 mod compaction;
 mod crashes;
 #[allow(dead_code, reason = "the simulator of the server uses the rest")]

@@ -1,107 +1,257 @@
 //! The ids of the messages in the window for duplicates. *Hot path.*
 //!
-//! Ids can be long, so 16 bytes stand for each: two hashes with different secret keys. A client
-//! cannot make two ids collide, and by chance it does not happen.
+//! Ids can be long, so 12 bytes of two hashes with secret keys stand for each. A client cannot make
+//! two ids collide, and by chance it does not happen. The ids are kept in the order of their
+//! messages, in *runs*, where sequence and time are short distances.
 
 use crate::json::Nanos;
 use crate::store::Sequence;
 use std::collections::VecDeque;
 use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::base::keyed::Lasting;
 
 #[derive(Debug)]
 pub(super) struct MessageIds {
-    keys: [Keyed; 2],
-    known: Slab<Known>,
+    seed: u64,
+    keys: [Lasting; 2],
+    runs: VecDeque<Run>,
+    /// The key of the oldest id. A key is the number of a run and a place in it, and wraps around.
+    first_key: u32,
+    count: usize,
     /// The latest entry of each id. Unlike a `HashMap`, it does not stop the shard to grow.
     latest: KeyTable,
-    /// By time.
-    order: VecDeque<u32>,
+}
+
+#[derive(Debug)]
+struct Run {
+    /// Of its first message.
+    sequence: Sequence,
+    time: u64,
+    ids: Vec<Known>,
 }
 
 #[derive(Clone, Copy, Debug)]
+#[repr(C, packed(4))]
 struct Known {
-    short: [u64; 2],
-    sequence: Sequence,
-    time: u64,
+    short: Short,
+    /// From the first message of the run: of the sequence, and below that of the time.
+    distances: u64,
+}
+
+/// What stands for an id.
+type Short = [u32; 3];
+
+const RUN_IDS: u32 = 1024;
+
+/// A run spans 73 minutes at most, so the keys are enough for any window.
+const TIME_BITS: u32 = 42;
+
+const FORGOTTEN_AT_ONCE: usize = 1024;
+
+/// An id with its place in the table, which is between half full and full.
+const ID_BYTES: usize = size_of::<Known>() + 16;
+
+/// Saved ids begin with the seed and with what the keys make of this text. Another version may
+/// have another hash function.
+const PROBE: &[u8] =
+    b"Each length has its own way through the hash function, so this text is long \
+                       enough for all of them, and each of its beginnings counts. It takes more \
+                       than a hundred and twenty-eight bytes, and then as many again, to reach the \
+                       widest loop of the function.";
+
+impl Run {
+    fn sequence_of(&self, known: Known) -> Sequence {
+        self.sequence.saturating_add(known.distances >> TIME_BITS)
+    }
+
+    fn time_of(&self, known: Known) -> u64 {
+        self.time.saturating_add(known.distances % (1 << TIME_BITS))
+    }
+
+    /// `None` if the message needs another run.
+    fn distances(&self, sequence: Sequence, time: u64) -> Option<u64> {
+        let of_sequence = sequence.checked_sub(self.sequence)?;
+        let of_time = time.saturating_sub(self.time);
+        let fits = of_sequence >> (64 - TIME_BITS) == 0 && of_time >> TIME_BITS == 0;
+        (fits && self.ids.len() < RUN_IDS as usize).then_some(of_sequence << TIME_BITS | of_time)
+    }
 }
 
 impl MessageIds {
+    /// `seed` is a secret.
     pub(super) fn new(seed: u64) -> MessageIds {
-        let keys = [
-            Keyed::with_seed(seed),
-            Keyed::with_seed(!seed.rotate_left(17)),
-        ];
         MessageIds {
-            known: Slab::new(),
+            seed,
+            keys: [seed, !seed.rotate_left(17)].map(Lasting::with_seed),
+            runs: VecDeque::new(),
+            first_key: 0,
+            count: 0,
             latest: KeyTable::new(),
-            keys,
-            order: VecDeque::new(),
         }
     }
 
     /// The message with this id, if it is not older than the window.
     pub(super) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
-        let known = &self.known[self.key_of(self.short(id))?];
-        (!is_old(known.time, window, now)).then_some(known.sequence)
+        let (run, known) = self.at(self.key_of(self.short(id))?);
+        (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
     }
 
+    /// Messages come in order.
     pub(super) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
-        let short = self.short(id);
+        self.insert_short(self.short(id), sequence, time);
+    }
+
+    fn insert_short(&mut self, short: Short, sequence: Sequence, time: u64) {
         if let Some(earlier) = self.key_of(short) {
-            self.latest.remove(short[0], earlier);
+            self.latest.remove(hash_of(short), earlier);
         }
-        let key = self.known.insert(Known {
-            short,
-            sequence,
-            time,
-        });
-        self.latest.insert(short[0], key);
-        self.order.push_back(key);
+        let last = self.runs.back();
+        let distances = last.and_then(|run| run.distances(sequence, time));
+        if distances.is_none() {
+            // After a full run, the next one will be full too.
+            let is_full = last.is_some_and(|run| run.ids.len() == RUN_IDS as usize);
+            let ids = Vec::with_capacity(usize::from(is_full) * RUN_IDS as usize);
+            self.runs.push_back(Run {
+                sequence,
+                time,
+                ids,
+            });
+        }
+        let (index, distances) = (self.runs.len() - 1, distances.unwrap_or(0));
+        let ids = &mut self.runs[index].ids;
+        let offset = u32::try_from(index * RUN_IDS as usize + ids.len());
+        let offset = offset.expect("memory ends before the keys do");
+        ids.push(Known { short, distances });
+        let key = self.first_run_key().wrapping_add(offset);
+        self.latest.insert(hash_of(short), key);
+        self.count += 1;
     }
 
     /// Forgets ids that are older than the window, [`FORGOTTEN_AT_ONCE`] at most.
     pub(super) fn forget_old(&mut self, window: Nanos, now: u64) {
-        for _ in 0..FORGOTTEN_AT_ONCE {
-            let is_over = |key: &u32| is_old(self.known[*key].time, window, now);
-            let Some(key) = self.order.front().copied().filter(is_over) else {
+        for _ in 0..self.count.min(FORGOTTEN_AT_ONCE) {
+            let (run, known) = self.at(self.first_key);
+            if !is_old(run.time_of(known), window, now) {
                 return;
-            };
-            self.order.pop_front();
-            self.latest.remove(self.known[key].short[0], key);
-            self.known.remove(key);
-            if self.order.len() < self.order.capacity() / 8 {
-                self.order.shrink_to(2 * self.order.len());
+            }
+            let is_last = (self.first_key % RUN_IDS) as usize + 1 == run.ids.len();
+            self.latest.remove(hash_of(known.short), self.first_key);
+            self.count -= 1;
+            if !is_last {
+                self.first_key += 1;
+                continue;
+            }
+            self.first_key = self.first_run_key().wrapping_add(RUN_IDS);
+            self.runs.pop_front();
+            if self.runs.len() < self.runs.capacity() / 8 {
+                self.runs.shrink_to(2 * self.runs.len());
             }
         }
     }
 
     /// About its memory.
     pub(super) fn bytes(&self) -> usize {
-        self.order.len() * ID_BYTES
+        self.count * ID_BYTES
     }
 
     /// When the oldest id can be forgotten.
     pub(super) fn next_time(&self, window: Nanos) -> Option<u64> {
-        let oldest = self.known[*self.order.front()?].time;
-        Some(oldest.saturating_add(length(window)))
+        let (run, known) = (self.count > 0).then(|| self.at(self.first_key))?;
+        Some(run.time_of(known).saturating_add(length(window)))
     }
 
-    fn key_of(&self, short: [u64; 2]) -> Option<u32> {
-        self.latest
-            .find(short[0], |key| self.known[key].short == short)
+    fn first_run_key(&self) -> u32 {
+        self.first_key - self.first_key % RUN_IDS
     }
 
-    fn short(&self, id: &[u8]) -> [u64; 2] {
-        self.keys.each_ref().map(|key| key.hash_bytes(id))
+    fn at(&self, key: u32) -> (&Run, Known) {
+        let run = &self.runs[(key.wrapping_sub(self.first_run_key()) / RUN_IDS) as usize];
+        (run, run.ids[(key % RUN_IDS) as usize])
+    }
+
+    fn key_of(&self, short: Short) -> Option<u32> {
+        let is_it = |key: u32| self.at(key).1.short == short;
+        self.latest.find(hash_of(short), is_it)
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "it takes halves")]
+    fn short(&self, id: &[u8]) -> Short {
+        let [one, other] = self.keys.each_ref().map(|key| key.hash_bytes(id));
+        [(one >> 32) as u32, one as u32, (other >> 32) as u32]
     }
 }
 
-const FORGOTTEN_AT_ONCE: usize = 1024;
+/// For checkpoints.
+impl MessageIds {
+    /// What saved ids need to be of use again.
+    pub(super) fn saved_keys(&self) -> [u64; 2] {
+        let ends = (0..=PROBE.len()).step_by(3);
+        let hashes = ends.map(|end| self.keys[0].hash_bytes(&PROBE[..end]));
+        [self.seed, hashes.fold(0, u64::wrapping_add)]
+    }
 
-/// An id with its places in the table and in the order.
-const ID_BYTES: usize = 64;
+    /// No ids yet, with the keys of [`MessageIds::saved_keys`]. `None` if they give other hashes.
+    pub(super) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
+        Some(MessageIds::new(saved[0])).filter(|ids| ids.saved_keys() == saved)
+    }
+
+    /// Appends the first run that begins in this range, as far as the range goes. Returns the
+    /// sequence behind its beginning.
+    pub(super) fn save_run(
+        &self,
+        from: Sequence,
+        end: Sequence,
+        out: &mut Vec<u8>,
+    ) -> Option<Sequence> {
+        let index = self.runs.partition_point(|run| run.sequence < from);
+        let run = self.runs.get(index).filter(|run| run.sequence < end)?;
+        let forgotten = if index == 0 {
+            self.first_key % RUN_IDS
+        } else {
+            0
+        };
+        out.extend(
+            [run.sequence, run.time]
+                .into_iter()
+                .flat_map(u64::to_le_bytes),
+        );
+        let ids = run.ids[forgotten as usize..].iter();
+        for known in ids.take_while(|known| run.sequence_of(**known) < end) {
+            let Known { short, distances } = *known;
+            out.extend_from_slice(short.map(u32::to_le_bytes).as_flattened());
+            out.extend_from_slice(&distances.to_le_bytes());
+        }
+        Some(run.sequence + 1)
+    }
+
+    /// Takes in what [`MessageIds::save_run`] has written, as far as it is in the window.
+    pub(super) fn restore_run(&mut self, mut saved: &[u8], window: Nanos, now: u64) -> Option<()> {
+        let rest = &mut saved;
+        let run = Run {
+            sequence: u64::from_le_bytes(take(rest)?),
+            time: u64::from_le_bytes(take(rest)?),
+            ids: Vec::new(),
+        };
+        while !rest.is_empty() {
+            let short = [take(rest)?, take(rest)?, take(rest)?].map(u32::from_le_bytes);
+            let distances = u64::from_le_bytes(take(rest)?);
+            let known = Known { short, distances };
+            if !is_old(run.time_of(known), window, now) {
+                self.insert_short(short, run.sequence_of(known), run.time_of(known));
+            }
+        }
+        Some(())
+    }
+}
+
+fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
+    rest.split_off(..BYTES)?.try_into().ok()
+}
+
+/// The table looks at the upper half.
+fn hash_of(short: Short) -> u64 {
+    u64::from(short[0]) << 32
+}
 
 fn is_old(time: u64, window: Nanos, now: u64) -> bool {
     now.saturating_sub(time) >= length(window)
@@ -114,6 +264,8 @@ fn length(window: Nanos) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
+    use trunkline_configuration::base::rng::Rng;
 
     #[test]
     fn ids_are_known_as_long_as_the_window() {
@@ -129,6 +281,43 @@ mod tests {
         assert_eq!(ids.find(b"a", window, 114), Some(3));
         assert_eq!(ids.find(b"b", window, 114), Some(2));
         ids.forget_old(window, 1000);
-        assert_eq!((ids.known.len(), ids.next_time(window)), (0, None));
+        assert_eq!((ids.runs.len(), ids.next_time(window)), (0, None));
+    }
+
+    /// With gaps that are too long for a run, keys that wrap around, and restarts.
+    #[test]
+    fn ids_agree_with_a_plain_table() {
+        let (mut rng, window) = (Rng::from_seed(1), Nanos(5 << TIME_BITS));
+        let (mut ids, mut plain) = (MessageIds::new(1), BTreeMap::new());
+        ids.first_key = 0u32.wrapping_sub(2 * RUN_IDS);
+        let (mut sequence, mut now, mut duplicates) = (0, 0, 0);
+        for step in 1..=40_000 {
+            sequence += if rng.below(3000) == 0 { 1 << 22 } else { 1 };
+            now += if rng.below(1000) == 0 {
+                1 << TIME_BITS
+            } else {
+                7
+            };
+            let id = rng.below(8000).to_le_bytes();
+            let known = plain.get(&id).filter(|(_, at)| !is_old(*at, window, now));
+            let known = known.map(|(sequence, _)| *sequence);
+            assert_eq!(ids.find(&id, window, now), known, "{step}");
+            duplicates += u32::from(known.is_some());
+            ids.insert(&id, sequence, now);
+            plain.insert(id, (sequence, now));
+            ids.forget_old(window, now);
+            if step % 9000 == 0 {
+                let mut again = MessageIds::with_saved_keys(ids.saved_keys()).expect("the keys");
+                let (mut from, mut out) = (0, Vec::new());
+                while let Some(next) = ids.save_run(from, sequence + 1, &mut out) {
+                    let saved = std::mem::take(&mut out);
+                    again.restore_run(&saved, window, now).expect("a run");
+                    from = next;
+                }
+                ids = again;
+            }
+        }
+        assert!(duplicates > 1000, "{duplicates}");
+        assert!(MessageIds::with_saved_keys([1, 2]).is_none());
     }
 }

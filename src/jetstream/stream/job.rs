@@ -3,8 +3,8 @@
 use super::Stream;
 use super::consumers::{ListConsumers, ResetConsumer, ShowConsumer};
 use super::readers::{DirectGet, Get, Show};
+use super::recovery::Recovery;
 use super::retention::{Delete, Purge, Release, TrimSubjects};
-use super::saved::Remember;
 use crate::buffers::shrink;
 use crate::store::{Dropped, Log};
 use std::collections::VecDeque;
@@ -84,7 +84,7 @@ pub(super) enum Job {
     ShowConsumer(Box<ShowConsumer>),
     ListConsumers(Box<ListConsumers>),
     ResetConsumer(Box<ResetConsumer>),
-    Remember(Remember),
+    Recover(Recovery),
 }
 
 /// The jobs of a stream that are not done.
@@ -133,7 +133,7 @@ impl Job {
             Job::ShowConsumer(job) => Ok(job.run(stream)),
             Job::ListConsumers(job) => Ok(job.run(stream)),
             Job::ResetConsumer(job) => Ok(job.run(stream)),
-            Job::Remember(job) => Ok(job.run(stream)),
+            Job::Recover(job) => Ok(job.run(stream)),
         };
         rest.unwrap_or(Rest::Reading)
     }

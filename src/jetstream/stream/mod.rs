@@ -28,9 +28,11 @@ mod damage;
 mod disk;
 mod ids;
 mod job;
+mod memo;
 mod outgoing;
 mod publish;
 mod readers;
+mod recovery;
 mod replies;
 mod request;
 mod resting;
@@ -103,7 +105,7 @@ pub struct Stream {
     replies: Replies,
     jobs: Jobs,
     /// Whether a job still reads what was there before a restart.
-    is_remembering: bool,
+    is_recovering: bool,
     /// Of the present call.
     time: Moment,
     /// Messages refused as too busy, of which the home has not heard.
@@ -147,7 +149,7 @@ impl Stream {
             timers: Timers::default(),
             replies: Replies::default(),
             jobs: Jobs::default(),
-            is_remembering: false,
+            is_recovering: false,
             consumers: Consumers::default(),
             damage: Damage::default(),
             time: Moment {
@@ -211,7 +213,9 @@ impl Stream {
 
     /// About the memory for the stream itself and its consumers.
     pub fn asset_bytes(&self) -> u64 {
-        (self.config_bytes + self.consumers.bytes()) as u64 + self.log.memory().removed_states
+        (self.config_bytes + self.consumers.bytes()) as u64
+            + self.log.memory().removed_states
+            + self.log.states_bytes()
     }
 
     /// Says how much more memory the stream and its consumers may take. Without any, consumers go

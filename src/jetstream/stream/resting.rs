@@ -1,21 +1,46 @@
-//! Which streams may stay unread after a start. *At the start.*
+//! Which streams a start hands to their hosts unread, and when these load them. *At the start.*
 
 use super::saved::{Created, STREAM, config_of, has_open_damage, progress, read};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
-use crate::store::{LogState, SavedState};
+use crate::store::{Checkpoint, Fit, LogState, SavedState};
 use std::collections::BTreeMap;
 
-/// A stream in which nothing happens until a client asks for something.
+/// A stream of which only the checkpoint is read.
 #[derive(Debug)]
 pub struct Resting {
     pub config: StreamConfig,
     pub created: Time,
     pub consumers: usize,
+    /// `None` if nothing happens in it until a client asks for something. Otherwise its figures
+    /// must not be shown before it is loaded.
+    pub loads_at_once: Option<Fit>,
 }
 
 impl Resting {
+    /// `None` if the stream must be read before clients come, because the checkpoint may not have
+    /// its subjects. `is_large`: its segments are longer than [`crate::store::SMALL_LOG_BYTES`].
+    pub fn at_start(checkpoint: &Checkpoint, fit: Fit, is_large: bool) -> Option<Resting> {
+        let has_subjects = match fit {
+            Fit::Exact => true,
+            Fit::Touched => is_large,
+            Fit::Behind => is_large && checkpoint.is_large,
+        };
+        let states = has_subjects.then(|| checkpoint.states())?;
+        if !is_large && let Some(resting) = Resting::read(&checkpoint.state, &states) {
+            return Some(resting);
+        }
+        let (config, created) = Resting::config_in(&states)?;
+        let configs = states.keys().filter(|name| name.ends_with(b"."));
+        Some(Resting {
+            config,
+            created,
+            consumers: configs.count() - 1,
+            loads_at_once: Some(fit),
+        })
+    }
+
     /// Looks at a stream as its log has it. `None` if messages may end or be due, or if a consumer
     /// has something to do: it waits for acks, pushes, or ends when no client uses it. Or if only
     /// the messages can tell how many a consumer has left.
@@ -47,6 +72,7 @@ impl Resting {
             config,
             created,
             consumers,
+            loads_at_once: None,
         })
     }
 

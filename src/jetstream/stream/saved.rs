@@ -9,18 +9,17 @@
 //!
 //! No name of a consumer has a dot.
 
-use super::admission::{Name, PublishHeaders};
 use super::damage::{Damage, safe_progress};
-use super::job::{Job, Rest};
-use super::retention::{REMOVED_AT_ONCE, TrimSubjects};
-use super::timers::Lifetime;
-use super::{Moment, Stream};
+use super::job::Job;
+use super::recovery::Recovery;
+use super::retention::TrimSubjects;
+use super::{Moment, Stream, memo};
 use crate::api::Server;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
-use crate::store::{Doubt, FileOp, Filter, Found, Log, Lookup, SavedState, Sequence};
+use crate::store::{CONFIG_STATE, Doubt, FileOp, Log, SavedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +38,7 @@ pub(super) struct Created<T> {
 }
 
 /// The name of the stream's configuration.
-pub(super) const STREAM: &[u8] = b".";
+pub(super) const STREAM: &[u8] = CONFIG_STATE;
 
 impl Stream {
     /// A stream that the log remembers, with its consumers. `None` if the log has no configuration
@@ -71,17 +70,9 @@ impl Stream {
                 }
             }
         }
-        let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
-        let consumers = stream.consumers.iter();
-        let consumers = consumers.map(|consumer| consumer.name().into()).collect();
-        let remember = Remember {
-            window_start: Some(time.wall.saturating_sub(window)),
-            next: 0,
-            ids_from: 0,
-            consumers,
-        };
-        stream.jobs.push(Job::Remember(remember));
-        stream.is_remembering = true;
+        let recovery = Recovery::new(&mut stream);
+        stream.jobs.push(Job::Recover(recovery));
+        stream.is_recovering = true;
         // The server may have ended while it applied this limit. But damage may have brought
         // messages back, and that must not cost other messages.
         if stream.config.max_msgs_per_subject > 0 && stream.log.damage().is_none() {
@@ -90,19 +81,25 @@ impl Stream {
         Some(stream)
     }
 
-    /// Whether all ids are read again, so that duplicates are noticed, and the messages for each
-    /// consumer are counted.
+    /// Whether it knows its ids, lifetimes and schedules again.
     pub fn is_ready(&self) -> bool {
-        !self.is_remembering
+        !self.is_recovering
     }
 
-    /// Lets the log take a checkpoint, if one is due. To be called after [`Log::take_orders`].
+    /// Goes on with a checkpoint, if one is due. To be called after [`Log::take_orders`].
+    #[inline]
     pub fn take_checkpoint(&mut self, orders: &mut Vec<FileOp>) {
-        // A full disk needs its reserve for the records that free space.
-        if self.log.wants_checkpoint() && !self.is_disk_full() {
-            self.log.take_checkpoint(&[]);
-            self.log_mut().take_orders(orders);
+        if !self.log.wants_checkpoint() {
+            return;
         }
+        // A full disk needs its reserve for the records that free space.
+        if self.is_ready() && !self.is_disk_full() {
+            let (ids, timers) = (&self.admission.ids, &self.timers);
+            (self.log).write_checkpoint(&mut |place, out| memo::write(ids, timers, place, out));
+        } else {
+            self.log.put_off_checkpoint();
+        }
+        self.log_mut().take_orders(orders);
     }
 
     /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
@@ -235,83 +232,4 @@ pub(super) fn progress(saved: &SavedState) -> Option<ConsumerState> {
         state.change(change).ok()?;
     }
     Some(state)
-}
-
-/// Reads the ids of the messages in the window for duplicates again, and the lifetimes and
-/// schedules of all messages that may have one. Then counts the messages for each consumer.
-#[derive(Debug)]
-pub(super) struct Remember {
-    /// When the window for duplicates begins, until `next` and `ids_from` are found.
-    window_start: Option<u64>,
-    next: Sequence,
-    /// Of earlier messages only the lifetimes and schedules are needed.
-    ids_from: Sequence,
-    /// Those whose messages are not counted yet.
-    consumers: Vec<Box<str>>,
-}
-
-impl Remember {
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
-        if let Some(time) = self.window_start {
-            let Some(ids_from) = stream.log.find_time(time) else {
-                return Rest::Reading;
-            };
-            // The id of the last message is needed however old it is.
-            self.ids_from = ids_from.min(stream.state().last);
-            self.next = match stream.config.allow_msg_ttl || stream.config.allow_msg_schedules {
-                true => stream.state().first.min(self.ids_from),
-                false => self.ids_from,
-            };
-            self.window_start = None;
-        }
-        for _ in 0..REMOVED_AT_ONCE {
-            let sequence = match stream.log.next_with_headers(self.next) {
-                Found::Message(sequence) => sequence,
-                Found::More(next) => {
-                    self.next = next;
-                    return Rest::of_search(&stream.log);
-                }
-                Found::End => return self.count(stream),
-            };
-            if !stream.log.is_indexed(sequence) {
-                return Rest::Reading;
-            }
-            match stream.log.get(sequence) {
-                Lookup::Reading => return Rest::Reading,
-                Lookup::Ready(stored) => {
-                    let headers = stored.headers().to_vec();
-                    let (publish_headers, time) = (PublishHeaders::of(&headers), stored.time);
-                    if let Some(lifetime) = publish_headers.get(Name::Ttl).and_then(Lifetime::read)
-                    {
-                        stream.timers.lifetimes.insert(sequence, time, lifetime);
-                    }
-                    let id = publish_headers.get(Name::Id).unwrap_or_default();
-                    if !id.is_empty() && sequence >= self.ids_from {
-                        stream.admission.ids.insert(id, sequence, time);
-                    }
-                    let is_last = || stream.log.next(sequence + 1, &Filter::all()) == Found::End;
-                    if !id.is_empty() && is_last() {
-                        stream.admission.last_id = id.to_vec();
-                    }
-                    let schedules = &mut stream.timers.schedules;
-                    schedules.remember(&stream.log, sequence, &headers, &publish_headers, time);
-                }
-                _ => {}
-            }
-            self.next = sequence + 1;
-        }
-        Rest::More
-    }
-
-    fn count(&mut self, stream: &mut Stream) -> Rest {
-        let Some(name) = self.consumers.last() else {
-            stream.is_remembering = false;
-            return Rest::Idle;
-        };
-        match stream.consumers.prepare(name, &stream.log) {
-            Rest::Idle => _ = self.consumers.pop(),
-            rest => return rest,
-        }
-        Rest::More
-    }
 }

@@ -346,15 +346,15 @@ fn ids_of_messages_that_are_gone_count_for_the_index() {
             headers(&[format!("Nats-Msg-Id: {number}")]),
         )
     };
-    // Seven eighths of the limit, at 64 bytes each.
-    assert!((10_930..10_940).contains(&world.fill(with_id)));
+    // Seven eighths of the limit, at 36 bytes each.
+    assert!((19_430..19_450).contains(&world.fill(with_id)));
     world.wait(120_000);
     assert!(world.home.totals().index_bytes < 1000);
     assert!(
         world
             .ask("a.1", "")
             .concat()
-            .contains(r#""stream":"S","seq":109"#)
+            .contains(r#""stream":"S","seq":194"#)
     );
 }
 

@@ -6,6 +6,7 @@
 
 use super::super::*;
 use super::change;
+use super::checkpoints::write_memo;
 use super::disk::Disk;
 use super::model::{Message, Model};
 use std::collections::{BTreeMap, VecDeque};
@@ -150,7 +151,7 @@ impl Run {
         self.log.take_orders(&mut orders);
         if self.takes_checkpoints {
             self.log.checkpoint_eagerly();
-            self.log.take_checkpoint(b"memo");
+            self.log.write_checkpoint(&mut write_memo);
             self.log.take_orders(&mut orders);
         }
         self.disk.submit(orders);
@@ -240,7 +241,7 @@ impl Run {
         self.resumed += u32::from(
             self.log
                 .take_memo()
-                .is_some_and(|memo| memo.bytes == b"memo"),
+                .is_some_and(|memo| memo.parts == [[0], [1]].map(Vec::from)),
         );
         let state = self.log.state();
         let mut model = Model {

@@ -1,6 +1,7 @@
 //! A log whose entries are on the disk, with index files that are damaged, missing or stale.
 
 use super::super::*;
+use super::checkpoints::write_whole;
 use super::crashes::{Run, seeds};
 use super::model::{Message, filter};
 use super::{change, drop_leading};
@@ -205,8 +206,7 @@ fn summaries_come_back_from_a_checkpoint() {
         run.log.checkpoint_eagerly();
         run.log.mark_end();
         run.write_wave(&mut [0; 3]);
-        run.log.take_checkpoint(b"");
-        run.settle();
+        write_whole(&mut run);
         run.disk.kill();
         run.disk.spoil_index();
         run.log = run.open().log;
@@ -221,9 +221,7 @@ fn summaries_come_back_from_a_checkpoint() {
 fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
     let mut run = Run::evicting(2, 100_000);
     (0..40).for_each(|_| run.fill(150, 20));
-    run.log.checkpoint_eagerly();
-    run.log.take_checkpoint(b"memo");
-    run.settle();
+    write_whole(&mut run);
     run.remove_when_indexed(7);
     run.write_wave(&mut [0; 3]);
     run.disk.kill();

@@ -57,6 +57,26 @@ impl Lifetimes {
         }
     }
 
+    /// Adds a message as [`Lifetimes::ends_from`] has told it.
+    pub(in crate::stream) fn end_at(&mut self, sequence: Sequence, time: u64) {
+        self.ends.set(sequence, time);
+    }
+
+    /// The messages from `first` on that end, and when.
+    pub(in crate::stream) fn ends_from(
+        &self,
+        first: Sequence,
+    ) -> impl Iterator<Item = (Sequence, u64)> {
+        self.ends.from(first)
+    }
+
+    pub(in crate::stream) fn endless_from(
+        &self,
+        first: Sequence,
+    ) -> impl Iterator<Item = Sequence> {
+        self.endless.range(first..).copied()
+    }
+
     /// The next message that has ended. It stays in the list until [`Lifetimes::removed`].
     pub(in crate::stream) fn ended(&self, now: u64) -> Option<Sequence> {
         self.ends.due(now).map(|(_, sequence)| sequence)

@@ -308,6 +308,37 @@ impl Schedules {
         }
     }
 
+    /// The messages from `first` on whose schedules run, and when they are due.
+    pub(in crate::stream) fn times_from(
+        &self,
+        first: Sequence,
+    ) -> impl Iterator<Item = (Sequence, u64)> {
+        self.times.from(first)
+    }
+
+    /// Takes in a schedule that was `due` at that time when a checkpoint was written. Its subject
+    /// has got so many messages `later`, which [`Schedules::remember`] sees next.
+    pub(in crate::stream) fn resume(
+        &mut self,
+        log: &Log,
+        (sequence, subject): (Sequence, SubjectId),
+        block: &[u8],
+        [stored, due]: [u64; 2],
+        later: u64,
+    ) {
+        let missed_from = log.state().last_time.saturating_add(1);
+        self.add(
+            log,
+            (sequence, subject),
+            block,
+            [stored, missed_from],
+            later,
+        );
+        if due >= missed_from {
+            self.move_to(subject, due);
+        }
+    }
+
     /// Takes in what a stored message says of schedules, after a restart. Messages come in order,
     /// and each [is indexed](Log::is_indexed).
     ///

@@ -46,6 +46,12 @@ impl Timetable {
             .map(|(sequence, _)| *sequence)
     }
 
+    /// The messages from `first` on with their times, ascending.
+    pub(super) fn from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u64)> {
+        let times = self.by_sequence.range(first..);
+        times.map(|(sequence, time)| (*sequence, *time))
+    }
+
     /// The earliest time.
     pub(super) fn next_time(&self) -> Option<u64> {
         self.by_time.first().map(|(time, _)| *time)

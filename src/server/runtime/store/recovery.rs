@@ -1,12 +1,11 @@
-//! Opens the logs of streams, before the server takes clients. *At the start.*
+//! Finds the streams of a store, before the server takes clients. *At the start.*
 //!
-//! A small stream in which nothing has happened since its last checkpoint is not read, if nothing
-//! will happen there before a client asks for it. A large one is opened from its checkpoint, and
-//! only what was written after that is read. If a segment was changed after a checkpoint that it
-//! still fits, another program has done so: then all segments are read.
+//! A stream whose checkpoint tells its subjects is not read here: its host loads it, at once or
+//! when a client asks. Several threads open the others side by side, which are small as a rule.
+//! Their logs come out as values, and their hosts take them in.
 //!
-//! Several threads open streams side by side. The logs come out as values, and their homes take
-//! them in.
+//! If a segment was changed after a checkpoint that it still fits, another program has done so:
+//! then all segments are read.
 //!
 //! A start removes only what is left of deleted streams, and directories of streams that have
 //! no file. A stream that cannot be opened comes out as offline. A second directory of one stream
@@ -38,7 +37,7 @@ use trunkline_configuration::base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
 use trunkline_jetstream::store::{
-    Checkpoint, FileNumber, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
+    Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
 };
 use trunkline_jetstream::stream::Resting;
 
@@ -94,16 +93,23 @@ pub fn recover(
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
     synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
     progress::advance();
-    let (mut count, mut unread) = (0, 0);
+    let (mut count, mut loading, mut unread) = (0, 0, 0);
     for one in &recovered {
-        let is_unread = matches!(one.restored, Restored::Unread(..));
-        unread += usize::from(is_unread);
-        count += usize::from(is_unread || matches!(one.restored, Restored::Read(_)));
+        match &one.restored {
+            Restored::Unread(_, resting) if resting.loads_at_once.is_some() => loading += 1,
+            Restored::Unread(..) => unread += 1,
+            Restored::Read(_) => {}
+            _ => continue,
+        }
+        count += 1;
     }
-    let rest = match unread {
-        0 => String::new(),
-        unread => format!("; {unread} of them are read when a client asks for them"),
-    };
+    let rest = [
+        (loading, "are read now"),
+        (unread, "are read when a client asks for them"),
+    ];
+    let rest = rest.into_iter().filter(|(count, _)| *count > 0);
+    let rest = rest.map(|(count, what)| format!("; {count} of them {what}"));
+    let rest = rest.collect::<Vec<_>>().concat();
     let seconds = begun.elapsed().as_secs_f64();
     let text = format!("Restored {count} streams from {shown} in {seconds:.3} s{rest}");
     logger.log(Record::new(Level::Info, text));
@@ -151,7 +157,7 @@ fn open_all(
         let mut recovered = Vec::new();
         while let Some((found, seed)) = next() {
             let (fit, checkpoint) = compare_with_checkpoint(store, &found);
-            let unread = checkpoint.and_then(|checkpoint| unread(checkpoint, &found));
+            let unread = checkpoint.and_then(|checkpoint| unread(checkpoint, fit, &found));
             recovered.extend(unread.or_else(|| open(store, found, fit, seed, logger)));
             progress::advance();
         }
@@ -240,24 +246,18 @@ fn last_known(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Ent
     Entry::read(&read_checkpoint(store, directory)?.states())
 }
 
-/// How the segments of a stream compare with its checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fit {
-    Exact,
-    /// The stream has gone on, or there is no checkpoint.
-    Behind,
-    /// They have its lengths, but were changed later.
-    Touched,
-}
-
-/// Returns the checkpoint too, if it is exact.
+/// How the segments of a stream compare with its checkpoint, and the head of that.
 fn compare_with_checkpoint(store: &StoreDirectory, found: &Found) -> (Fit, Option<Checkpoint>) {
     let checkpoint = read_checkpoint(store, &found.directory);
-    match checkpoint.filter(|checkpoint| checkpoint.fits(&found.files)) {
-        None => (Fit::Behind, None),
-        Some(_) if is_touched(store, found) => (Fit::Touched, None),
-        exact => (Fit::Exact, exact),
-    }
+    let fit = match checkpoint
+        .as_ref()
+        .is_some_and(|own| own.fits(&found.files))
+    {
+        false => Fit::Behind,
+        true if is_touched(store, found) => Fit::Touched,
+        true => Fit::Exact,
+    };
+    (fit, checkpoint)
 }
 
 /// Whether a segment may have been changed after the checkpoint was written.
@@ -276,14 +276,12 @@ fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
     segments.map(|(_, length)| length).sum()
 }
 
-/// A stream that is as its checkpoint says, if it can stay unread.
-fn unread(mut checkpoint: Checkpoint, found: &Found) -> Option<Recovered> {
+/// A stream that its host can load.
+fn unread(mut checkpoint: Checkpoint, fit: Fit, found: &Found) -> Option<Recovered> {
     let directory = &found.directory;
-    if segments_bytes(&found.files) > SMALL_LOG_BYTES {
-        return None;
-    }
+    let is_large = segments_bytes(&found.files) > SMALL_LOG_BYTES;
+    let resting = Resting::at_start(&checkpoint, fit, is_large)?;
     checkpoint.files.clone_from(&found.files);
-    let resting = Resting::read(&checkpoint.state, &checkpoint.states())?;
     Some(Recovered {
         directory: Arc::new(directory.clone()),
         restored: Restored::Unread(checkpoint, Box::new(resting)),
@@ -327,11 +325,7 @@ fn open(
     let later = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
     let opened = std::iter::once(first)
         .chain(later)
-        .map(|opening| match fit {
-            Fit::Exact => opening.of_durable_files(),
-            Fit::Behind => opening,
-            Fit::Touched => opening.without_checkpoint(),
-        })
+        .map(|opening| opening.with_fit(fit))
         .find_map(|opening| read(store, opening, log));
     let Some(opened) = opened else {
         return Some(offline(store, directory, bytes, Outage::Unreadable));

@@ -1,0 +1,172 @@
+//! What a checkpoint keeps of the headers of the messages, so that a start need not read them: the
+//! ids in the window, the lifetimes and the schedules. *Control path.*
+//!
+//! Each part begins with the byte of its section. Numbers have 8 bytes.
+//!
+//! | section | each part has |
+//! |---|---|
+//! | keys | the keys of the ids' hashes |
+//! | ids | one run of them |
+//! | ends | sequences, each with the time at which the message ends |
+//! | endless | sequences, each with 0 |
+//! | schedules | sequences, each with the time at which the message is due |
+//!
+//! The parts are written in different turns, and messages may have been removed since.
+
+use super::Stream;
+use super::ids::MessageIds;
+use super::job::Rest;
+use super::timers::{Lifetime, Timers};
+use crate::store::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
+use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
+
+const KEYS: u8 = 0;
+const IDS: u8 = 1;
+const ENDS: u8 = 2;
+const ENDLESS: u8 = 3;
+const SCHEDULES: u8 = 4;
+
+const PAIRS_A_PART: usize = 1024;
+
+/// Appends the next part, if there is one.
+pub(super) fn write(ids: &MessageIds, timers: &Timers, place: &mut MemoPlace, out: &mut Vec<u8>) {
+    let start = out.len();
+    while place.section <= SCHEDULES {
+        out.push(place.section);
+        let (from, end) = (place.from, place.next);
+        let next = match place.section {
+            KEYS => (from == 0).then(|| {
+                write_pair(ids.saved_keys().into(), out);
+                1
+            }),
+            IDS => ids.save_run(from, end, out),
+            ENDS => write_pairs(timers.lifetimes.ends_from(from), end, out),
+            ENDLESS => {
+                let endless = timers.lifetimes.endless_from(from);
+                write_pairs(endless.map(|sequence| (sequence, 0)), end, out)
+            }
+            _ => write_pairs(timers.schedules.times_from(from), end, out),
+        };
+        if let Some(next) = next {
+            place.from = next;
+            return;
+        }
+        out.truncate(start);
+        (place.section, place.from) = (place.section + 1, 0);
+    }
+}
+
+/// Appends the first of the pairs before `end`. Returns the sequence behind them.
+fn write_pairs(
+    pairs: impl Iterator<Item = (Sequence, u64)>,
+    end: Sequence,
+    out: &mut Vec<u8>,
+) -> Option<Sequence> {
+    let mut next = None;
+    for pair in pairs.take_while(|pair| pair.0 < end).take(PAIRS_A_PART) {
+        write_pair(pair, out);
+        next = Some(pair.0 + 1);
+    }
+    next
+}
+
+fn write_pair(pair: (u64, u64), out: &mut Vec<u8>) {
+    out.extend_from_slice([pair.0, pair.1].map(u64::to_le_bytes).as_flattened());
+}
+
+fn pairs(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64)> {
+    let mut number = move || Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?));
+    std::iter::from_fn(move || number().zip(number()))
+}
+
+/// Takes a memo in.
+#[derive(Debug)]
+pub(super) struct MemoReader {
+    memo: Memo,
+    /// Those of the present part that are left.
+    schedules: VecDeque<(Sequence, u64)>,
+    /// Counts the later messages of the first one's subject.
+    later: Option<Count>,
+}
+
+impl MemoReader {
+    /// Gives the stream the keys of the saved ids. `None` if the memo is of no use.
+    pub(super) fn new(stream: &mut Stream) -> Option<MemoReader> {
+        let mut memo = stream.log.take_memo()?;
+        let keys = pairs(memo.parts.pop_front()?.strip_prefix(&[KEYS])?).next()?;
+        stream.admission.ids = MessageIds::with_saved_keys(keys.into())?;
+        Some(MemoReader {
+            memo,
+            schedules: VecDeque::new(),
+            later: None,
+        })
+    }
+
+    /// The memo knows the messages before this one.
+    pub(super) fn next(&self) -> Sequence {
+        self.memo.next
+    }
+
+    /// Does one slice. [`Rest::Idle`]: all is taken in.
+    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+        let slice = stream.log.slice();
+        while !stream.log.meter.has_reached(slice) {
+            if let Some((sequence, due)) = self.schedules.front().copied() {
+                match self.resume_schedule(stream, sequence, due) {
+                    Rest::Idle => drop(self.schedules.pop_front()),
+                    rest => return rest,
+                }
+            } else if let Some(part) = self.memo.parts.pop_front() {
+                self.take_in(stream, &part);
+            } else {
+                return Rest::Idle;
+            }
+        }
+        Rest::More
+    }
+
+    fn take_in(&mut self, stream: &mut Stream, part: &[u8]) {
+        let Some((section, part)) = part.split_first() else {
+            return;
+        };
+        let (log, lifetimes) = (&stream.log, &mut stream.timers.lifetimes);
+        log.meter.count(part.len() / 16 * price::LOOK_UP);
+        let stored = pairs(part).filter(|(sequence, _)| log.contains(*sequence));
+        match *section {
+            IDS => {
+                let (window, now) = (stream.config.duplicate_window, stream.time.wall);
+                stream.admission.ids.restore_run(part, window, now);
+            }
+            ENDS => stored.for_each(|(sequence, end)| lifetimes.end_at(sequence, end)),
+            ENDLESS => stored.for_each(|(at, _)| lifetimes.insert(at, 0, Lifetime::Never)),
+            SCHEDULES => self.schedules.extend(stored),
+            _ => {}
+        }
+    }
+
+    /// Reads a message with a schedule. Later messages of its subject may have ended that.
+    fn resume_schedule(&mut self, stream: &mut Stream, sequence: Sequence, due: u64) -> Rest {
+        let log = &mut stream.log;
+        log.meter.count(price::LOOK_UP);
+        let (name, headers, time) = match log.get(sequence) {
+            Lookup::Ready(own) => (own.subject.to_vec(), own.headers().to_vec(), own.time),
+            Lookup::Reading => return Rest::Reading,
+            Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
+        };
+        let count = self.later.get_or_insert(Count::new(self.memo.next));
+        if let Some((subject, state)) = log.subject(&name) {
+            let later = match state.last < self.memo.next {
+                true => Some(0),
+                false => log.count(count, &Filter::only(&name)),
+            };
+            let Some(later) = later else {
+                return Rest::of_search(log);
+            };
+            let schedules = &mut stream.timers.schedules;
+            schedules.resume(log, (sequence, subject), &headers, [time, due], later);
+        }
+        self.later = None;
+        Rest::Idle
+    }
+}

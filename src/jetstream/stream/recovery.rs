@@ -1,0 +1,135 @@
+//! What a stream must know again after a restart before it takes messages: the ids in the window
+//! for duplicates, the lifetimes and the schedules. *Control path.*
+//!
+//! They come from the checkpoint (`memo.rs`), and from the headers of the messages behind it. Then
+//! the consumers count their messages. Long counts go on while the stream works.
+
+use super::Stream;
+use super::admission::{Name, PublishHeaders};
+use super::job::Rest;
+use super::memo::MemoReader;
+use super::timers::Lifetime;
+use crate::store::{Filter, Found, Lookup, Sequence};
+use trunkline_configuration::base::budget::price;
+
+#[derive(Debug)]
+pub(super) struct Recovery {
+    memo: Option<Box<MemoReader>>,
+    /// The memo knows the messages before this one.
+    unknown_from: Sequence,
+    /// When the window for duplicates begins.
+    window_start: u64,
+    /// The next message to look at, and the first one in the window, once that is found.
+    place: Option<(Sequence, Sequence)>,
+    /// Those whose messages are not counted yet.
+    consumers: Vec<Box<str>>,
+    counting_slices: u32,
+}
+
+/// The stream waits so many slices for counts: some 20 ms. The monitor does not wait for them, so
+/// it shows too few messages while one goes on.
+const COUNTING_SLICES_MAX: u32 = 128;
+
+impl Recovery {
+    pub(super) fn new(stream: &mut Stream) -> Recovery {
+        let memo = MemoReader::new(stream).map(Box::new);
+        let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
+        let consumers = stream.consumers.iter();
+        Recovery {
+            unknown_from: memo.as_ref().map_or(0, |memo| memo.next()),
+            memo,
+            window_start: stream.time.wall.saturating_sub(window),
+            place: None,
+            consumers: consumers.map(|consumer| consumer.name().into()).collect(),
+            counting_slices: 0,
+        }
+    }
+
+    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+        if let Some(memo) = &mut self.memo {
+            match memo.run(stream) {
+                Rest::Idle => self.memo = None,
+                rest => return rest,
+            }
+        }
+        match self.read_headers(stream) {
+            Rest::Idle => self.count(stream),
+            rest => rest,
+        }
+    }
+
+    /// `None` while an index is on its way.
+    fn first_place(&self, stream: &Stream) -> Option<(Sequence, Sequence)> {
+        let (state, config) = (stream.state(), &stream.config);
+        let ids_from = match self.unknown_from > state.last {
+            true => self.unknown_from,
+            false => stream.log.find_time(self.window_start)?,
+        };
+        let next = match config.allow_msg_ttl || config.allow_msg_schedules {
+            true => state.first,
+            false => ids_from,
+        };
+        // The id of the last message is needed however old it is.
+        Some((next.max(self.unknown_from).min(state.last), ids_from))
+    }
+
+    fn read_headers(&mut self, stream: &mut Stream) -> Rest {
+        self.place = self.place.or_else(|| self.first_place(stream));
+        let Some((next, ids_from)) = &mut self.place else {
+            return Rest::Reading;
+        };
+        let slice = stream.log.slice();
+        while !stream.log.meter.has_reached(slice) {
+            let sequence = match stream.log.next_with_headers(*next) {
+                Found::Message(sequence) => sequence,
+                Found::More(from) => {
+                    *next = from;
+                    return Rest::of_search(&stream.log);
+                }
+                Found::End => {
+                    *next = Sequence::MAX;
+                    return Rest::Idle;
+                }
+            };
+            let (block, time) = match stream.log.get(sequence) {
+                Lookup::Ready(stored) => (stored.headers().to_vec(), stored.time),
+                Lookup::Reading => return Rest::Reading,
+                // The log reports damage.
+                Lookup::Damaged | Lookup::Gone => (Vec::new(), 0),
+            };
+            (stream.log.meter).count(price::LOOK_UP + block.len() / price::COPIED);
+            *next = sequence + 1;
+            let headers = PublishHeaders::of(&block);
+            let id = headers.get(Name::Id).unwrap_or_default();
+            if !id.is_empty() && stream.log.next(*next, &Filter::all()) == Found::End {
+                stream.admission.last_id = id.to_vec();
+            }
+            if sequence < self.unknown_from {
+                continue;
+            }
+            if !id.is_empty() && sequence >= *ids_from {
+                stream.admission.ids.insert(id, sequence, time);
+            }
+            if let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read) {
+                stream.timers.lifetimes.insert(sequence, time, lifetime);
+            }
+            (stream.timers.schedules).remember(&stream.log, sequence, &block, &headers, time);
+        }
+        Rest::More
+    }
+
+    fn count(&mut self, stream: &mut Stream) -> Rest {
+        let can_wait = self.counting_slices < COUNTING_SLICES_MAX;
+        let Some(name) = self.consumers.last().filter(|_| can_wait) else {
+            stream.is_recovering = false;
+            return Rest::Idle;
+        };
+        let rest = stream.consumers.prepare(name, &stream.log);
+        if rest != Rest::Idle {
+            self.counting_slices += 1;
+            return rest;
+        }
+        self.consumers.pop();
+        Rest::More
+    }
+}
