@@ -6,6 +6,7 @@ mod damage;
 mod failed_flushes;
 mod failed_reads;
 mod full_disk;
+mod indexes;
 mod interrupted;
 mod lost_records;
 mod missing_files;
