@@ -31,8 +31,10 @@ pub enum Pinned {
     Nothing,
     /// Those of the oldest messages: a limit removes one with each publish.
     Oldest,
-    /// For a log with few messages for each subject, which removes them in any order. Each log
-    /// begins so.
+    /// Those of the segments that have lost a message. For a log with one or two messages for each
+    /// subject, which removes them in any order.
+    Changed,
+    /// For one with some more: its subjects keep their lists of messages. Each log begins so.
     #[default]
     All,
 }

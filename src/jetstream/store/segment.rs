@@ -61,7 +61,7 @@ pub(super) struct Segment {
     /// From an eviction until the next removal.
     summary: Option<Box<Summary>>,
     is_evicted: bool,
-    /// A message was removed since it was closed or evicted.
+    /// A message was removed since it was begun or evicted.
     pub(super) has_new_removals: bool,
     by_subject: Option<Box<BySubject>>,
     /// The file that has its entries.
@@ -430,7 +430,6 @@ impl Segment {
     /// No message follows. Only what happens from now on counts as a use of its entries.
     pub(super) fn close(&mut self) {
         self.entries.shrink_to_fit();
-        self.has_new_removals = false;
         self.need.set(Need::Unused);
     }
 
@@ -648,15 +647,7 @@ impl Segment {
     /// The index of the first entry at or after `sequence`.
     #[inline]
     fn lower_bound(&self, sequence: Sequence) -> usize {
-        let wanted = self.distance_to(sequence);
-        // Without holes the distance is the index.
-        let guess = wanted as usize;
-        let guessed = self.entries.get(guess);
-        if guessed.is_some_and(|entry| entry.distance == wanted) {
-            return guess;
-        }
-        let end = self.entries.len().min(guess);
-        self.entries[..end].partition_point(|entry| entry.distance < wanted)
+        entry::lower_bound(&self.entries, self.distance_to(sequence))
     }
 
     /// Writes the records of a piece anew that are still needed.

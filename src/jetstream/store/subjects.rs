@@ -229,6 +229,10 @@ impl Subjects {
     /// Notes the messages of a summary, which are the newest of the log. Returns `false` if the
     /// subject has newer ones.
     pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
+        if more.count == 1 && self.state(id).is_none() {
+            self.add_to(id, more.first);
+            return true;
+        }
         let Details { state, between, .. } = self.details_of(id.0);
         *between = VecDeque::new();
         match state.count {

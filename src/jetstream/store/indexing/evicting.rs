@@ -40,6 +40,7 @@ impl Log {
             let index = index.expect("a segment leaves the cache with its last message");
             let segment = &self.segments[index];
             match (segment.need.get(), shortage) {
+                _ if self.is_pinned(index) => self.evict(index),
                 (Need::Awaited, Shortage::Bytes(_)) => {}
                 (Need::Awaited, Shortage::None) => segment.need.set(Need::Used),
                 (Need::Used, _) => segment.need.set(Need::Unused),
@@ -70,21 +71,27 @@ impl Log {
         }
     }
 
+    fn is_pinned(&self, index: usize) -> bool {
+        let (files, segment) = (self.files.as_ref(), &self.segments[index]);
+        match files.expect("the log is in files").index.pinned {
+            _ if segment.is_evicted() => false,
+            Pinned::Nothing => false,
+            Pinned::Oldest => self.leading_index() == Some(index),
+            Pinned::Changed => segment.has_new_removals,
+            Pinned::All => true,
+        }
+    }
+
     /// Evicts a segment, unless it is needed. Pinned entries are no part of the cache.
     pub(super) fn evict(&mut self, index: usize) {
-        let is_oldest = self.leading_index() == Some(index);
+        let is_pinned = self.is_pinned(index);
         let files = self.files.as_mut().expect("the log is in files");
         let segment = &mut self.segments[index];
         if files.needs_entries(segment.number()) {
             return;
         }
         files.index.uncache(segment.number());
-        let is_pinned = match files.index.pinned {
-            Pinned::Nothing => false,
-            Pinned::Oldest => is_oldest,
-            Pinned::All => true,
-        };
-        if is_pinned && !segment.is_evicted() {
+        if is_pinned {
             return files.index.recount(segment);
         }
         let is_new = !segment.has_summary();

@@ -102,3 +102,14 @@ impl Entry {
         self.subject != REMOVED
     }
 }
+
+/// The index of the first of `entries` with this distance or a greater one.
+#[inline]
+pub(super) fn lower_bound(entries: &[Entry], wanted: u32) -> usize {
+    // Without holes the distance is the index.
+    let guess = wanted as usize;
+    if entries.get(guess).is_some_and(|one| one.distance == wanted) {
+        return guess;
+    }
+    entries[..entries.len().min(guess)].partition_point(|entry| entry.distance < wanted)
+}

@@ -7,7 +7,7 @@ use super::super::record::{MESSAGE_EXTRA_BYTES, length};
 use super::super::subjects::{SubjectId, SubjectState};
 use super::super::tally::tally;
 use super::super::{Sequence, Stored};
-use super::entry::LOST;
+use super::entry::{LOST, lower_bound};
 use super::summary::SPAN_MAX;
 use super::{Entry, IndexFile, Segment, Summary};
 use std::cmp::Reverse;
@@ -68,14 +68,14 @@ impl Segment {
         (size_of::<Segment>() + summary + blocks.map_or(0, size_of_val)) as u64
     }
 
-    /// The block to read for a message. `None`: read all, because the block before it is in memory
+    /// The block to read for a message. `None`: read all, because the message before it is known
     /// and a consumer seems to go through the segment, or because there is no index file.
     pub(in super::super) fn block_for(&self, sequence: Sequence) -> Option<usize> {
         let file = self.index_file.as_ref()?;
-        let block = file.block_of(self.distance_to(sequence));
         let before = self.entries[..self.lower_bound(sequence)].last();
-        let follows = before.is_some_and(|entry| file.block_of(entry.distance) + 1 == block);
-        (!follows && file.blocks.len() > 1).then_some(block)
+        let next = before.and_then(|entry| self.first_from(self.sequence_of(entry) + 1));
+        let is_alone = next != Some(sequence) && file.blocks.len() > 1;
+        is_alone.then(|| file.block_of(self.distance_to(sequence)))
     }
 
     /// Takes in one block of the index file. `None` if it does not fit.
@@ -102,25 +102,40 @@ impl Segment {
         let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
         let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
         entries.retain(|entry| summary.contains(entry.distance));
-        // A restart gives subjects new numbers. The first message of each tells its old one.
-        let old_and_new = |(id, state): (SubjectId, SubjectState)| {
-            let distance = self.distance_to(state.first);
-            let index = entries.binary_search_by_key(&distance, |entry| entry.distance);
-            Some((entries[index.ok()?].subject, id.0))
-        };
-        let mut numbers: Vec<_> = summary
-            .subjects
-            .iter()
-            .map(old_and_new)
-            .collect::<Option<_>>()?;
-        if numbers.iter().any(|(old, new)| old != new) {
-            numbers.sort_unstable();
-            for entry in &mut entries {
-                let index = numbers.binary_search_by_key(&entry.subject, |(old, _)| *old);
-                entry.subject = numbers[index.ok()?].1;
+        self.has_sums_of(&entries).then_some(())?;
+        self.renumber(&mut entries, summary)?;
+        self.take_back(entries);
+        Some(())
+    }
+
+    /// Gives entries the numbers that their subjects have now: a restart changes them. The first
+    /// message of a subject tells its old one. `None` if the subjects are not those of the summary.
+    fn renumber(&self, entries: &mut [Entry], summary: &Summary) -> Option<()> {
+        let (mut is_done, mut several) = (vec![false; entries.len()], Vec::new());
+        for (id, state) in summary.subjects.iter() {
+            let wanted = self.distance_to(state.first);
+            let index = lower_bound(entries, wanted);
+            let entry = entries
+                .get_mut(index)
+                .filter(|one| one.distance == wanted)?;
+            if std::mem::replace(&mut is_done[index], true) {
+                return None;
             }
+            let old = std::mem::replace(&mut entry.subject, id.0);
+            several.extend((state.count > 1).then_some((old, id, state)));
         }
-        self.add_up(&entries).then(|| self.take_back(entries))
+        several.sort_unstable_by_key(|(old, ..)| *old);
+        for (entry, _) in entries.iter_mut().zip(is_done).filter(|(_, done)| !done) {
+            let place = several.binary_search_by_key(&entry.subject, |(old, ..)| *old);
+            let (_, id, left) = &mut several[place.ok()?];
+            let sequence = self.sequence_of(entry);
+            left.count = Some(left.count - 1).filter(|count| *count > 0)?;
+            if sequence < left.first || (left.count == 1) != (sequence == left.last) {
+                return None;
+            }
+            entry.subject = id.0;
+        }
+        Some(())
     }
 
     /// Adds the entry of a record of its file to `found`, if the message is one of those left.
@@ -160,12 +175,15 @@ impl Segment {
 
     /// Whether these are entries for just the messages of the summary.
     pub(super) fn add_up(&self, entries: &[Entry]) -> bool {
+        let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
+        self.has_sums_of(entries) && tally(messages) == self.subjects()
+    }
+
+    fn has_sums_of(&self, entries: &[Entry]) -> bool {
         let bytes: usize = entries.iter().map(Entry::record_bytes).sum();
         let with_headers = entries.iter().filter(|entry| entry.has_headers()).count();
-        let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
         (entries.len(), bytes, with_headers)
             == (self.alive, self.alive_bytes as usize, self.with_headers)
-            && tally(messages) == self.subjects()
     }
 
     /// Adds entries for the messages that `found` lacks. They share the bytes and the subjects that

@@ -268,3 +268,29 @@ fn writing_opening_and_reading_leave_few_entries_in_memory() {
     }
     assert!(in_memory(&run.log) <= 4);
 }
+
+#[test]
+fn random_reads_load_single_blocks() {
+    let mut run = Run::new(6);
+    run.log.set_segment_bytes_max(1);
+    run.log.pin_index(Pinned::Nothing);
+    run.cache_bytes_max = u64::MAX;
+    (0..2).for_each(|_| run.fill(2000, 1));
+    for sequence in [100, 600, 1100, 1600] {
+        assert!(run.message(sequence).is_some());
+    }
+    assert!(run.log.segments[0].is_evicted());
+}
+
+#[test]
+fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
+    let mut run = Run::evicting(2, 5000);
+    run.log.pin_index(Pinned::Changed);
+    (0..4).for_each(|_| run.fill(150, 20));
+    run.remove_when_indexed(160);
+    run.wait(|log| log.is_indexed(310).then_some(()));
+    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    let evicted = [0, 1, 2].map(|index| run.log.segments[index].is_evicted());
+    assert_eq!(evicted, [true, false, true]);
+    assert!(run.log.memory().index > 149 * 24 + 150 * 32);
+}

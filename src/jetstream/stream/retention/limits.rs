@@ -53,7 +53,8 @@ impl<'a> Limits<'a> {
     /// The entries of the index that a publish may need.
     pub(super) fn pinned(self) -> Pinned {
         match self.per_subject() {
-            Some(..=HISTORY_MAX) => Pinned::All,
+            Some(..=2) => Pinned::Changed,
+            Some(3..=HISTORY_MAX) => Pinned::All,
             Some(_) => Pinned::Oldest,
             None if self.totals().is_some() => Pinned::Oldest,
             None => Pinned::Nothing,
