@@ -16,7 +16,13 @@ pub struct Answers {
     bytes: Vec<u8>,
     /// What has left of `bytes`.
     left: usize,
+    /// The bytes before the last [`Answers::shrink`]. The next answers often take as many, and then
+    /// need no buffer that grows step by step.
+    last_size: usize,
 }
+
+/// Memory is taken in advance for so many bytes at most.
+const RESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// A message for a client. It has no headers if they are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +59,7 @@ impl Answers {
     }
 
     /// The same, for a payload that `write` appends.
+    #[inline]
     pub fn write(
         &mut self,
         rests_on: Position,
@@ -60,8 +67,15 @@ impl Answers {
         headers: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
     ) {
+        if self.left > 0 {
+            self.free();
+        } else if self.bytes.capacity() == 0 {
+            self.bytes.reserve(self.last_size);
+        }
         self.bytes.extend_from_slice(to);
-        self.bytes.extend_from_slice(headers);
+        if !headers.is_empty() {
+            self.bytes.extend_from_slice(headers);
+        }
         let before = self.bytes.len();
         write(&mut self.bytes);
         self.waiting.push_back(Waiting {
@@ -73,6 +87,7 @@ impl Answers {
     }
 
     /// Whether an answer may leave, if the log is durable up to `durable`.
+    #[inline]
     pub fn is_ready(&self, durable: Position) -> bool {
         let next = self.waiting.front();
         next.is_some_and(|next| next.rests_on <= durable)
@@ -86,12 +101,12 @@ impl Answers {
     }
 
     /// The next answer that may leave, if the log is durable up to `durable`.
+    #[inline]
     pub fn pop(&mut self, durable: Position) -> Option<Answer<'_>> {
         if !self.is_ready(durable) {
             return None;
         }
         let next = self.waiting.pop_front()?;
-        self.free();
         let start = self.left;
         self.left += next.to + next.headers + next.payload;
         let (to, rest) = self.bytes[start..self.left].split_at(next.to);
@@ -111,15 +126,20 @@ impl Answers {
     /// Gives memory back if no answer waits.
     pub fn shrink(&mut self) {
         if self.waiting.is_empty() {
+            if !self.bytes.is_empty() {
+                self.last_size = self.bytes.len().min(RESERVED_BYTES_MAX);
+            }
             self.left = 0;
             self.bytes.clear();
-            self.bytes.shrink_to(KEPT_BYTES);
+            if self.bytes.capacity() > KEPT_BYTES {
+                self.bytes = Vec::new();
+            }
             shrink(&mut self.waiting);
         }
     }
 
-    /// Frees the bytes that have left, as soon as they are more than those that wait. So each byte
-    /// is moved once at most.
+    /// Frees the bytes that have left, if they are more than those that wait. So each byte is moved
+    /// once at most.
     fn free(&mut self) {
         if self.left * 2 >= self.bytes.len() {
             self.bytes.drain(..self.left);

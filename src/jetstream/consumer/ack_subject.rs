@@ -38,6 +38,20 @@ const FLOW_CONTROL: &[u8] = b"$JS.FC.";
 /// Tokens after the consumer's name.
 const NUMBERS: usize = 5;
 
+/// Digits of the highest number.
+const DIGITS_MAX: usize = 20;
+
+/// The two digits of each number below 100.
+const PAIRS: [[u8; 2]; 100] = {
+    let mut pairs = [[0; 2]; 100];
+    let mut number = 0;
+    while number < 100 {
+        pairs[number as usize] = [b'0' + number / 10, b'0' + number % 10];
+        number += 1;
+    }
+    pairs
+};
+
 impl DeliveryNumbers {
     /// Appends the subject to `subject`, in the older form.
     pub fn write(&self, stream: &str, consumer: &str, subject: &mut Vec<u8>) {
@@ -45,10 +59,14 @@ impl DeliveryNumbers {
         subject.extend_from_slice(stream.as_bytes());
         subject.push(b'.');
         subject.extend_from_slice(consumer.as_bytes());
-        for number in self.in_order() {
-            subject.push(b'.');
-            write_decimal(number, subject);
+        // From the end, so that all numbers are one copy.
+        let mut numbers = [0; NUMBERS * (1 + DIGITS_MAX)];
+        let mut start = numbers.len();
+        for number in self.in_order().into_iter().rev() {
+            start = write_before(number, &mut numbers[..start]) - 1;
+            numbers[start] = b'.';
         }
+        subject.extend_from_slice(&numbers[start..]);
     }
 
     /// The length of the subject.
@@ -73,9 +91,8 @@ impl DeliveryNumbers {
 /// Clients may send anything. A token that is no number, or too large a one, becomes the highest
 /// number: no message has it.
 pub fn read_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryNumbers)> {
-    let (address, rest) = read_address(subject.strip_prefix(ACK)?, NUMBERS, true)?;
-    let mut numbers = rest.split(|byte| *byte == b'.').map(read_decimal);
-    let mut number = || numbers.next().unwrap_or(u64::MAX);
+    let (address, mut rest) = read_address(subject.strip_prefix(ACK)?, NUMBERS, true)?;
+    let mut number = || take_decimal(&mut rest);
     let numbers = DeliveryNumbers {
         deliveries: number(),
         stream_sequence: number(),
@@ -108,7 +125,7 @@ fn read_address(
     tail: usize,
     may_have_more: bool,
 ) -> Option<(ConsumerAddress<'_>, &[u8])> {
-    let dots = subject.iter().filter(|byte| **byte == b'.').count();
+    let dots = memchr::memchr_iter(b'.', subject).count();
     let is_newer = dots == 3 + tail || (may_have_more && dots > 3 + tail);
     if !is_newer && dots != 1 + tail {
         return None;
@@ -130,11 +147,44 @@ fn read_address(
     Some((address, parts.next()?))
 }
 
+/// Takes the next token off, with its dot, and reads it as a number.
+#[inline]
+fn take_decimal(rest: &mut &[u8]) -> u64 {
+    let (mut number, mut length) = (0_u64, 0);
+    while let Some(digit @ 0..=9) = rest.get(length).map(|byte| byte.wrapping_sub(b'0')) {
+        number = number.wrapping_mul(10).wrapping_add(digit.into());
+        length += 1;
+    }
+    if !(1..DIGITS_MAX).contains(&length) || rest.get(length).is_some_and(|next| *next != b'.') {
+        length = memchr::memchr(b'.', rest).unwrap_or(rest.len());
+        number = read_decimal(&rest[..length]);
+    }
+    *rest = rest.get(length + 1..).unwrap_or_default();
+    number
+}
+
+/// Reads any token.
+#[cold]
 fn read_decimal(token: &[u8]) -> u64 {
     let digit = |byte: u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
     let add = |number: u64, byte: &u8| number.checked_mul(10)?.checked_add(digit(*byte)?);
     let number = token.iter().try_fold(0, add);
     number.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
+}
+
+/// Writes a number to the end of `room`. Returns where it begins.
+#[inline]
+fn write_before(mut number: u64, room: &mut [u8]) -> usize {
+    let mut start = room.len();
+    loop {
+        let pair = (number % 100) as usize;
+        start -= 2;
+        room[start..start + 2].copy_from_slice(&PAIRS[pair]);
+        number /= 100;
+        if number == 0 {
+            return start + usize::from(pair < 10);
+        }
+    }
 }
 
 fn digits(number: u64) -> usize {

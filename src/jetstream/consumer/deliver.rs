@@ -42,6 +42,9 @@ impl Rest {
 const MESSAGES_A_SLICE: usize = 256;
 const BYTES_A_SLICE: u64 = 64 * 1024;
 
+/// A run of deliveries that outgrows this length gets the memory for a whole slice.
+const RUN_SHORT: usize = 4;
+
 /// Requests that one slice looks at.
 const REQUESTS_A_SLICE: usize = 2048;
 
@@ -76,6 +79,9 @@ impl Manner {
             && (last.copy.is_none() && new.copy.is_none() && last.pin == pin)
             && (Rc::ptr_eq(&last.to, to) || last.to == *to)
         {
+            if last.further.len() == RUN_SHORT {
+                last.further.reserve_exact(MESSAGES_A_SLICE - RUN_SHORT);
+            }
             return last.further.push(new.numbers);
         }
         let delivery = Delivery {

@@ -28,6 +28,8 @@ pub(super) struct Content {
     /// The place of the tail.
     tail_start: u32,
     tail_removed: usize,
+    /// The last result of a search among the pieces. Readers stay in a piece for long.
+    last_found: Cell<usize>,
 }
 
 #[derive(Debug)]
@@ -238,10 +240,17 @@ impl Content {
         self.pieces.iter().map(|piece| piece.start..piece.end)
     }
 
+    #[inline]
     fn piece_at(&self, offset: u32) -> Option<usize> {
-        let index = self.pieces.partition_point(|piece| piece.start <= offset);
-        let index = index.checked_sub(1)?;
-        (offset < self.pieces[index].end).then_some(index)
+        let has_it = |piece: &Piece| (piece.start..piece.end).contains(&offset);
+        if !self.pieces.get(self.last_found.get()).is_some_and(has_it) {
+            let after = self.pieces.partition_point(|piece| piece.start <= offset);
+            let index = after
+                .checked_sub(1)
+                .filter(|at| has_it(&self.pieces[*at]))?;
+            self.last_found.set(index);
+        }
+        Some(self.last_found.get())
     }
 }
 

@@ -131,6 +131,11 @@ impl Log {
         self.subjects.free_some() && self.segments.is_empty()
     }
 
+    /// The time of the last message, also when it is gone; 0 before the first one.
+    pub fn last_time(&self) -> u64 {
+        self.last_time
+    }
+
     /// Bytes of all messages, as nats-server counts them.
     pub fn bytes(&self) -> u64 {
         self.bytes

@@ -14,6 +14,8 @@ pub(super) struct Segments {
     all: VecDeque<Segment>,
     /// No message is before this sequence. After a purge, many segments wait for their removal.
     empty_before: Cell<Sequence>,
+    /// The last result of a search by sequence. Readers stay in a segment for long.
+    last_found: Cell<usize>,
 }
 
 impl Segments {
@@ -21,6 +23,7 @@ impl Segments {
         Segments {
             all: VecDeque::from([open]),
             empty_before: Cell::new(0),
+            last_found: Cell::new(0),
         }
     }
 
@@ -59,8 +62,14 @@ impl Segments {
         if self[last].base <= sequence {
             return Some(last);
         }
+        let hint = self.last_found.get();
+        if hint < last && (self[hint].base..self[hint + 1].base).contains(&sequence) {
+            return Some(hint);
+        }
         let end = self.partition_point(|segment| segment.base <= sequence);
-        end.checked_sub(1)
+        let index = end.checked_sub(1)?;
+        self.last_found.set(index);
+        Some(index)
     }
 
     pub(super) fn with_file(&self, number: FileNumber) -> Option<usize> {

@@ -119,7 +119,10 @@ impl Job {
         let rest = match self {
             Job::Purge(job) => job.run(stream),
             Job::Delete(job) => job.run(stream),
-            Job::Displace(subject) => stream.displace(subject).map(|()| Rest::Idle),
+            Job::Displace(subject) => {
+                let subject = stream.log.subject(subject).map(|(id, _)| id);
+                stream.displace(subject).map(|()| Rest::Idle)
+            }
             Job::Trim => Ok(stream.trim()),
             Job::TrimSubjects(job) => job.run(stream),
             Job::Release(job) => job.run(stream),

@@ -199,15 +199,18 @@ impl Stream {
         if self.config.allow_msg_counter {
             self.admission.counters.load(&mut self.log, subject)?;
         }
-        let publish_headers = PublishHeaders::of(message.headers);
+        let publish_headers = match message.headers {
+            [] => &PublishHeaders::NONE,
+            block => &PublishHeaders::of(block),
+        };
         if origin.is_client() {
-            if let Some(reply) = reply_of(message, &publish_headers) {
-                return self.accept_fast(message, &reply, &publish_headers, quota, origin);
+            if let Some(reply) = reply_of(message, publish_headers) {
+                return self.accept_fast(message, &reply, publish_headers, quota, origin);
             }
             if let Some(id) = publish_headers.get(Name::BatchId) {
                 let place = self
                     .target(quota)
-                    .place_in_batch(message, &publish_headers)?;
+                    .place_in_batch(message, publish_headers)?;
                 return match origin {
                     Origin::Trace => Ok(Accepted::Told),
                     _ => self.accept_atomic(message, id, &place, quota),
@@ -217,7 +220,7 @@ impl Stream {
         let target = self.target(quota);
         let verdict = self
             .admission
-            .check(&target, message, &publish_headers, origin);
+            .check(&target, message, publish_headers, origin);
         Ok(match verdict? {
             Verdict::Duplicate(first) => Accepted::Duplicate(first),
             Verdict::Store(_) if origin == Origin::Trace => Accepted::Told,
@@ -381,7 +384,7 @@ impl Stream {
                 self.timers.lifetimes.insert(sequence, new.time, lifetime);
             }
             self.consumers.appended(subject, sequence, &self.log.meter);
-            self.make_room(subject);
+            self.make_room(sequence);
         }
         if let Some(rollup) = checked.rollup {
             let filter = match rollup {

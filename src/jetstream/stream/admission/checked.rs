@@ -62,7 +62,7 @@ impl<'a> Checked<'a> {
             subject: message.subject,
             headers,
             payload: Cow::Borrowed(message.payload),
-            time: target.now.max(target.log.state().last_time),
+            time: target.now.max(target.log.last_time()),
             publish_headers,
             lifetime,
             rollup,

@@ -49,7 +49,7 @@ const REQUIRED_LEVEL: &[u8] = b"Nats-Required-Api-Level";
 const VERSION: &[u8] = b"NATS/1.0";
 
 /// The values of the headers that a message has.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
     /// What the server has said of a publisher in another account. It is not stored.
@@ -57,8 +57,14 @@ pub(in crate::stream) struct PublishHeaders<'a> {
 }
 
 impl<'a> PublishHeaders<'a> {
+    /// Those of a message without headers.
+    pub(in crate::stream) const NONE: PublishHeaders<'static> = PublishHeaders {
+        values: [None; NAMES.len()],
+        requester: None,
+    };
+
     pub(in crate::stream) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
-        let mut publish_headers = PublishHeaders::default();
+        let mut publish_headers = PublishHeaders::NONE;
         for line in lines(block).skip(1) {
             if !line.starts_with(b"Nats-") {
                 continue;
@@ -108,6 +114,7 @@ impl<'a> PublishHeaders<'a> {
 
 /// The headers as they are stored: without a status, and without what the server itself has added
 /// for services.
+#[inline]
 pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
     match has_status || publish_headers.requester.is_some() {

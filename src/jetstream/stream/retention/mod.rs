@@ -14,7 +14,7 @@ mod purge;
 use super::Stream;
 use super::job::{Job, Rest, Slice};
 use crate::consumer::Removal as Why;
-use crate::store::{Leading, Log, Removal, Sequence};
+use crate::store::{Leading, Log, Removal, Sequence, SubjectId};
 
 pub(super) use ageing::Ageing;
 pub(super) use limits::Limits;
@@ -132,27 +132,32 @@ impl Stream {
         self.log.pin_index(pinned);
     }
 
-    /// Removes what the limits do not allow any more after a message of `subject`.
+    /// Removes what the limits do not allow any more after a message that was just stored.
     #[inline]
-    pub(super) fn make_room(&mut self, subject: &[u8]) {
-        if self.displace(subject).is_err() {
-            self.jobs.push_unread(Job::Displace(subject.into()));
+    pub(super) fn make_room(&mut self, sequence: Sequence) {
+        let limits = self.limits();
+        if limits.per_subject().is_none() && limits.totals().is_none() {
+            return;
+        }
+        let subject = self.log.subject_of(sequence).expect("it was just stored");
+        if self.displace(Some(subject)).is_err() {
+            // Its number may go to another subject meanwhile.
+            let mut name = Vec::new();
+            self.log.subject_name(subject, &mut name);
+            self.jobs.push_unread(Job::Displace(name.into()));
         }
     }
 
     /// One slice of [`Stream::make_room`]. The rest follows in [`Stream::trim`].
     #[inline]
-    pub(super) fn displace(&mut self, subject: &[u8]) -> Result<(), Unread> {
-        if let Some(max) = self.limits().per_subject() {
+    pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
+        if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
             for _ in 0..self.removed_at_once() {
-                let state = self.log.subject(subject).map(|(_, state)| state);
+                let state = self.log.subject_state(subject);
                 let Some(state) = state.filter(|state| state.count > max) else {
                     break;
                 };
                 self.remove(state.first, Removal::Plain, Why::Displaced)?;
-                if state.count == max + 1 {
-                    break;
-                }
             }
         }
         self.remove_beyond_limits().map(|_| ())
