@@ -290,6 +290,16 @@ mod tests {
         }
 
         #[test]
+        fn numbers_of_any_length_are_decimal(number: u64, shift in 0..64) {
+            let n = number >> shift;
+            let numbers = DeliveryNumbers { deliveries: n, stream_sequence: n, consumer_sequence: 0, time: n, pending: n };
+            let mut subject = Vec::new();
+            numbers.write("S", "c", &mut subject);
+            prop_assert_eq!(&subject, &format!("$JS.ACK.S.c.{n}.{n}.0.{n}.{n}").into_bytes());
+            prop_assert_eq!(read_ack(&subject).map(|(_, read)| read), Some(numbers));
+        }
+
+        #[test]
         fn any_bytes_are_read(subject in "\\$JS\\.(ACK|FC)\\.[ -~]{0,40}") {
             read_ack(subject.as_bytes());
             read_flow_control(subject.as_bytes());

@@ -5,7 +5,7 @@
 use super::*;
 use crate::consumer::ClientAck;
 use crate::store::tests::disk::Disk;
-use crate::store::{Shortage as CacheShortage, StreamDirectory, Work};
+use crate::store::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
 use trunkline_configuration::base::rng::Rng;
 
 const SECOND: u64 = 1_000_000_000;
@@ -18,6 +18,7 @@ struct World {
     is_evicting: bool,
     /// Reads of indexes so far.
     index_reads: usize,
+    are_reads_failing: bool,
 }
 
 /// A message that a client has got: subject, reply subject, and headers with payload.
@@ -40,6 +41,7 @@ impl World {
             disk: Disk::new(seed),
             is_evicting,
             index_reads: 0,
+            are_reads_failing: false,
         }
     }
 
@@ -65,6 +67,14 @@ impl World {
             stream.log.take_orders(&mut orders);
             let is_read = |work: &Work| matches!(work, Work::ReadIndex { .. });
             self.index_reads += orders.iter().filter(|order| is_read(&order.work)).count();
+            let fails = |order: &mut FileOp| {
+                let is_read = is_read(&order.work) || matches!(order.work, Work::Read { .. });
+                is_read && self.are_reads_failing
+            };
+            for order in orders.extract_if(.., fails) {
+                stream.log.completed(order.ticket, Err(FileError::Failed));
+                has_more = true;
+            }
             self.disk.submit(orders);
             match self.disk.work() {
                 Some((ticket, result)) => stream.log.completed(ticket, result),
@@ -81,6 +91,11 @@ impl World {
     }
 
     fn take(&mut self, step: &Step, now: u64) -> Vec<Heard> {
+        self.begin(step, now);
+        self.settle(now)
+    }
+
+    fn begin(&mut self, step: &Step, now: u64) {
         let stream = &mut self.stream;
         match step {
             Step::Publish(messages) => {
@@ -124,7 +139,6 @@ impl World {
             }
             Step::Wait => {}
         }
-        self.settle(now)
     }
 }
 
@@ -366,4 +380,65 @@ fn an_ack_from_before_a_crash_waits_for_the_index() {
     let consumer = world.stream.consumers().get("one").expect("a consumer");
     let counts = consumer.counts(at(SECOND));
     assert_eq!((counts.pending, counts.ack_pending), (4490, 509));
+}
+
+/// A message of each subject. At a limit of 5,000 for each, they displace the oldest ones.
+fn one_of_each() -> Step {
+    Step::Publish((0..4).map(|number| (format!("a.{number}"), "")).collect())
+}
+
+/// A stream whose next messages displace some whose entries are on the disk only.
+fn full_world() -> World {
+    let mut world = large_world(r#","max_msgs_per_subject":5000"#);
+    // The oldest segment stays in memory for the limit. The first message of this subject leaves it.
+    let many = (0..2000).map(|_| ("a.0".to_owned(), ""));
+    world.take(&Step::Publish(many.collect()), SECOND);
+    world
+}
+
+#[test]
+fn a_stop_stores_the_messages_that_wait_for_an_index() {
+    let mut world = full_world();
+    world.begin(&one_of_each(), SECOND);
+    assert!(world.stream.is_amid_change());
+    assert_eq!(world.stream.state().last, 22_001, "the others wait");
+    // No turn follows a stop.
+    loop {
+        world.stream.finish_changes();
+        let mut orders = Vec::new();
+        world.stream.log.take_orders(&mut orders);
+        world.disk.submit(orders);
+        let Some((ticket, result)) = world.disk.work() else {
+            break;
+        };
+        world.stream.log.completed(ticket, result);
+    }
+    let state = world.stream.state();
+    assert_eq!((state.last, state.messages), (22_004, 20_000));
+}
+
+#[test]
+fn unreadable_files_are_errors_and_stop_no_publisher() {
+    let mut world = full_world();
+    world.are_reads_failing = true;
+    let heard = world.take(&one_of_each(), SECOND);
+    let are_acks = heard.iter().all(|[.., ack]| !ack.contains("error"));
+    assert!(heard.len() == 4 && are_acks, "{heard:?}");
+    assert!(
+        world.stream.state().messages > 20_000,
+        "one is not displaced"
+    );
+    for (subject, body) in [
+        ("STREAM.MSG.GET.S", r#"{"seq":15000}"#),
+        ("STREAM.MSG.GET.S", r#"{"seq":15001,"next_by_subj":"a.3"}"#),
+        ("STREAM.MSG.DELETE.S", r#"{"seq":15000}"#),
+    ] {
+        let heard = world.take(&Step::Request(subject.to_owned(), body.to_owned()), SECOND);
+        let is_error = |[.., answer]: &Heard| answer.contains("cannot be read");
+        assert!(heard.len() == 1 && is_error(&heard[0]), "{body}: {heard:?}");
+    }
+    world.are_reads_failing = false;
+    world.stream.log.retry();
+    world.settle(SECOND);
+    assert_eq!(world.stream.state().messages, 20_000);
 }
