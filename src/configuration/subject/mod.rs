@@ -138,6 +138,21 @@ pub fn tokens(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn has_no_empty_token(bytes: &[u8]) -> bool {
+    if let Some(last) = bytes.last_chunk::<17>() {
+        // Without a branch, these 16 pairs become a few vector instructions.
+        let has_two_dots = |part: &[u8; 17]| {
+            let is_pair = |at: usize| u8::from(part[at] == b'.') & u8::from(part[at + 1] == b'.');
+            (0..16).fold(0, |any, at| any | is_pair(at)) != 0
+        };
+        let mut left = bytes;
+        while let Some(part) = left.first_chunk() {
+            if has_two_dots(part) {
+                return false;
+            }
+            left = &left[16..];
+        }
+        return !has_two_dots(last) && bytes[0] != b'.' && last[16] != b'.';
+    }
     let mut after_dot = true;
     for byte in bytes {
         if *byte == b'.' {
@@ -173,6 +188,18 @@ pub fn is_publishable(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_empty_token_is_found_in_any_place() {
+        for len in 1..70 {
+            for (first, second) in (0..len).flat_map(|at| (at..len).map(move |to| (at, to))) {
+                let mut bytes = vec![b'x'; len];
+                (bytes[first], bytes[second]) = (b'.', b'.');
+                let is_valid = first > 0 && second < len - 1 && second != first + 1;
+                assert_eq!(Subject::new(&bytes).is_some(), is_valid, "{bytes:?}");
+            }
+        }
+    }
 
     #[test]
     fn a_pattern_matches_token_by_token() {

@@ -44,6 +44,8 @@ pub(super) struct Scratch {
     /// For a subject that stands for others ([`super::once`]), and where its answer was found last.
     pub(super) general: Vec<u8>,
     pub(super) general_memo: Memo,
+    /// Counts the replies that had no answer in the cache.
+    pub(super) replies: u8,
 }
 
 /// Where an answer is that has just been made.
@@ -107,18 +109,16 @@ impl Interest {
         self.budget.charge(subject.len() / price::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
-        let remembered = self.make_remembered(scope, subject, hash, missed);
-        let remembered = remembered.unwrap_or_else(|| {
-            let answer = self.answer_once(scope, subject, hash);
-            Err(answer.unwrap_or_else(|| self.resolve(scope, subject, hash)))
-        });
-        Some(match remembered {
-            Ok(memo) => Made::Remembered(memo),
-            Err(answer) => {
-                self.once = answer;
-                Made::Once
+        let is_once = matches!(missed, Found::Absent) && self.is_used_once(subject.as_bytes());
+        if !is_once && let Some(made) = self.make_remembered(scope, subject, hash, missed) {
+            match made {
+                Ok(memo) => return Some(Made::Remembered(memo)),
+                Err(answer) => self.once = answer,
             }
-        })
+        } else if !self.answer_once(scope, subject, hash) {
+            self.once = self.resolve(scope, subject, hash);
+        }
+        Some(Made::Once)
     }
 
     /// Makes an answer that the cache remembers. Returns the answer itself if the cache has no room
@@ -155,7 +155,7 @@ impl Interest {
         let bytes = subject.as_bytes();
         let account = scope.account();
         let visited = scratch.walk.visited;
-        scratch.walk.names_last = false;
+        (scratch.walk.names_last, scratch.walk.reaches_last) = (false, false);
         scratch.patterns.clear();
         scratch.plain.clear();
         scratch.links.clear();
@@ -194,9 +194,10 @@ impl Interest {
         self.budget
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * parts);
         scratch.walk.visited += recipients as u64;
-        let mut kind = match scratch.walk.names_last {
-            true => AnswerKind::Particular,
-            false => AnswerKind::General,
+        let mut kind = match (scratch.walk.names_last, scratch.walk.reaches_last) {
+            (true, _) => AnswerKind::Particular,
+            (false, true) => AnswerKind::General,
+            (false, false) => AnswerKind::OpenEnded,
         };
         if !own.hidden.is_empty() {
             own.keep_shown(&mut scratch.plain, &mut scratch.left_out, bytes);

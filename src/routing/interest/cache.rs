@@ -188,8 +188,12 @@ impl Cache {
     /// the subject.
     pub(super) fn admits(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         subject.len() <= CACHED_SUBJECT_BYTES_MAX
-            && (self.entries.len() < CACHED_AT_ONCE
-                || self.sketch.note_lookup(Tag::new(scope, hash)))
+            && (!self.is_selective() || self.sketch.note_lookup(Tag::new(scope, hash)))
+    }
+
+    /// Whether it takes only subjects that are looked up again.
+    pub(super) fn is_selective(&self) -> bool {
+        self.entries.len() >= CACHED_AT_ONCE
     }
 
     /// Replaces an outdated answer. Returns the new one when there is no room for it.

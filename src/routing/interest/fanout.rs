@@ -43,6 +43,8 @@ pub struct Answer {
 pub(super) enum AnswerKind {
     /// Patterns of which no wildcard pattern names the last token of the subject ([`super::once`]).
     General,
+    /// The same, and no wildcard pattern has a `*` in that place: more tokens change nothing.
+    OpenEnded,
     /// Other patterns.
     Particular,
     /// Permissions too: plain subscriptions are left out, because the subject is hidden from them.
@@ -163,6 +165,21 @@ impl Answer {
             used: true,
             kind: AnswerKind::Particular,
         }
+    }
+
+    /// Makes it the answer for another subject. Its head keeps its memory.
+    pub(super) fn replace(&mut self, subject: &[u8], sid: &[u8], recipients: Recipients) {
+        let mut head = match &mut self.head {
+            Head::Heap(bytes) => std::mem::take(bytes).into_vec(),
+            Head::Inline { .. } => Vec::new(),
+        };
+        head.clear();
+        head.reserve_exact(client::head_len(subject, sid));
+        client::write_head(subject, sid, &mut head);
+        self.head = Head::Heap(head.into_boxed_slice());
+        self.subject_len = u16::try_from(subject.len()).expect("a Subject has its limit");
+        self.recipients = recipients;
+        self.kind = AnswerKind::Particular;
     }
 
     /// An answer for no subject, until there is a real one.

@@ -10,55 +10,87 @@
 //! subject if no pattern names that subject's last token:
 //! - No literal pattern is equal to the subject. This is looked up each time.
 //! - No wildcard pattern has a literal token in that place ([`AnswerKind::General`]).
+//!
+//! The subjects of a stream's acks differ in many tokens. The answer for `$JS.ACK.<stream>.*`
+//! serves them all, unless a wildcard pattern looks at these tokens ([`AnswerKind::OpenEnded`]).
 
 use super::answering::hops;
 use super::cache::Found;
-use super::fanout::{Answer, AnswerKind, Recipients};
+use super::fanout::{AnswerKind, Recipients};
 use super::space::{Layer, Scope};
 use super::{Interest, Memo};
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::subject::Subject;
 
+const ACK: &[u8] = b"$JS.ACK.";
+const INBOX: &[u8] = b"_INBOX.";
+
+/// Of so many replies, the cache considers one. An inbox that gets many messages is soon in it.
+const REPLIES_A_SAMPLE: u8 = 31;
+
 impl Interest {
-    /// The answer for a subject, if another subject's answer gives it. `hash` is that of the
-    /// subject.
-    pub(super) fn answer_once(
-        &mut self,
-        scope: Scope,
-        subject: Subject<'_>,
-        hash: u64,
-    ) -> Option<Answer> {
+    /// Whether a subject without an entry is so unlikely to come again that the cache is not asked
+    /// to take it: its sketch would cost each such subject a miss of the processor's cache.
+    #[inline]
+    pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
+        if subject.starts_with(INBOX) && self.cache.is_selective() {
+            self.scratch.replies = (self.scratch.replies + 1) % REPLIES_A_SAMPLE;
+            return self.scratch.replies != 0;
+        }
+        subject.starts_with(ACK)
+    }
+
+    /// Makes [`Interest::once`] the answer for a subject, if another subject's answer gives it.
+    /// Returns whether it does. `hash` is that of the subject.
+    pub(super) fn answer_once(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> bool {
         let bytes = subject.as_bytes();
-        // Permissions and service imports may name the last token, too.
-        if !self.own.hidden.is_empty() || self.has_literal(scope, bytes, hash) {
-            return None;
-        }
-        if hops(&self.own.accounts, &self.responses, scope, bytes).is_some() {
-            return None;
-        }
-        let memo = self.general_answer(scope, bytes)?;
-        let general = self.cache.answer(memo);
-        if general.kind != AnswerKind::General {
-            return None;
-        }
-        let (recipients, sid) = match general.recipients() {
-            Recipients::None => (Recipients::None, &b""[..]),
-            Recipients::Shards(shards) => (Recipients::Shards(*shards), &b""[..]),
-            Recipients::One { slot, subscription } => {
-                let one = Recipients::One {
-                    slot: *slot,
-                    subscription: *subscription,
-                };
-                let sid = self.own.subscriptions[*subscription].sid.as_slice();
-                (one, sid)
+        let Some(recipients) = self.general_recipients(scope, bytes, hash) else {
+            return false;
+        };
+        let sid = match &recipients {
+            Recipients::One { subscription, .. } => {
+                self.own.subscriptions[*subscription].sid.as_slice()
             }
-            Recipients::Many(fanout) => {
-                let fanout = Box::new(fanout.without_heads()?);
-                (Recipients::Many(fanout), &b""[..])
-            }
+            _ => b"",
         };
         self.budget.charge(price::LOOK_UP / 4);
-        Some(Answer::new(bytes, sid, recipients, &mut self.scratch.head))
+        self.once.replace(bytes, sid, recipients);
+        true
+    }
+
+    #[inline]
+    fn general_recipients(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        hash: u64,
+    ) -> Option<Recipients> {
+        // Permissions and service imports may name the last token, too.
+        if !self.own.hidden.is_empty() || self.has_literal(scope, subject, hash) {
+            return None;
+        }
+        if hops(&self.own.accounts, &self.responses, scope, subject).is_some() {
+            return None;
+        }
+        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        let is_ack = subject.starts_with(ACK) && self.remote.patterns == 0;
+        let dot = match is_ack {
+            true => ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?,
+            false => memchr::memrchr(b'.', subject)?,
+        };
+        let memo = self.general_answer(scope, &subject[..=dot])?;
+        let general = self.cache.answer(memo);
+        match general.kind {
+            AnswerKind::OpenEnded => {}
+            AnswerKind::General if !is_ack => {}
+            _ => return None,
+        }
+        Some(match general.recipients() {
+            Recipients::None => Recipients::None,
+            Recipients::Shards(shards) => Recipients::Shards(*shards),
+            &Recipients::One { slot, subscription } => Recipients::One { slot, subscription },
+            Recipients::Many(fanout) => Recipients::Many(Box::new(fanout.without_heads()?)),
+        })
     }
 
     /// Whether a literal pattern is equal to a subject.
@@ -72,13 +104,11 @@ impl Interest {
                 && (is_in(links) || self.remote.digest.has_literal(links, subject))
     }
 
-    /// Where the answer is for the subject whose last token is a `*`. `None` when it is not
-    /// remembered.
-    fn general_answer(&mut self, scope: Scope, subject: &[u8]) -> Option<Memo> {
-        let dot = memchr::memrchr(b'.', subject)?;
+    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.
+    fn general_answer(&mut self, scope: Scope, stem: &[u8]) -> Option<Memo> {
         let mut general = std::mem::take(&mut self.scratch.general);
         general.clear();
-        general.extend_from_slice(&subject[..=dot]);
+        general.extend_from_slice(stem);
         general.push(b'*');
         let memo = self.remembered_answer(scope, &general);
         self.scratch.general = general;

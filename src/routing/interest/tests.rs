@@ -483,19 +483,71 @@ proptest! {
                 }
                 Operation::Unsubscribe(_) => {}
                 Operation::Publish(scope, text) => {
-                    let subject = Subject::new(text.as_bytes()).expect("valid");
-                    let hash = interest.hash(text.as_bytes());
-                    if let Some(once) = interest.answer_once(scope, subject, hash) {
-                        let own = interest.resolve(scope, subject, hash);
-                        let [once, own] = [once, own].map(|answer| {
-                            (format!("{:?}", answer.recipients()), answer.head_of_one().to_vec())
-                        });
-                        prop_assert_eq!(once, own);
-                    }
+                    check_once(&mut interest, scope, &text);
                 }
             }
         }
     }
+}
+
+/// Compares the answer that another subject's gives with the subject's own. Returns whether there
+/// is one.
+fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
+    let subject = Subject::new(text.as_bytes()).expect("valid");
+    let hash = interest.hash(text.as_bytes());
+    let is_answered = interest.answer_once(scope, subject, hash);
+    if is_answered {
+        let own = interest.resolve(scope, subject, hash);
+        let [once, own] = [&interest.once, &own].map(|answer| {
+            let recipients = format!("{:?}", answer.recipients());
+            (recipients, answer.head_of_one(), answer.subject())
+        });
+        assert_eq!(once, own, "{text}");
+    }
+    is_answered
+}
+
+#[test]
+fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
+    let (layer, scope) = (Layer::own(AccountId(0)), Scope::published(AccountId(0)));
+    let acks = ["$JS.ACK.S.c.1.2", "$JS.ACK.S.d.1.20.3", "$JS.ACK.S.c"];
+    let others = [
+        "$JS.ACK.S.c.>",
+        "$JS.ACK.S.*",
+        "$JS.ACK.*.*.1.2",
+        "*.*.*.*.*.*",
+        "$JS.ACK.S.c.1.2",
+        "$JS.ACK.S.c",
+        "$JS.*.S.>",
+        "$JS.ACK.T.c.>",
+    ];
+    for other in others {
+        let mut interest = Interest::new(accounts(), 11);
+        interest.peer_wants(shard_id(1), layer, pattern("$JS.ACK.S.>"), b"", 1);
+        assert!(acks.iter().all(|ack| check_once(&mut interest, scope, ack)));
+        interest.peer_wants(shard_id(2), layer, pattern(other), b"", 1);
+        for ack in acks {
+            check_once(&mut interest, scope, ack);
+        }
+    }
+}
+
+#[test]
+fn an_inbox_that_gets_many_messages_is_remembered() {
+    let (mut interest, scope) = (
+        Interest::new(accounts(), 11),
+        Scope::published(AccountId(0)),
+    );
+    let mut look_up = |subject: &str| {
+        let known = interest.answer(scope, subject.as_bytes(), &mut Memo::default());
+        assert_eq!(known.expect("valid").answer.subject(), subject.as_bytes());
+        interest.usage().misses
+    };
+    for number in 0..10_000 {
+        look_up(&format!("_INBOX.a.{number}"));
+    }
+    let misses: Vec<_> = (0..1000).map(|_| look_up("_INBOX.a.pull")).collect();
+    assert_eq!(misses[500], misses[999]);
 }
 
 fn wish(asked: &Asked) -> Wish<'_> {

@@ -73,6 +73,8 @@ pub(super) struct Walk {
     /// A node from which the last token leads on has children for literal tokens: for another last
     /// token other patterns may match. It stays `true` until the caller changes it.
     pub(super) names_last: bool,
+    /// The last token has led to a node: for more tokens other patterns may match. It also stays.
+    pub(super) reaches_last: bool,
 }
 
 impl Literals {
@@ -322,6 +324,7 @@ impl Trie {
             }
         }
         walk.names_last |= names_token;
+        walk.reaches_last = true;
         walk.visited += walk.now.len() as u64;
         let here = walk.now.iter().map(|at| self.nodes[*at].here);
         found.extend(here.filter(|id| *id != NONE));

@@ -326,7 +326,7 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream_batch.max_inflight_total"], INTEGER, "In `batch`: the same for all streams together (default: any number)"),
     part(JETSTREAM, &["jetstream_batch.max_msgs"], INTEGER, "In `batch`: messages of an atomic batch").default("1000"),
     part(JETSTREAM, &["jetstream_batch.timeout"], DURATION, "In `batch`: how long a batch waits for its next message").default("10s"),
-    part(JETSTREAM, &["jetstream.max_buffered_size"], SIZE_OR_TEXT, "No effect: `max_pending` limits what waits for the streams of an account"),
+    part(JETSTREAM, &["jetstream.max_buffered_size"], SIZE_OR_TEXT, "No effect: a stream pauses its publishers when much waits"),
     part(JETSTREAM, &["jetstream.max_buffered_msgs"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.request_queue_limit"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.info_queue_limit"], INTEGER, "No effect, as the one before"),

@@ -26,6 +26,12 @@ pub fn subject_of(head: &[u8], len: usize) -> &[u8] {
     &head[VERB.len()..VERB.len() + len]
 }
 
+/// The length of a head.
+#[inline]
+pub fn head_len(subject: &[u8], sid: &[u8]) -> usize {
+    VERB.len() + subject.len() + sid.len() + 2
+}
+
 /// The subject and the sid in a head.
 #[inline]
 pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
@@ -153,6 +159,7 @@ mod tests {
         let mut head = Vec::new();
         write_head(b"a.b", b"17", &mut head);
         assert_eq!(split_head(&head), (&b"a.b"[..], &b"17"[..]));
+        assert_eq!(head.len(), head_len(b"a.b", b"17"));
     }
 
     #[test]
