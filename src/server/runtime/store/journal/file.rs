@@ -8,8 +8,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Zeros that are written at once. Batches wait for the disk meanwhile.
-const ZEROS_BYTES: usize = 256 << 10;
+/// Zeros that are written at once. Each piece takes a flush, and batches may wait for it.
+const ZEROS_BYTES: usize = 1 << 20;
 
 /// Writes one half of the file.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl HalfWriter {
         bytes.extend(self.head.of_batch(self.end, entries));
         bytes.extend_from_slice(entries);
         self.end = HALF_BYTES;
-        self.write(file, at, &bytes)?;
+        self.write(file, at, &bytes, bytes.len())?;
         self.end = at + bytes.len();
         bytes.drain(..bytes.len() / BLOCK * BLOCK);
         self.tail = bytes;
@@ -84,18 +84,17 @@ impl HalfWriter {
         getrandom(&mut salt, GetRandomFlags::empty())?;
         let salt = u64::from_le_bytes(salt);
         self.head = Head { epoch, salt };
-        self.write(file, 0, &self.head.to_bytes())?;
-        let zeros = vec![0; ZEROS_BYTES];
+        self.write(file, 0, &self.head.to_bytes(), BLOCK)?;
         for at in (BLOCK..self.end).step_by(ZEROS_BYTES) {
-            self.write(file, at, &zeros[..ZEROS_BYTES.min(self.end - at)])?;
+            self.write(file, at, &[], ZEROS_BYTES.min(self.end - at))?;
         }
         (self.end, self.tail, self.buffer) = (BLOCK, Vec::new(), Vec::new());
         Ok(())
     }
 
-    /// Writes the bytes, and zeros up to the end of their last block.
-    fn write(&mut self, file: &File, at: usize, bytes: &[u8]) -> io::Result<()> {
-        let length = bytes.len().next_multiple_of(BLOCK);
+    /// Writes the bytes, and zeros up to `length` and to the end of the last block.
+    fn write(&mut self, file: &File, at: usize, bytes: &[u8], length: usize) -> io::Result<()> {
+        let length = length.next_multiple_of(BLOCK);
         assert!(at.is_multiple_of(BLOCK) && at + length <= HALF_BYTES);
         self.buffer.clear();
         self.buffer.resize(length + BLOCK, 0);
