@@ -8,7 +8,8 @@
 //!   waits for each answer. With messages at random times, as from many independent clients, a spin
 //!   would waste the core.
 //!   It does not spin where several conversations are active either: a wake-up then serves several
-//!   of them.
+//!   of them. Waits for the disk are judged apart, so a client that waits for each acknowledgement
+//!   of a stream finds the shard awake.
 //! - **Linger** where many messages come a few at a time and no client waits for an answer. This is
 //!   a sleep that single messages do not end. Each turn then finds several messages, and no thread
 //!   pays for waking the shard. The shard also lingers after a turn with few messages. It does not
@@ -67,6 +68,9 @@ pub(super) struct Idle {
     /// Goes up with each idle period that was shorter than the spin budget, and down by more with
     /// each longer one.
     odds: i8,
+    /// The same for the first idle period after file work was ordered.
+    disk_odds: i8,
+    awaits_disk: bool,
     lingers: bool,
     /// How long a linger lasts.
     period: Duration,
@@ -122,6 +126,8 @@ impl Idle {
         Idle {
             idle_policy,
             odds: ODDS_GOOD,
+            disk_odds: 0,
+            awaits_disk: false,
             lingers: false,
             period: idle_policy.linger,
             is_alone: true,
@@ -201,28 +207,45 @@ impl Idle {
         }
     }
 
+    /// The shard has ordered file work, whose result is likely to end the next idle period.
+    pub(super) fn await_disk(&mut self) {
+        self.awaits_disk = true;
+    }
+
+    /// The odds for the present idle period.
+    fn odds(&mut self) -> &mut i8 {
+        match self.awaits_disk {
+            true => &mut self.disk_odds,
+            false => &mut self.odds,
+        }
+    }
+
     /// Spins until `has_work`, if that is likely to pay. Gives whether work came; `None` if it has
     /// not spun.
     pub(super) fn spin(&mut self, clock: Clock, has_work: impl FnMut() -> bool) -> Option<bool> {
-        let is_promising = self.is_alone && self.odds >= ODDS_GOOD;
+        let is_promising = self.is_alone && *self.odds() >= ODDS_GOOD;
         if self.idle_policy.spin.is_zero() || !is_promising {
             return None;
         }
         let came = clock.spin(self.idle_policy.spin, has_work);
         self.note(came);
+        // Otherwise the idle period goes on with a sleep.
+        self.awaits_disk &= !came;
         Some(came)
     }
 
     /// Learns from a sleep whether a spin would have been enough.
     pub(super) fn slept(&mut self, asleep: Duration) {
         self.note(asleep < self.idle_policy.spin + WAKING_TAKES);
+        self.awaits_disk = false;
     }
 
     fn note(&mut self, was_short: bool) {
-        self.odds = if was_short {
-            (self.odds + 1).min(ODDS_MAX)
+        let odds = self.odds();
+        *odds = if was_short {
+            (*odds + 1).min(ODDS_MAX)
         } else {
-            (self.odds - LONG_PERIOD).max(0)
+            (*odds - LONG_PERIOD).max(0)
         };
     }
 }
@@ -276,6 +299,17 @@ mod tests {
             idle.slept(BUDGET);
         }
         assert!(idle.odds >= ODDS_GOOD);
+    }
+
+    #[test]
+    fn it_spins_for_the_next_publish_and_not_for_a_slow_disk() {
+        let mut idle = Idle::new(POLICY);
+        for _ in 0..20 {
+            idle.await_disk();
+            assert_eq!(idle.spin(Clock::start(), || true), None);
+            idle.slept(10 * BUDGET);
+            assert_eq!(idle.spin(Clock::start(), || true), Some(true));
+        }
     }
 
     #[test]

@@ -333,6 +333,7 @@ impl Pump {
                 // Streams exist with JetStream only, and that has a store.
                 if let Some(store) = &mut self.store {
                     store.submit(self.io.id(), work);
+                    self.idle.await_disk();
                 }
             }
         }
