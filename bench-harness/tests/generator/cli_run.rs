@@ -4,9 +4,8 @@ use crate::command::{Ran, SHORT, bench, finished, ran, trunkline};
 use bench_harness::Record;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
+use std::io::Read;
 use std::process::Stdio;
-use std::thread;
-use std::time::Duration;
 
 fn with<'a>(arguments: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     [arguments, more].concat()
@@ -175,7 +174,7 @@ fn a_running_servers_process_is_found_by_its_port() {
 
 #[test]
 fn ctrl_c_shows_the_results_and_ends_the_server() {
-    let child = bench(&[
+    let mut child = bench(&[
         "run",
         "--start",
         "nats-server",
@@ -189,10 +188,18 @@ fn ctrl_c_shows_the_results_and_ends_the_server() {
     .stderr(Stdio::piped())
     .spawn()
     .unwrap();
-    thread::sleep(Duration::from_millis(1500));
+    let (mut pipe, mut err) = (child.stderr.take().unwrap(), Vec::new());
+    // The second report shows that the measurement has run for a while.
+    while String::from_utf8_lossy(&err).matches("measuring").count() < 2 {
+        let mut byte = [0];
+        pipe.read_exact(&mut byte).unwrap();
+        err.extend(byte);
+    }
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
-    let ran = finished(child);
+    let mut ran = finished(child);
+    pipe.read_to_end(&mut err).unwrap();
+    ran.err = String::from_utf8_lossy(&err).into_owned();
     assert_eq!(ran.code, Some(130), "{ran:?}");
     let record = ran.json();
     assert_eq!(record["interrupted"], true);

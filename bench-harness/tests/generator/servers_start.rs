@@ -63,10 +63,10 @@ fn a_server_that_never_answers_is_given_up_and_ended() {
     server.command = ["sh", "-c", "echo I am asleep; exec sleep 600"]
         .map(ToOwned::to_owned)
         .to_vec();
-    server.ready.within = "300ms".parse().unwrap();
+    server.ready.within = "2500ms".parse().unwrap();
     let text = Started::start(&server, &[]).unwrap_err().to_string();
     assert!(
-        text.contains("did not accept clients within 0.3 s"),
+        text.contains("did not accept clients within 2.5 s"),
         "{text}"
     );
     assert!(text.contains("I am asleep"), "{text}");
