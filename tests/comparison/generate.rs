@@ -24,7 +24,16 @@ pub(crate) fn script(seed: u64) -> Script {
         consumers: BTreeMap::new(),
         steps: Vec::new(),
     };
-    generator.add("server", generator.row.fields(Part::Server));
+    let mut server = generator.row.fields(Part::Server);
+    // No client sees these two, so they need not meet all other settings in each round.
+    let mut hidden = Random(seed);
+    if hidden.one_in(2) {
+        server.insert("segment_bytes".into(), hidden.pick(&[150, 400]).into());
+    }
+    if generator.row.has("2 shards") && hidden.one_in(2) {
+        server.insert("neighbour".into(), true.into());
+    }
+    generator.add("server", server);
     generator.stream();
     for _ in 0..generator.random.below(7) {
         generator.publish();

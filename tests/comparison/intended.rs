@@ -42,6 +42,17 @@ pub(crate) const TABLE: &[Intended] = &[
         (case.is_restart() && (case.they_keep_more() || (has_lasting && has_changed)))
             || (case.verb() == "kill" && has_changed)
     }),
+    // A checkpoint has the ids of removed messages, too. nats-server forgets these at a restart.
+    part("the messages of a stream after a restart", |case| {
+        let duplicates = case.now.each_ref().map(|side| {
+            side.get("answer.duplicate") == "true" || side.get("answer.error.err_code") == "10201"
+        });
+        case.step_has("Nats-Msg-Id")
+            && duplicates == [true, false]
+            && case.script_has("segment_bytes")
+            && (case.script_has("restart") || case.script_has("kill"))
+            && case.stream_has_lost_messages()
+    }),
     part("a sealed stream after a restart", |case| {
         let is_lost = case.now[THEIRS].get("stream.error.code") == "404";
         let is_opened = case.is(&["allow_rollup_hdrs", "deny_purge"]);

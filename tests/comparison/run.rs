@@ -130,14 +130,21 @@ impl<'a> Pair<'a> {
         let setting = |name: &str| server.and_then(|step| step.fields.get(name));
         let text = |name| setting(name).and_then(Value::as_str).unwrap_or_default();
         let shards = setting("shards").and_then(Value::as_u64).unwrap_or(1);
-        let ours = Launch::trunkline(shards.try_into().expect("few shards"));
+        let mut ours = Launch::trunkline(shards.try_into().expect("few shards"));
+        if let Some(bytes) = setting("segment_bytes") {
+            ours = ours.prelude(&format!("export TRUNKLINE_TEST_SEGMENT_BYTES={bytes}"));
+        }
+        let mut sides = [
+            Side::start(ours, text("path"), text("only_trunkline")),
+            Side::start(reference, text("path"), ""),
+        ];
+        if setting("neighbour").is_some() {
+            sides.iter_mut().for_each(Side::create_neighbour);
+        }
         Self {
             script,
             pace,
-            sides: [
-                Side::start(ours, text("path"), text("only_trunkline")),
-                Side::start(reference, text("path"), ""),
-            ],
+            sides,
             ignored: crate::list("COMPARE_IGNORE"),
             times: Vec::new(),
             history: Vec::new(),

@@ -6,6 +6,8 @@
 //! | step | meaning |
 //! |---|---|
 //! | `server {"shards":2,"path":"imported"}` | optional, first. `side.rs` has the paths |
+//! | `server {"segment_bytes":200}` | Trunkline has such segments, and evicts their index at once |
+//! | `server {"neighbour":true}` | there is another stream first, so `S` may get another shard |
 //! | `stream {…}`, `consumer A {…}` | creates it with these settings |
 //! | `update {…}`, `change A {…}` | changes these settings; `null` removes one |
 //! | `pub s.a 8 {headers}` | publishes 8 bytes |

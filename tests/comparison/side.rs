@@ -86,6 +86,16 @@ impl Side {
         this
     }
 
+    /// Creates a stream that stays empty.
+    pub(crate) fn create_neighbour(&mut self) {
+        let subject = format!("{}.STREAM.CREATE.N", self.api);
+        let answer = self
+            .client
+            .request(&subject, &[], br#"{"name":"N"}"#)
+            .json();
+        assert!(answer.get("error").is_none(), "{answer}");
+    }
+
     /// Sends a step whose values are resolved. Returns whether an answer should come.
     pub(crate) fn perform(&mut self, number: usize, step: &Step) -> bool {
         self.step = (number, step.verb().to_owned());

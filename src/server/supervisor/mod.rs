@@ -19,6 +19,7 @@ pub mod signals;
 mod stop;
 mod store_limits;
 mod threads;
+mod tuning;
 mod watchdog;
 
 use crate::http::{self, HttpServer};
@@ -229,6 +230,7 @@ impl<'a> Broker<'a> {
         }
         let mut settings =
             Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
+        tuning::apply(&settings.capacity);
         let store = OpenStore::open(&resolved, logger)?;
         let with_streams = store.iter().flat_map(OpenStore::accounts);
         let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;

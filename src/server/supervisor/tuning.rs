@@ -1,0 +1,22 @@
+//! Lets tests reach with a few messages what only large streams do otherwise: many segments, index
+//! files and checkpoints. A release build does not look at the variable. *At the start.*
+
+use trunkline_jetstream::capacity::{Capacity, Tuning};
+
+/// The length at which segments are closed.
+const VARIABLE: &str = "TRUNKLINE_TEST_SEGMENT_BYTES";
+
+pub(super) fn apply(capacity: &Capacity) {
+    if cfg!(debug_assertions)
+        && let Ok(text) = std::env::var(VARIABLE)
+        && let Ok(segment_bytes_max) = text.parse()
+    {
+        capacity.tuning.get_or_init(|| Tuning {
+            segment_bytes_max,
+            prepare: |log| {
+                log.checkpoint_eagerly();
+                log.evict_eagerly();
+            },
+        });
+    }
+}
