@@ -34,6 +34,7 @@ pub(crate) struct Host {
     connections: u64,
     /// Connections that have moved.
     pub(crate) moves: u64,
+    is_stopping: bool,
 }
 
 /// The connection of a client, or of another server.
@@ -76,6 +77,7 @@ enum Mail {
 impl Host {
     /// Begins with new shards. What the kernel has of the sockets stays.
     pub(crate) fn begin(&mut self, settings: &Settings, shards: u8, now: Now, rngs: &mut Rngs) {
+        self.is_stopping = false;
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
         self.mailboxes = (0..shards).map(|_| VecDeque::new()).collect();
         let shard = |lanes| {
@@ -88,6 +90,20 @@ impl Host {
             .into_iter()
             .map(shard)
             .collect();
+    }
+
+    /// Closes all connections. The shards go on while they have work on files.
+    pub(crate) fn shut_down(&mut self, now: Now) {
+        self.is_stopping = true;
+        for socket in &mut self.sockets {
+            socket.to_server.clear();
+            socket.moving = Moving::No;
+        }
+        for shard in &mut self.shards {
+            shard.grant(u32::MAX);
+            (0..3).for_each(|_| shard.drain_lanes(|| now));
+            shard.shut_down();
+        }
     }
 
     pub(crate) fn set_wall_clock(&mut self, wall: WallClock) {
@@ -228,6 +244,7 @@ impl Host {
             let shard = &mut self.shards[index];
             match mail {
                 Mail::Files(done) => shard.file_done(done),
+                Mail::Rest(_) | Mail::Connection(..) if self.is_stopping => {}
                 Mail::Rest(rest) => shard.complete_move(rest),
                 Mail::Connection(client, session) => {
                     let id = shard.arrive(session).expect("equal settings");
@@ -330,6 +347,7 @@ impl Host {
             let mut sockets = self.sockets.iter_mut();
             let mut socket = |id| sockets.find(|one| one.shard == index && one.id == id);
             match effect {
+                Effect::Close(id, _) if self.is_stopping => self.shards[index].release(id),
                 Effect::Close(id, reason) => {
                     let socket = socket(id).expect("its own");
                     let heard = String::from_utf8_lossy(&socket.to_client);
@@ -346,7 +364,10 @@ impl Host {
                     socket(id).expect("its own").is_reading = false;
                 }
                 Effect::ResumeReading(id) => {
-                    socket(id).expect("its own").is_reading = true;
+                    // It may have left for another shard in this turn.
+                    if let Some(socket) = socket(id) {
+                        socket.is_reading = true;
+                    }
                 }
                 Effect::Arrived(id) => {
                     socket(id).expect("its own").moving = Moving::No;

@@ -25,6 +25,10 @@ pub(crate) fn settings_of(options: &Options) -> Settings {
 
 /// The same with JetStream.
 pub(crate) fn settings_with_streams(max_cache: u64) -> Settings {
+    settings_of(&options_with_streams(max_cache))
+}
+
+pub(crate) fn options_with_streams(max_cache: u64) -> Options {
     let mut options = Options {
         jetstream: Some(Jetstream {
             max_cache: Some(max_cache),
@@ -33,7 +37,7 @@ pub(crate) fn settings_with_streams(max_cache: u64) -> Settings {
         ..Options::default()
     };
     options.accounts[AccountId::GLOBAL.index()].jetstream = Some(JetstreamLimits::default());
-    settings_of(&options)
+    options
 }
 
 pub(crate) fn settings(knobs: &Knobs) -> Settings {

@@ -14,6 +14,7 @@
 //! | `client` | what clients send, and what they do with messages |
 //! | `ledger`, `consumer`, `other` | what clients know, and what follows from it |
 //! | `gets`, `neighbours` | the same for single messages, and for streams on other shards |
+//! | `flood` | publishers that are faster than the disk |
 //! | `picture` | what the server shows at rest, compared with that |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
 
@@ -27,6 +28,8 @@ mod consumer;
 mod disk;
 #[path = "streams/disks.rs"]
 mod disks;
+#[path = "streams/flood.rs"]
+mod flood;
 #[path = "streams/gets.rs"]
 mod gets;
 #[path = "streams/ledger.rs"]
@@ -53,6 +56,7 @@ mod work;
 mod world;
 
 use mutant::Mutant;
+use plan::Plan;
 use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
@@ -90,18 +94,43 @@ fn streams_keep_their_promises() {
     }
 }
 
-/// A change of the clients or of the plans gives these seeds other runs. The tests of
-/// `jetstream::home` have the mistakes that a short dialogue can show.
+/// Few random plans have all of this. A consumer must not count deliveries that wait for a read.
 #[test]
-fn seeds_that_have_found_mistakes_pass() {
-    for seed in [19782, 30231, 49032, 68162, 74259] {
-        run_or_panic(seed);
+fn slow_reads_use_up_no_deliveries() {
+    run_focused(|plan| Plan {
+        cache_bytes_max: 0,
+        has_stalls: true,
+        is_impatient: true,
+        crashes: 0,
+        ..plan
+    });
+}
+
+/// Nothing is confirmed or shown before it is durable, not even a change that was made already.
+#[test]
+fn changes_wait_for_a_failing_disk() {
+    run_focused(|plan| Plan {
+        failures: 4,
+        changes: 30,
+        gets: 20,
+        crashes: 3,
+        ..plan
+    });
+}
+
+/// Runs some seeds with plans of one kind, for a stream in files.
+fn run_focused(focus: fn(Plan) -> Plan) {
+    for seed in crate::seeds(SEEDS / 5) {
+        finish(seed, World::focused(seed, focus));
     }
 }
 
-/// Runs a seed, and names it if it fails. A panic of the broker is a failure too.
 fn run_or_panic(seed: u64) -> Work {
-    let mut world = World::new(seed, Mutant::None);
+    finish(seed, World::new(seed, Mutant::None))
+}
+
+/// Runs a world, and names its seed if it fails. A panic of the broker is a failure too.
+fn finish(seed: u64, mut world: World) -> Work {
     match catch_unwind(AssertUnwindSafe(|| world.run())) {
         Ok(Ok(work)) => work,
         Ok(Err(broken)) => {

@@ -29,13 +29,10 @@ use mutant::Mutant;
 use server::{Server, wall_clock};
 use server_lines::Line;
 use std::time::Duration;
-use trunkline::auth::NonceKey;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::AccountId;
 use trunkline::config::{Jetstream, Options};
 use trunkline::model::JetstreamLimits;
-use trunkline::protocol::info::ServerInfo;
-use trunkline::session::settings::Settings;
 use trunkline::jetstream::store;
 use words::{Field, Value};
 
@@ -64,7 +61,10 @@ enum Operation<'a> {
     /// In milliseconds.
     Wait(u16),
     Restart {
-        is_power_cut: bool,
+        /// A clean stop, a kill or a power cut.
+        how: u8,
+        /// Of the index files and checkpoints, in percent.
+        spoils: u8,
         forgeries: Vec<Forgery<'a>>,
     },
 }
@@ -121,7 +121,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let mut world = World {
-            server: Server::new(seed, Mutant::None, settings()),
+            server: Server::new(seed, Mutant::None, &options()),
             rngs: Rngs::new(seed),
             now: Now::ZERO,
             deliveries: Vec::new(),
@@ -175,9 +175,10 @@ impl World {
                 self.now = self.now.after(Duration::from_millis((*millis).into()));
             }
             Operation::Restart {
-                is_power_cut,
+                how,
+                spoils,
                 forgeries,
-            } => self.restart(*is_power_cut, forgeries),
+            } => self.restart(*how, *spoils, forgeries),
         }
     }
 
@@ -196,11 +197,11 @@ impl World {
         self.server.host.sockets[0].to_server.extend(whole);
     }
 
-    fn restart(&mut self, is_power_cut: bool, forgeries: &[Forgery<'_>]) {
-        self.server.end(match is_power_cut {
-            true => End::PowerCut,
-            false => End::Killed,
-        });
+    fn restart(&mut self, how: u8, spoils: u8, forgeries: &[Forgery<'_>]) {
+        let how = [End::Stopped, End::Killed, End::PowerCut][usize::from(how % 3)];
+        self.server.end(how, self.now, &mut self.rngs);
+        self.server.disks.spoil_indexes(spoils.into());
+        self.server.disks.spoil_checkpoints(spoils.into());
         for one in forgeries {
             let [stream, record] = [one.stream, one.record].map(usize::from);
             let disks = &mut self.server.disks;
@@ -241,7 +242,7 @@ impl World {
     }
 }
 
-fn settings() -> Settings {
+fn options() -> Options {
     let mut options = Options {
         jetstream: Some(Jetstream {
             max_memory_store: Some(STORE_BYTES),
@@ -252,6 +253,5 @@ fn settings() -> Settings {
         ..Options::default()
     };
     options.accounts[AccountId::GLOBAL.index()].jetstream = Some(JetstreamLimits::default());
-    let info = ServerInfo::new(&options, "FUZZ");
-    Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts")
+    options
 }

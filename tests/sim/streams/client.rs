@@ -46,6 +46,7 @@ pub(super) enum Request {
         consumer: usize,
         sequence: u64,
     },
+    /// Creates or deletes a stream, and must succeed.
     Create,
     /// Gives the stream another description.
     Describe(u32),
@@ -59,6 +60,9 @@ pub(super) enum Request {
     NeighbourPublish(Place),
     /// The state of a neighbour, asked for behind this message.
     NeighbourInfo(Place),
+    /// A message of the flood, by its number.
+    Flood(usize),
+    FloodInfo,
     Get {
         get: Get,
         asked: u64,
@@ -635,6 +639,8 @@ impl World {
             }
             Request::NeighbourPublish(place) => ledger.neighbour_answered(place, &answer),
             Request::NeighbourInfo(place) => ledger.neighbour_showed(place, &answer),
+            Request::Flood(number) => self.flood.answered(number, &answer)?,
+            Request::FloodInfo => self.flood.showed(&answer),
             Request::Get { get, asked } => self.take_get(get, asked, &headers, message.payload)?,
             Request::Remove(removal) => {
                 let removal = &mut ledger.removals[removal];
@@ -657,7 +663,7 @@ impl World {
                 }
             }
             Request::Create | Request::Look(_) => {
-                assert!(!has_failed, "the stream cannot be created: {payload}");
+                assert!(!has_failed, "a request fails: {headers}{payload}");
             }
             Request::Describe(description) => {
                 self.is_describing = false;

@@ -1,17 +1,20 @@
 //! The disks of the server: each stream has one of its own. They outlive the server.
 
+#[path = "disks/recovery.rs"]
+mod recovery;
+#[path = "disks/spoiling.rs"]
+mod spoiling;
+
 use super::disk::Disk;
 use super::mutant::Mutant;
-use crate::chance::{chance, range};
-use std::collections::BTreeMap;
+use crate::chance::chance;
+use spoiling::Versions;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::jetstream::home::{Restored, StreamId};
-use trunkline::jetstream::store::{
-    Checkpoint, FileOp, Opened, Opening, Report, Step, StreamDirectory, Work,
-};
-use trunkline::jetstream::stream::Resting;
+use trunkline::jetstream::store::{FileNumber, FileOp, Report, StreamDirectory, Work};
 use trunkline::session::role::{FileDone, FileWork};
 
 #[derive(Debug)]
@@ -20,14 +23,15 @@ pub(super) struct Disks {
     rng: Rng,
     /// One order in so many fails. 0: none.
     pub(super) failures: u32,
-    /// Whether orders fail at any time of the run.
-    pub(super) may_fail: bool,
     /// One sync in so many does nothing and says that it has. 0: none.
     pub(super) lies: u32,
+    stall: Option<Stall>,
     /// The stream of which bits change when the server ends, and how many.
     flips: Option<(&'static str, u32)>,
     /// What the last start has found to be damaged.
     reports: Vec<Report>,
+    versions: Versions,
+    pub(super) counts: Counts,
     mutant: Mutant,
     is_traced: bool,
 }
@@ -40,13 +44,41 @@ struct StreamDisk {
     home: (usize, ConnectionId),
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
-    /// Bits have changed. Only a start that reads all segments reports what they have cost.
-    is_flipped: bool,
+    /// Chains of orders that wait for the end of a [`Stall`].
+    stalled: Vec<Vec<FileOp>>,
+    /// The present server has added to its segments.
+    has_grown: bool,
+    /// The times of its segments show that another program has changed them.
+    is_touched: bool,
+    /// Segments whose index files are not what the server has written last.
+    spoiled: BTreeSet<FileNumber>,
+}
+
+/// How often the disks have met the rare cases.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    pub(super) index_reads: u64,
+    pub(super) spoiled_index_reads: u64,
+    pub(super) spoiled_checkpoints: u64,
+    /// Logs that a start has opened without reading most of their bytes.
+    pub(super) short_starts: u64,
+    /// Servers in which several shards have written to streams.
+    pub(super) spread: u64,
+}
+
+/// Orders that do not begin for the time being.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stall {
+    Reads,
+    Stream(&'static str),
+    All,
 }
 
 /// How the server ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
+    /// It is told to stop, and writes what it has.
+    Stopped,
     /// The process dies, and the kernel keeps what it has.
     Killed,
     /// What was not synced may be lost.
@@ -56,11 +88,15 @@ pub(super) enum End {
 /// A stream that was found on its disk.
 pub(super) type Found = (Arc<StreamDirectory>, Restored);
 
-/// Some streams are read only when a client asks for them, in percent.
-const UNREAD: u32 = 50;
-
-/// An opening that takes longer hangs.
-const STEPS_MAX: u32 = 1_000_000;
+impl Stall {
+    fn holds(self, order: &FileOp) -> bool {
+        match self {
+            Stall::Reads => matches!(order.work, Work::Read { .. } | Work::ReadIndex { .. }),
+            Stall::Stream(name) => order.directory.stream == name,
+            Stall::All => true,
+        }
+    }
+}
 
 impl Disks {
     pub(super) fn new(seed: u64, mutant: Mutant) -> Disks {
@@ -68,10 +104,12 @@ impl Disks {
             by_stream: BTreeMap::new(),
             rng: Rng::from_seed(seed),
             failures: 0,
-            may_fail: false,
             lies: 0,
+            stall: None,
             flips: None,
             reports: Vec::new(),
+            versions: Versions::default(),
+            counts: Counts::default(),
             mutant,
             is_traced: std::env::var("SIM_TRACE").is_ok(),
         }
@@ -82,8 +120,7 @@ impl Disks {
             home, mut order, ..
         } = work;
         if self.is_traced {
-            let (stream, file) = (&order.directory.stream, order.file.name());
-            println!("disk: {stream} {file} {:.300}", format!("{:?}", order.work));
+            trace(&order);
         }
         let seed = self.rng.next_u64();
         let directory = Arc::clone(&order.directory);
@@ -95,16 +132,39 @@ impl Disks {
                 disk: Disk::new(seed),
                 home: (shard, home),
                 linked: Vec::new(),
-                is_flipped: false,
+                stalled: Vec::new(),
+                has_grown: false,
+                is_touched: false,
+                spoiled: BTreeSet::new(),
             });
         stream.home = (shard, home);
+        stream.has_grown |= order.is_append;
+        self.versions.note(stream, &order);
+        if matches!(order.work, Work::ReadIndex { .. }) {
+            self.counts.index_reads += 1;
+            self.counts.spoiled_index_reads += u64::from(stream.spoiled.contains(&order.file));
+        }
         if self.mutant == Mutant::NoDirectorySync && matches!(order.work, Work::SyncDirectory) {
             order.work = Work::Allocate { bytes: 0 };
         }
         let is_last = !order.is_linked;
         stream.linked.push(order);
         if is_last {
-            stream.disk.submit(std::mem::take(&mut stream.linked));
+            let chain = std::mem::take(&mut stream.linked);
+            match self.stall.is_some_and(|stall| stall.holds(&chain[0])) {
+                true => stream.stalled.push(chain),
+                false => stream.disk.submit(chain),
+            }
+        }
+    }
+
+    /// Lets the orders begin that have waited. From now on, others wait.
+    pub(super) fn stall(&mut self, stall: Option<Stall>) {
+        self.stall = stall;
+        for stream in self.by_stream.values_mut() {
+            for chain in stream.stalled.drain(..) {
+                stream.disk.submit(chain);
+            }
         }
     }
 
@@ -129,15 +189,23 @@ impl Disks {
     }
 
     pub(super) fn are_busy(&self) -> bool {
-        self.by_stream.values().any(|stream| stream.disk.is_busy())
+        let mut streams = self.by_stream.values();
+        streams.any(|stream| stream.disk.is_busy() || !stream.stalled.is_empty())
     }
 
     pub(super) fn crash(&mut self, how: End) {
+        self.stall(None);
+        let grown = self.by_stream.values().filter(|stream| stream.has_grown);
+        let shards: BTreeSet<usize> = grown.map(|stream| stream.home.0).collect();
+        self.counts.spread += u64::from(shards.len() > 1);
         for stream in self.by_stream.values_mut() {
             stream.linked.clear();
             match how {
-                End::Killed => stream.disk.kill(),
+                End::Stopped | End::Killed => stream.disk.kill(),
                 End::PowerCut => stream.disk.crash(),
+            }
+            if self.mutant == Mutant::StopWithoutCheckpoint {
+                stream.disk.put(FileNumber::CHECKPOINT, None);
             }
         }
         self.flip();
@@ -166,7 +234,10 @@ impl Disks {
         let Some(stream) = stream else {
             return;
         };
-        stream.is_flipped = true;
+        stream.is_touched = match self.mutant {
+            Mutant::None => chance(&mut self.rng, 30),
+            mutant => mutant != Mutant::SilentDamage,
+        };
         let ignores_salt = self.mutant == Mutant::IgnoreSalt;
         if ignores_salt || (self.mutant == Mutant::None && chance(&mut self.rng, 30)) {
             return stream.disk.misdirect(ignores_salt);
@@ -179,92 +250,10 @@ impl Disks {
             }
         }
     }
-
-    /// Whether the last start has reported that this message is lost.
-    pub(super) fn has_told_of(&self, sequence: u64) -> bool {
-        self.reports.iter().any(|report| {
-            let mut lost = report.lost.iter();
-            !report.quarantined.is_empty() || lost.any(|range| range.contains(&sequence))
-        })
-    }
-
-    /// Opens all streams, as `runtime::store::recovery` does. The power may go meanwhile, again and
-    /// again. Also returns those that cannot be used.
-    pub(super) fn recover(&mut self, crashes: u32) -> (Vec<Found>, Vec<String>) {
-        let (mut found, mut left_out) = (Vec::new(), Vec::new());
-        self.reports.clear();
-        let numbers: Vec<u64> = self.by_stream.keys().copied().collect();
-        for number in numbers {
-            let Some(stream) = self.by_stream.get_mut(&number) else {
-                continue;
-            };
-            if stream.disk.list().is_empty() && chance(&mut self.rng, 50) {
-                // Its directory is gone, too.
-                self.by_stream.remove(&number);
-                continue;
-            }
-            while chance(&mut self.rng, crashes) {
-                let steps = range(&mut self.rng, 1, 40);
-                stream.open(self.rng.next_u64(), steps);
-                stream.disk.crash();
-            }
-            let Some(mut opened) = stream.open(self.rng.next_u64(), STEPS_MAX) else {
-                panic!("the log of {:?} never opens", stream.directory);
-            };
-            let is_damaged =
-                !stream.disk.quarantine.is_empty() || opened.report != Report::default();
-            self.reports.push(opened.report.clone());
-            if opened.states.is_empty() && is_damaged {
-                // The first wave of another stream may be torn. If its creation was answered, the
-                // list of streams shows the loss.
-                if stream.directory.stream == "S" {
-                    left_out.push(format!("{:?} has lost its configuration", stream.directory));
-                }
-                continue;
-            }
-            // So small that a run has many files.
-            let segment = range(&mut self.rng, 1_000, 30_000);
-            opened.log.set_segment_bytes_max(segment as usize);
-            if chance(&mut self.rng, 70) {
-                opened.log.checkpoint_eagerly();
-            }
-            let files = stream.disk.list();
-            let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
-            let resting = Resting::read(&checkpoint.state, &checkpoint.states());
-            // If its files fail when it wakes up, a stream answers with errors for a while. The
-            // clients here expect none.
-            let may_rest = chance(&mut self.rng, UNREAD) && !is_damaged && !self.may_fail;
-            let restored = match resting.filter(|_| may_rest) {
-                Some(resting) => Restored::Unread(checkpoint, Box::new(resting)),
-                None => Restored::Read(Box::new(opened)),
-            };
-            found.push((Arc::clone(&stream.directory), restored));
-        }
-        (found, left_out)
-    }
 }
 
-impl StreamDisk {
-    /// `None` if it takes more steps.
-    fn open(&mut self, seed: u64, steps: u32) -> Option<Opened> {
-        (self.disk.failures, self.disk.lies) = (0, 0);
-        let mut opening = Opening::new(Arc::clone(&self.directory), self.disk.list(), 1, seed);
-        if self.is_flipped {
-            opening = opening.without_checkpoint();
-        }
-        for _ in 0..steps {
-            let mut orders = Vec::new();
-            opening.take_orders(&mut orders);
-            self.disk.submit(orders);
-            if let Some((ticket, result)) = self.disk.work() {
-                opening.completed(ticket, result);
-            }
-            match opening.step() {
-                Step::More | Step::Waiting => {}
-                Step::Done(opened) => return Some(*opened),
-                Step::Failed(error) => panic!("a sound disk cannot be read: {error:?}"),
-            }
-        }
-        None
-    }
+/// Shows an order, with `SIM_TRACE=1`.
+fn trace(order: &FileOp) {
+    let (stream, file) = (&order.directory.stream, order.file.name());
+    println!("disk: {stream} {file} {:.300}", format!("{:?}", order.work));
 }

@@ -33,4 +33,15 @@ pub(super) enum Mutant {
     ForgetHost,
     /// Messages expire only with a whole segment.
     ExpireSegments,
+    /// A start does not look for what was written after the checkpoint.
+    TrustOldCheckpoint,
+    StopWithoutCheckpoint,
+    /// Damage that a read finds is not shown in the stream's state.
+    SilentDamage,
+    /// The server goes on reading from publishers that it should hold.
+    ReadOn,
+    /// A publish is dropped while the disk is behind.
+    DropInFlood,
+    /// All streams of an account wait for the slowest one.
+    OneQueue,
 }

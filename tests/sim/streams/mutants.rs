@@ -23,16 +23,21 @@ impl Mutant {
             neighbours: 0,
             gets: 0,
             expires: false,
+            floods: false,
+            spoils: 0,
             ..plan
         };
         match self {
             Mutant::AnswerBeforeSync => plan.lies = 1,
             Mutant::DeliverBeforeSync => (plan.lies, plan.silent) = (1, 100),
-            Mutant::CutAtDamage | Mutant::IgnoreSalt => plan.flips = 1,
+            Mutant::CutAtDamage | Mutant::IgnoreSalt | Mutant::SilentDamage => plan.flips = 1,
             Mutant::HalfBatch => (plan.clients, plan.crashes) = (1, 10),
             Mutant::IndexAsAbsence => plan.gets = 20,
             Mutant::ForgetHost => plan.neighbours = 1,
             Mutant::ExpireSegments => (plan.expires, plan.has_clock_steps) = (true, false),
+            Mutant::ReadOn | Mutant::DropInFlood | Mutant::OneQueue => {
+                (plan.floods, plan.clients) = (true, 3);
+            }
             _ => {}
         }
         if matches!(
@@ -179,4 +184,37 @@ fn an_account_that_leaves_out_a_host_is_caught() {
 #[test]
 fn a_message_that_outlives_its_age_is_caught() {
     assert_caught(Mutant::ExpireSegments, &[Rule::Removed]);
+}
+
+#[test]
+fn a_start_that_trusts_an_old_checkpoint_is_caught() {
+    assert_caught(
+        Mutant::TrustOldCheckpoint,
+        &[Rule::Durable, Rule::SeenIsDurable, Rule::Order],
+    );
+}
+
+#[test]
+fn a_stop_without_a_checkpoint_is_caught() {
+    assert_caught(Mutant::StopWithoutCheckpoint, &[Rule::Checkpointed]);
+}
+
+#[test]
+fn damage_that_a_read_keeps_to_itself_is_caught() {
+    assert_caught(Mutant::SilentDamage, &[Rule::Damage]);
+}
+
+#[test]
+fn a_refusal_instead_of_a_pause_is_caught() {
+    assert_caught(Mutant::ReadOn, &[Rule::Slowed]);
+}
+
+#[test]
+fn a_publish_that_a_flood_loses_is_caught() {
+    assert_caught(Mutant::DropInFlood, &[Rule::Answers]);
+}
+
+#[test]
+fn a_stream_that_waits_for_another_one_is_caught() {
+    assert_caught(Mutant::OneQueue, &[Rule::Slowed]);
 }

@@ -10,6 +10,7 @@ use super::rules::{Checked, Rule, broken};
 use super::world::World;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Picture {
@@ -23,6 +24,10 @@ pub(super) struct Picture {
     pub(super) neighbours: BTreeMap<usize, Contents>,
     pub(super) account: Account,
     gets: Vec<(Get, Got)>,
+    /// The messages that the stream says it has lost to damage.
+    lost: Vec<u64>,
+    /// A stream could not be loaded, and waits for its next attempt.
+    has_offline: bool,
 }
 
 /// What the server says of the account, whose streams may lie on several shards.
@@ -71,6 +76,12 @@ pub(super) enum Part {
 /// So many single messages are asked for.
 const GETS: usize = 4;
 
+/// The error of a stream that is offline.
+const OFFLINE: u64 = 10194;
+
+/// So many seconds after its disk has recovered, a stream is online.
+const OFFLINE_SECONDS_MAX: u32 = 40;
+
 impl Picture {
     /// Takes an answer in. Returns whether it was the last one about this part.
     pub(super) fn take(
@@ -80,16 +91,20 @@ impl Picture {
         payload: &[u8],
         ledger: &mut Ledger,
     ) -> Checked<bool> {
+        self.has_offline |= headers.starts_with("NATS/1.0 5");
         match part {
             Part::Messages => return self.take_message(headers, payload, ledger),
             Part::Neighbour(index) => return Ok(self.take_neighbour(index, headers, payload)),
             _ => {}
         }
         let answer: Value = serde_json::from_slice(payload).unwrap_or_default();
+        self.has_offline |= answer["error"]["err_code"] == OFFLINE;
         let number = |value: &Value| value.as_u64().unwrap_or(u64::MAX);
         match part {
             Part::Info => {
                 let (state, config) = (&answer["state"], &answer["config"]);
+                self.lost =
+                    serde_json::from_value(state["lost"]["msgs"].clone()).unwrap_or_default();
                 let description = config["description"].as_str();
                 self.info = description.map(|description| Info {
                     description: description.parse().unwrap_or(0),
@@ -130,12 +145,18 @@ impl Picture {
         Ok(true)
     }
 
+    /// Whether a client can see that damage has cost this message, or the whole stream.
+    pub(super) fn shows_loss_of(&self, sequence: u64) -> bool {
+        self.info.is_none() || self.lost.contains(&sequence)
+    }
+
     /// Whether nothing has changed. Of a consumer that has delivered nothing, the server shows how
     /// far it has looked for messages, and forgets that.
     pub(super) fn is_same(&self, other: &Picture) -> bool {
         let [own, others] = [self, other].map(|picture| {
             let mut picture = picture.clone();
             picture.gets.clear();
+            picture.lost.clear();
             for counts in picture.consumers.values_mut() {
                 let has_begun = counts.floor > 0 || counts.ack_pending > 0;
                 counts.delivered = if has_begun { counts.delivered } else { 0 };
@@ -355,6 +376,8 @@ impl World {
     /// the picture would be of different moments.
     pub(super) fn look(&mut self) -> Checked {
         self.come_to_rest()?;
+        self.server.disks.spoil_indexes(self.ledger.plan.spoils);
+        let mut offline_seconds = 0;
         // A wait for an ack can end while the picture is taken. Then it is out of date.
         loop {
             let deliveries = self.ledger.deliveries;
@@ -362,7 +385,12 @@ impl World {
             if self.ledger.is_damaged {
                 return Ok(());
             }
-            if self.ledger.deliveries == deliveries {
+            let may_be_offline = self.plan().failures > 0 && offline_seconds < OFFLINE_SECONDS_MAX;
+            if self.picture.has_offline && may_be_offline {
+                offline_seconds += 1;
+                self.wait(Duration::from_secs(1));
+                self.come_to_rest()?;
+            } else if self.ledger.deliveries == deliveries {
                 break;
             }
         }

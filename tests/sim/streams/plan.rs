@@ -46,6 +46,14 @@ pub(super) struct Plan {
     pub(super) gets: u32,
     /// The stream gets a maximum age at the end.
     pub(super) expires: bool,
+    /// Now and then reads wait for some milliseconds, or all orders do.
+    pub(super) has_stalls: bool,
+    /// How many index files and checkpoints are spoiled at a time, in percent.
+    pub(super) spoils: u32,
+    /// Clients flood another stream while its disk stands still.
+    pub(super) floods: bool,
+    /// All consumers wait briefly for acks, and deliver a message a few times only.
+    pub(super) is_impatient: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,12 +125,17 @@ impl Plan {
             neighbours: *pick(rng, &[0, 0, 1, 3]),
             gets: *pick(rng, &[0, 5, 20]),
             expires: chance(rng, 25),
+            has_stalls: chance(rng, 30),
+            spoils: *pick(rng, &[0, 0, 20, 70]),
+            floods: chance(rng, 8),
+            is_impatient: chance(rng, 5),
         };
         let plan = Plan {
             // A memory stream does not outlive the server.
             crashes: if is_file { plan.crashes } else { 0 },
             flips: if is_file { plan.flips } else { 0 },
             expires: plan.expires && !plan.has_clock_steps,
+            floods: plan.floods && plan.clients > 1 && plan.lies == 0,
             ..plan
         };
         mutant.plan(plan)
@@ -137,17 +150,19 @@ impl Plan {
             true => Policy::Explicit,
             false => *pick(rng, &[Policy::None, Policy::All, Policy::Explicit]),
         };
-        let waits = [30_000, 30_000, 5, 40];
-        let limits = [0, 0, 0, 3];
+        let (waits, limits): (&[u64], &[u64]) = match self.is_impatient {
+            true => (&[5], &[2, 3]),
+            false => (&[30_000, 30_000, 5, 40], &[0, 0, 0, 3]),
+        };
         ConsumerPlan {
             filter: (is_queue || chance(rng, 40)).then_some(subject),
             is_push,
             policy,
-            ack_wait: Duration::from_millis(*pick(rng, &waits)),
+            ack_wait: Duration::from_millis(*pick(rng, waits)),
             max_deliver: if policy == Policy::None {
                 0
             } else {
-                *pick(rng, &limits)
+                *pick(rng, limits)
             },
             max_ack_pending: *pick(rng, &[0, 1, 5, 100]),
             has_flow_control: is_push && chance(rng, 40),

@@ -42,6 +42,10 @@ pub(super) enum Rule {
     Ready,
     /// A request for a message that is there finds it.
     Found,
+    /// A publisher that is faster than the disk is slowed down, and no other client is.
+    Slowed,
+    /// A clean stop leaves checkpoints that fit the files.
+    Checkpointed,
 }
 
 #[derive(Debug)]

@@ -3,12 +3,18 @@
 
 use super::disks::{Disks, End, Found};
 use super::mutant::Mutant;
-use crate::chance::{Rngs, pick};
+use crate::chance::{Rngs, chance, pick, range};
 use crate::host::Host;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline::auth::NonceKey;
 use trunkline::base::clock::{Now, WallClock};
+use trunkline::base::rng::Rng;
+use trunkline::config::Options;
+use trunkline::jetstream::capacity::Tuning;
 use trunkline::jetstream::home::superseded;
+use trunkline::jetstream::store::Log;
+use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::{Shard, place};
 
@@ -18,6 +24,7 @@ pub(super) struct Server {
     pub(super) host: Host,
     pub(super) disks: Disks,
     settings: Settings,
+    mutant: Mutant,
     /// The numbers of the streams whose directories a start has set aside.
     set_aside: BTreeSet<u64>,
 }
@@ -26,20 +33,51 @@ pub(super) struct Server {
 const CONNECT: &str =
     "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\n";
 
+/// A start or a stop that takes more turns hangs.
+const TURNS_MAX: u32 = 20_000;
+
 impl Server {
-    pub(super) fn new(seed: u64, mutant: Mutant, settings: Settings) -> Server {
+    pub(super) fn new(seed: u64, mutant: Mutant, options: &Options) -> Server {
         Server {
             host: Host::default(),
             disks: Disks::new(seed, mutant),
-            settings,
+            settings: settings_of(options),
+            mutant,
             set_aside: BTreeSet::new(),
         }
     }
 
     /// Ends the server. What the kernel has of its sockets stays.
-    pub(super) fn end(&mut self, how: End) {
+    pub(super) fn end(&mut self, how: End, now: Now, rngs: &mut Rngs) {
+        if how == End::Stopped {
+            self.stop(now, rngs);
+        }
         self.host.shards.clear();
         self.disks.crash(how);
+    }
+
+    /// A shard ends after the first turn that leaves it without work on files.
+    fn stop(&mut self, now: Now, rngs: &mut Rngs) {
+        self.disks.stall(None);
+        self.host
+            .shards
+            .iter_mut()
+            .for_each(Shard::shut_down_streams);
+        self.all_turns(now, rngs);
+        self.host.shut_down(now);
+        let mut running: Vec<usize> = (0..self.host.shards.len()).collect();
+        for _ in 0..TURNS_MAX {
+            running.retain(|index| {
+                self.host.turn(*index, now, rngs);
+                self.host.shards[*index].has_files_out()
+            });
+            if running.is_empty() {
+                return;
+            }
+            self.submit_files();
+            self.work_on_disk();
+        }
+        panic!("the shards {running:?} never stop");
     }
 
     /// Begins anew, with another number of shards. Returns why streams are left out.
@@ -52,7 +90,13 @@ impl Server {
     ) -> Vec<String> {
         let (mut found, mut refused) = self.disks.recover(crashes);
         self.set_aside(&mut found);
-        let count = *pick(&mut rngs.faults, &[1, 2, 2, 3]);
+        let count = *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]);
+        self.settings = settings_of(&self.settings.options);
+        // The head of the next segment shows that one is cut.
+        if chance(&mut rngs.faults, 90) && self.mutant != Mutant::CutAtDamage {
+            let tuned = self.settings.capacity.tuning.set(tuning(&mut rngs.faults));
+            tuned.expect("the capacity is new");
+        }
         self.host.begin(&self.settings, count, now, rngs);
         self.host.set_wall_clock(wall);
         refused.extend(self.restore(found));
@@ -60,7 +104,11 @@ impl Server {
         let is_busy = |shard: &Shard| shard.has_chores() && !shard.is_congested();
         for index in 0..self.host.shards.len() {
             self.host.turn(index, now, rngs);
-            while is_busy(&self.host.shards[index]) {
+            for turns in 0.. {
+                if !is_busy(&self.host.shards[index]) {
+                    break;
+                }
+                assert!(turns < TURNS_MAX, "shard {index} never gets ready");
                 self.host.turn(index, now, rngs);
             }
         }
@@ -123,6 +171,11 @@ impl Server {
         self.host.shards.iter().any(Shard::has_chores)
     }
 
+    /// Says how many bytes may wait for the disks.
+    pub(super) fn limit_waiting(&self, bytes: u64) {
+        self.settings.capacity.disk.set_waiting_max(bytes);
+    }
+
     pub(super) fn cache_bytes(&self) -> u64 {
         self.settings.capacity.cache.used()
     }
@@ -130,6 +183,29 @@ impl Server {
     /// Whether nothing is on its way. Only the time may bring something new.
     pub(super) fn is_quiet(&self) -> bool {
         !self.disks.are_busy() && self.host.is_quiet()
+    }
+}
+
+fn settings_of(options: &Options) -> Settings {
+    let info = ServerInfo::new(options, "SIM");
+    Settings::new(options, info, NonceKey::new([0; 32])).expect("valid accounts")
+}
+
+/// Segments so small that a run has many. Mostly they get index files and checkpoints at once.
+fn tuning(rng: &mut Rng) -> Tuning {
+    let prepare: fn(&mut Log) = match rng.below(8) {
+        0 => |_| {},
+        1 => Log::checkpoint_eagerly,
+        2 => Log::evict_eagerly,
+        _ => |log| {
+            log.checkpoint_eagerly();
+            log.evict_eagerly();
+        },
+    };
+    let most = *pick(rng, &[2_000, 30_000]);
+    Tuning {
+        segment_bytes_max: range(rng, 1_000, most) as usize,
+        prepare,
     }
 }
 

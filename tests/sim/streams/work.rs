@@ -1,5 +1,6 @@
 //! How often runs have met the rare cases.
 
+use super::disks::Counts;
 use super::ledger::Ledger;
 use super::neighbours::Neighbour;
 
@@ -22,6 +23,13 @@ pub(super) struct Work {
     /// Messages that neighbours have acknowledged.
     pub(super) beside: u64,
     pub(super) expired: u64,
+    pub(super) stops: u64,
+    /// Damaged messages that the start has not found, and a read has.
+    pub(super) found_by_reads: u64,
+    /// Messages of floods.
+    pub(super) flooded: u64,
+    pub(super) flood_refusals: u64,
+    pub(super) disks: Counts,
 }
 
 impl Work {
@@ -58,6 +66,15 @@ impl Work {
         self.damaged += other.damaged;
         self.beside += other.beside;
         self.expired += other.expired;
+        self.stops += other.stops;
+        self.found_by_reads += other.found_by_reads;
+        self.flooded += other.flooded;
+        self.flood_refusals += other.flood_refusals;
+        self.disks.index_reads += other.disks.index_reads;
+        self.disks.spoiled_index_reads += other.disks.spoiled_index_reads;
+        self.disks.spoiled_checkpoints += other.disks.spoiled_checkpoints;
+        self.disks.short_starts += other.disks.short_starts;
+        self.disks.spread += other.disks.spread;
     }
 
     /// Panics if one of the rare cases has not occurred.
@@ -70,12 +87,21 @@ impl Work {
             self.removals,
             self.consumers,
             self.redeliveries,
-            self.restarts - self.power_cuts,
+            self.restarts - self.power_cuts - self.stops,
             self.power_cuts,
             self.moves,
             self.damaged,
             self.beside,
             self.expired,
+            self.stops,
+            self.found_by_reads,
+            self.flooded,
+            self.flood_refusals,
+            self.disks.index_reads,
+            self.disks.spoiled_index_reads,
+            self.disks.spoiled_checkpoints,
+            self.disks.short_starts,
+            self.disks.spread,
         ];
         assert!(rare.iter().all(|count| *count > 0), "{self:#?}");
     }

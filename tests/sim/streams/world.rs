@@ -3,7 +3,8 @@
 
 use super::client::{Client, OTHERS, Request};
 use super::consumer::Consumer;
-use super::disks::End;
+use super::disks::{End, Stall};
+use super::flood::Flood;
 use super::ledger::{Ledger, Removed};
 use super::mutant::Mutant;
 use super::other::Other;
@@ -12,8 +13,8 @@ use super::plan::{Plan, Policy};
 use super::rules::{Checked, Rule, broken};
 use super::server::{Server, wall_clock};
 use super::work::Work;
-use crate::chance::{Rngs, chance, range};
-use crate::settings::settings_with_streams;
+use crate::chance::{Rngs, chance, pick, range};
+use crate::settings::options_with_streams;
 use std::time::Duration;
 use trunkline::base::keyed;
 
@@ -30,6 +31,7 @@ pub(super) struct World {
     pub(super) described_at_least: u32,
     pub(super) is_describing: bool,
     pub(super) picture: Picture,
+    pub(super) flood: Flood,
     /// Clients only finish what they have begun.
     pub(super) is_resting: bool,
     pub(super) is_traced: bool,
@@ -61,13 +63,25 @@ const DRAINS_MAX: u32 = 200;
 
 impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+        World::with(seed, mutant, |plan| plan)
+    }
+
+    /// A world with a stream in files, whose plan `focus` has changed.
+    pub(super) fn focused(seed: u64, focus: fn(Plan) -> Plan) -> World {
+        World::with(seed, Mutant::None, |plan| Plan {
+            is_file: true,
+            floods: false,
+            ..focus(plan)
+        })
+    }
+
+    fn with(seed: u64, mutant: Mutant, change: impl FnOnce(Plan) -> Plan) -> World {
         keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
-        let plan = Plan::new(&mut rngs.faults, mutant);
+        let plan = change(Plan::new(&mut rngs.faults, mutant));
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
-        let settings = settings_with_streams(plan.cache_bytes_max);
-        let mut server = Server::new(rngs.faults.next_u64(), mutant, settings);
-        server.disks.may_fail = plan.failures > 0;
+        let options = options_with_streams(plan.cache_bytes_max);
+        let server = Server::new(rngs.faults.next_u64(), mutant, &options);
         World {
             mutant,
             server,
@@ -79,6 +93,7 @@ impl World {
             described_at_least: 0,
             is_describing: false,
             picture: Picture::default(),
+            flood: Flood::default(),
             is_resting: false,
             is_traced: std::env::var("SIM_TRACE").is_ok(),
             wall: 1_700_000_000,
@@ -113,10 +128,8 @@ impl World {
         for _ in 0..range(&mut self.rngs.workload, 0, 4) {
             self.create_consumer(0);
         }
-        if self.plan().is_file && chance(&mut self.rngs.faults, 80) {
-            // Streams have small files only after a restart.
+        if chance(&mut self.rngs.faults, 80) {
             self.come_to_rest()?;
-            self.restart(End::Killed)?;
         }
         for _ in 0..self.plan().rounds {
             self.is_resting = false;
@@ -129,6 +142,9 @@ impl World {
                 self.restart_at_rest()?;
             }
         }
+        if self.plan().floods {
+            self.flood()?;
+        }
         if self.plan().expires && self.plan().flips == 0 && !self.ledger.is_damaged {
             self.expire()?;
         }
@@ -140,6 +156,9 @@ impl World {
         }
         self.work.add_all(&self.ledger);
         self.work.moves = self.server.host.moves;
+        self.work.flooded = self.flood.acknowledged();
+        self.work.flood_refusals = self.flood.refused;
+        self.work.disks = self.server.disks.counts;
         Ok(self.work)
     }
 
@@ -153,9 +172,10 @@ impl World {
         let count = u32::try_from(self.clients.len()).expect("few clients");
         let client = self.rngs.schedule.below(count) as usize;
         if self.rngs.faults.below(1_000) < self.plan().crashes {
-            let how = match chance(&mut self.rngs.faults, 70) {
-                true => End::PowerCut,
-                false => End::Killed,
+            let how = match self.rngs.faults.below(100) {
+                0..60 => End::PowerCut,
+                60..85 => End::Killed,
+                _ => End::Stopped,
             };
             return self.restart(how);
         }
@@ -163,9 +183,7 @@ impl World {
             self.server.host.perhaps_move(client, &mut self.rngs);
         }
         if self.rngs.faults.below(100) == 0 {
-            // The disk is ill for a while.
-            let is_ill = chance(&mut self.rngs.faults, 40);
-            self.server.disks.failures = if is_ill { self.plan().failures } else { 0 };
+            self.change_disks();
             self.perhaps_set_clock();
         }
         if chance(&mut self.rngs.schedule, self.ledger.plan.disk_speed) {
@@ -177,6 +195,27 @@ impl World {
             _ => self.act(client),
         }
         Ok(())
+    }
+
+    /// The disks are ill, slow or well for a while.
+    fn change_disks(&mut self) {
+        let (plan, rng, disks) = (
+            &self.ledger.plan,
+            &mut self.rngs.faults,
+            &mut self.server.disks,
+        );
+        disks.failures = if chance(rng, 40) { plan.failures } else { 0 };
+        let stalls = [
+            None,
+            None,
+            Some(Stall::Reads),
+            Some(Stall::Reads),
+            Some(Stall::All),
+        ];
+        disks.stall(pick(rng, &stalls).filter(|_| plan.has_stalls));
+        if chance(rng, 30) {
+            disks.spoil_indexes(plan.spoils);
+        }
     }
 
     fn perhaps_set_clock(&mut self) {
@@ -202,8 +241,18 @@ impl World {
     }
 
     /// The server ends and begins again, and all clients come back.
-    fn restart(&mut self, how: End) -> Checked {
-        self.server.end(how);
+    pub(super) fn restart(&mut self, how: End) -> Checked {
+        self.server.end(how, self.ledger.now, &mut self.rngs);
+        if how == End::Stopped
+            && self.is_resting
+            && !self.ledger.is_damaged
+            && let Some(text) = self.server.disks.ahead_of_its_checkpoint()
+        {
+            return broken(Rule::Checkpointed, text);
+        }
+        self.server.disks.spoil_indexes(self.ledger.plan.spoils);
+        self.server.disks.spoil_checkpoints(self.ledger.plan.spoils);
+        self.work.stops += u64::from(how == End::Stopped);
         self.work.restarts += 1;
         self.work.power_cuts += u64::from(how == End::PowerCut);
         // What the kernel has sent may still arrive, or a part of it.
@@ -234,7 +283,8 @@ impl World {
     /// What has come to rest is on the disk, so the next server must show the same.
     fn restart_at_rest(&mut self) -> Checked {
         let before = self.picture.clone();
-        self.restart(End::PowerCut)?;
+        let how = *pick(&mut self.rngs.faults, &[End::PowerCut, End::Stopped]);
+        self.restart(how)?;
         self.look()?;
         if !self.picture.is_same(&before) && !self.ledger.is_damaged {
             let text = format!("before the restart {before:?}\nthen {:?}", self.picture);
@@ -247,6 +297,7 @@ impl World {
     pub(super) fn come_to_rest(&mut self) -> Checked {
         self.is_resting = true;
         self.server.disks.failures = 0;
+        self.server.disks.stall(None);
         self.settle_all();
         let (mut idle, mut pauses) = (0, 0);
         for _ in 0..REST_STEPS_MAX {
@@ -403,12 +454,19 @@ impl World {
         self.ledger.is_damaged = true;
         let flips = self.plan().flips;
         self.server.disks.flip_at_next_end("S", flips);
-        self.restart(End::Killed)?;
+        let how = *pick(&mut self.rngs.faults, &[End::Killed, End::Stopped]);
+        self.restart(how)?;
+        // A start need not read all segments. The first look does, and the second one shows what
+        // that has found.
+        self.look()?;
         self.look()?;
         let last = before.keys().next_back().copied().unwrap_or(0);
         for sequence in before.keys() {
             let is_there = self.picture.messages.contains_key(sequence);
             let is_told = self.has_left_out || self.server.disks.has_told_of(*sequence);
+            let is_shown = self.picture.shows_loss_of(*sequence);
+            self.work.found_by_reads += u64::from(is_shown && !is_told);
+            let is_told = is_told || (is_shown && self.mutant != Mutant::SilentDamage);
             if !is_there && !is_told && !self.ledger.may_be_gone(*sequence, last) {
                 let text = format!("{sequence} is lost, and no report says so");
                 return broken(Rule::Damage, text);

@@ -257,6 +257,29 @@ impl Disk {
         }
     }
 
+    /// What a read of the whole file gives.
+    #[allow(dead_code, reason = "for the simulator of the server")]
+    pub(super) fn content(&self, file: FileNumber) -> Option<&[u8]> {
+        let file = self.files.get(&file).filter(|file| file.is_there)?;
+        Some(&file.content)
+    }
+
+    /// Gives a file this content for good, or removes it.
+    #[allow(dead_code, reason = "for the simulator of the server")]
+    pub(super) fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {
+        self.files.remove(&file);
+        if let Some(content) = content {
+            let made = SimFile {
+                durable: content.clone(),
+                content,
+                is_there: true,
+                is_there_after_crash: true,
+                ..SimFile::default()
+            };
+            self.files.insert(file, made);
+        }
+    }
+
     fn replace(&mut self, file: FileNumber, by: FileNumber) -> FileResult {
         let is_lie = self.is_one_in(self.lies);
         let is_there = |file: &&SimFile| file.is_there;
