@@ -13,7 +13,6 @@ use super::stream::Publication;
 use bytes::Bytes;
 use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -44,7 +43,7 @@ impl Interest for Everybody {
 
 impl Account {
     fn new() -> Account {
-        let server = Rc::new(Server {
+        let server = Arc::new(Server {
             name: "S1".to_owned(),
             version: "1".to_owned(),
             domain: String::new(),

@@ -6,7 +6,7 @@ use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
 use crate::store::Sequence;
-use std::rc::Rc;
+use std::sync::Arc;
 
 impl Consumer {
     /// A pull request. The messages go to `reply`.
@@ -81,7 +81,7 @@ impl Consumer {
     }
 
     /// The client that has the pin, and since when in nanoseconds since the epoch.
-    pub fn pinned(&self) -> Option<(Rc<str>, u64)> {
+    pub fn pinned(&self) -> Option<(Arc<str>, u64)> {
         match &self.side {
             Side::Pull(requests) => requests
                 .pins

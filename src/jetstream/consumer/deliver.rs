@@ -12,7 +12,7 @@ use super::{
     say, say_ended,
 };
 use crate::store::{Log, Lookup, Sequence};
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
 
 /// Why a slice of work has ended.
@@ -55,7 +55,7 @@ struct Candidate {
     /// As the client sees it, with the ack subject.
     size: u64,
     /// The message, if a newer one has displaced it.
-    copy: Option<Rc<MessageCopy>>,
+    copy: Option<Arc<MessageCopy>>,
 }
 
 /// What all deliveries of a slice have in common.
@@ -72,12 +72,12 @@ impl Manner {
         self,
         new: &Candidate,
         to: &ReplySubject,
-        pin: Option<Rc<str>>,
+        pin: Option<Arc<str>>,
         outputs: &mut Vec<Output>,
     ) {
         if let Some(Action::Deliver(last)) = outputs.last_mut().map(|output| &mut output.action)
             && (last.copy.is_none() && new.copy.is_none() && last.pin == pin)
-            && (Rc::ptr_eq(&last.to, to) || last.to == *to)
+            && (Arc::ptr_eq(&last.to, to) || last.to == *to)
         {
             if last.further.len() == RUN_SHORT {
                 last.further.reserve_exact(MESSAGES_A_SLICE - RUN_SHORT);
@@ -245,7 +245,7 @@ impl Consumer {
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
                 let (numbers, body) = (numbers(copy.time), self.shown_size(copy.parts()));
-                let copy = Some(Rc::clone(copy));
+                let copy = Some(Arc::clone(copy));
                 return self.when_ready(numbers, body, copy, time.now);
             }
             let (numbers, body) = match log.get(sequence) {
@@ -273,7 +273,7 @@ impl Consumer {
         &mut self,
         numbers: DeliveryNumbers,
         body: usize,
-        copy: Option<Rc<MessageCopy>>,
+        copy: Option<Arc<MessageCopy>>,
         now: Now,
     ) -> Result<Candidate, Stop> {
         let size = (body + numbers.subject_len(&self.stream, &self.name)) as u64;

@@ -14,7 +14,7 @@
 use super::{Consumer, Side};
 use crate::store::{Position, Sequence, Stored};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A message that is no longer in the log.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct MessageCopy {
 
 #[derive(Debug, Default)]
 pub(super) struct Displaced {
-    copies: BTreeMap<Sequence, Rc<MessageCopy>>,
+    copies: BTreeMap<Sequence, Arc<MessageCopy>>,
     bytes: usize,
     /// Whether the clients have had all that they may at the last run. The removal of a pending
     /// message makes room for stored ones only.
@@ -78,7 +78,7 @@ impl Displaced {
         self.bytes
     }
 
-    pub(super) fn first(&self) -> Option<(Sequence, &Rc<MessageCopy>)> {
+    pub(super) fn first(&self) -> Option<(Sequence, &Arc<MessageCopy>)> {
         let (sequence, copy) = self.copies.first_key_value()?;
         Some((*sequence, copy))
     }
@@ -115,9 +115,9 @@ impl Consumer {
     }
 
     /// A message that it [keeps up with](Consumer::keeps_up_with) is about to be displaced.
-    pub fn keep_copy(&mut self, sequence: Sequence, copy: &Rc<MessageCopy>) {
+    pub fn keep_copy(&mut self, sequence: Sequence, copy: &Arc<MessageCopy>) {
         self.displaced.bytes += copy.memory();
-        let before = self.displaced.copies.insert(sequence, Rc::clone(copy));
+        let before = self.displaced.copies.insert(sequence, Arc::clone(copy));
         assert!(before.is_none(), "a message is removed once");
     }
 }

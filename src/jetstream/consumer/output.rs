@@ -4,10 +4,10 @@ use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
 use super::status::Status;
 use crate::store::{Position, Sequence};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A subject that a client has chosen for answers. Many outputs go to the same one.
-pub type ReplySubject = Rc<[u8]>;
+pub type ReplySubject = Arc<[u8]>;
 
 /// One thing that a consumer wants to have done. It may leave when the log is durable up to
 /// `rests_on`.
@@ -53,9 +53,9 @@ pub struct Delivery {
     /// Send the headers only, and the size of the payload as one of them.
     pub headers_only: bool,
     /// The pin that the client shall name in its next request.
-    pub pin: Option<Rc<str>>,
+    pub pin: Option<Arc<str>>,
     /// The only message, if it is no longer in the log.
-    pub copy: Option<Rc<MessageCopy>>,
+    pub copy: Option<Arc<MessageCopy>>,
     /// No ack follows: the messages are released when they have left.
     pub releases: bool,
 }
@@ -108,7 +108,7 @@ pub enum Event {
     Resumed,
     Pinned {
         group: String,
-        pin: Rc<str>,
+        pin: Arc<str>,
     },
     Unpinned {
         group: String,

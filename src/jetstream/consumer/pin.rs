@@ -6,7 +6,7 @@ use super::Moment;
 use super::config::ConsumerConfig;
 use super::output::Event;
 use std::hash::BuildHasher;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::keyed::Keyed;
@@ -24,7 +24,7 @@ pub(super) struct Pins {
 
 #[derive(Debug)]
 struct Pin {
-    id: Rc<str>,
+    id: Arc<str>,
     /// Nanoseconds since the epoch.
     since: u64,
     ends: Now,
@@ -56,8 +56,8 @@ impl Pins {
         self.current.is_some()
     }
 
-    pub(super) fn id(&self) -> Option<Rc<str>> {
-        self.current.as_ref().map(|pin| Rc::clone(&pin.id))
+    pub(super) fn id(&self) -> Option<Arc<str>> {
+        self.current.as_ref().map(|pin| Arc::clone(&pin.id))
     }
 
     /// When the present client got the pin, in nanoseconds since the epoch.
@@ -74,9 +74,9 @@ impl Pins {
     pub(super) fn give(&mut self, time: Moment) -> Event {
         self.given += 1;
         let seed = self.hasher.hash_one((time.wall, self.given));
-        let id: Rc<str> = Secrets::from_seed(seed).name().into();
+        let id: Arc<str> = Secrets::from_seed(seed).name().into();
         self.current = Some(Pin {
-            id: Rc::clone(&id),
+            id: Arc::clone(&id),
             since: time.wall,
             ends: time.now.after(self.timeout),
         });

@@ -28,7 +28,6 @@ use crate::errors::{ApiError, INVALID_JSON, STREAM_OFFLINE, STREAM_TOO_MANY_REQU
 use crate::stream::{Publication, Request, refusal};
 use gathering::Gathering;
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::ShardId;
@@ -109,7 +108,7 @@ const UNLISTED: &str = "the directory of its account could not be read at the st
 impl Front {
     pub(super) fn new(
         account: &str,
-        server: Rc<Server>,
+        server: Arc<Server>,
         limits: AccountLimits,
         location: Location,
         seed: u64,

@@ -22,7 +22,6 @@ use crate::consumer::{Interest, read_ack};
 use crate::store::{FileOp, FileResult, Ticket};
 use crate::stream::{Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -78,7 +77,12 @@ const QUEUED_A_SLICE: usize = 64;
 const FULL_BACKLOGS_MAX: usize = 2;
 
 impl Host {
-    pub(super) fn new(account: &str, server: Rc<Server>, limits: AccountLimits, seed: u64) -> Host {
+    pub(super) fn new(
+        account: &str,
+        server: Arc<Server>,
+        limits: AccountLimits,
+        seed: u64,
+    ) -> Host {
         let mut rng = Rng::from_seed(seed);
         Host {
             usage: Usage::new(&limits, Arc::default(), Arc::clone(&server.capacity)),
@@ -102,13 +106,13 @@ impl Host {
         }
     }
 
-    pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Rc<Server>) {
+    pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.limits = limits;
-        self.responder.server = Rc::clone(server);
+        self.responder.server = Arc::clone(server);
         self.usage.set_limits(&limits);
         for key in self.by_name.values() {
             if let Some(held) = self.streams[*key].held_mut() {
-                held.stream.set_limits(limits, Rc::clone(server));
+                held.stream.set_limits(limits, Arc::clone(server));
             }
         }
     }

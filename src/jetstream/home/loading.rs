@@ -11,7 +11,6 @@ use crate::catalog::Entry;
 use crate::store::{Log, Opened, Opening, Report, SavedState, Step};
 use crate::stream::Stream;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 
@@ -161,10 +160,10 @@ impl Host {
         mut log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
     ) -> Option<Stream> {
-        let (server, time) = (Rc::clone(&self.responder.server), self.responder.time);
+        let (server, time) = (Arc::clone(&self.responder.server), self.responder.time);
         let seed = self.rng.next_u64();
         server.capacity.tune(&mut log);
-        let mut stream = Stream::restored(Rc::clone(&server), log, states, seed, time)?;
+        let mut stream = Stream::restored(Arc::clone(&server), log, states, seed, time)?;
         stream.set_limits(self.limits, server);
         let name = &stream.config().name;
         for (consumer, what) in stream.damaged_consumers() {

@@ -66,7 +66,6 @@ use interests::Role;
 use letters::Content;
 use restore::Part;
 use std::collections::VecDeque;
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::ShardId;
@@ -144,14 +143,14 @@ impl Home {
     /// A home without streams. `seed` is a secret, and another one after each start.
     pub fn new(
         account: &str,
-        server: Rc<Server>,
+        server: Arc<Server>,
         limits: AccountLimits,
         location: Location,
         seed: u64,
     ) -> Home {
         let mut rng = Rng::from_seed(seed);
         let front = (location.shard == location.front).then(|| {
-            let (server, seed) = (Rc::clone(&server), rng.next_u64());
+            let (server, seed) = (Arc::clone(&server), rng.next_u64());
             Box::new(Front::new(account, server, limits, location, seed))
         });
         Home {
@@ -201,13 +200,13 @@ impl Home {
 
     /// Changes what the account may store, and the limits of the server. What the account has
     /// stored already stays.
-    pub fn set_limits(&mut self, limits: AccountLimits, server: &Rc<Server>) {
+    pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         if limits == self.host.limits && server.limits == self.host.responder.server.limits {
             return;
         }
         self.host.set_limits(limits, server);
         if let Some(front) = &mut self.front {
-            front.responder.server = Rc::clone(server);
+            front.responder.server = Arc::clone(server);
             front.catalog.set_limits(limits);
         }
     }

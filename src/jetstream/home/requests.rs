@@ -22,7 +22,6 @@ use crate::errors::{
 };
 use crate::store::{Log, StreamDirectory};
 use crate::stream::{Publication, Request, Stream};
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -240,8 +239,8 @@ impl Host {
             }
         };
         let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        let (server, seed) = (Rc::clone(&self.responder.server), self.rng.next_u64());
-        let mut stream = Stream::new(Rc::clone(&server), config, created, log, seed);
+        let (server, seed) = (Arc::clone(&self.responder.server), self.rng.next_u64());
+        let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
         stream.set_limits(self.limits, server);
         let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
         slot.is_announced = true;

@@ -11,7 +11,7 @@ use crate::json::Time;
 use crate::store::Position;
 use crate::stream::{Outgoing, Publication, refusal};
 use std::borrow::Cow;
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::secrets::Secrets;
@@ -20,7 +20,7 @@ use trunkline_protocols::protocol::reply::no_responders_headers;
 #[derive(Debug)]
 pub(super) struct Responder {
     pub(super) account: Box<str>,
-    pub(super) server: Rc<Server>,
+    pub(super) server: Arc<Server>,
     /// Of the present call.
     pub(super) time: Moment,
     /// For names that clients see.
@@ -36,7 +36,7 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    pub(super) fn new(account: &str, server: Rc<Server>, seed: u64) -> Responder {
+    pub(super) fn new(account: &str, server: Arc<Server>, seed: u64) -> Responder {
         Responder {
             account: account.into(),
             server,

@@ -324,7 +324,7 @@ fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
         limits: ServerLimits::default(),
         capacity,
     };
-    Home::new("A", Rc::new(server), limits, Location::ALONE, seed)
+    Home::new("A", Arc::new(server), limits, Location::ALONE, seed)
 }
 
 #[test]

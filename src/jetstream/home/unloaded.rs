@@ -6,7 +6,6 @@ use crate::catalog::Entry;
 use crate::consumer::Moment;
 use crate::store::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 use crate::stream::{Resting, Stream};
-use std::rc::Rc;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -58,14 +57,14 @@ impl Unloaded {
         &self,
         after: &str,
         max: usize,
-        server: &Rc<Server>,
+        server: &Arc<Server>,
         time: Moment,
     ) -> Vec<ConsumerInfo> {
         let (state, states) = (&self.checkpoint.state, self.checkpoint.states());
         // No key of a client comes into the tables of this stream, which has no messages.
         let seed = 0;
         let log = Log::in_memory(state.last + 1, seed);
-        let Some(stream) = Stream::restored(Rc::clone(server), log, &states, seed, time) else {
+        let Some(stream) = Stream::restored(Arc::clone(server), log, &states, seed, time) else {
             return Vec::new();
         };
         let names = stream.consumers().names_after(after).take(max);

@@ -57,7 +57,7 @@ use job::Jobs;
 use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
-use std::rc::Rc;
+use std::sync::Arc;
 use timers::Timers;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -85,7 +85,7 @@ pub struct Publication<'a> {
 /// One stream, on its home shard.
 #[derive(Debug)]
 pub struct Stream {
-    server: Rc<Server>,
+    server: Arc<Server>,
     /// The limits of its account.
     account: AccountLimits,
     /// For transforms, and for consumers without a name.
@@ -117,7 +117,7 @@ pub struct Stream {
 impl Stream {
     /// A new stream with its log. The configuration is checked. `seed` is a secret.
     pub fn new(
-        server: Rc<Server>,
+        server: Arc<Server>,
         config: StreamConfig,
         created: Time,
         log: Log,
@@ -129,7 +129,7 @@ impl Stream {
     }
 
     fn with_log(
-        server: Rc<Server>,
+        server: Arc<Server>,
         config: StreamConfig,
         created: Time,
         log: Log,
@@ -165,7 +165,7 @@ impl Stream {
 
     /// Sets the limits of the stream's account, and of the server. Without this, the account has
     /// none.
-    pub fn set_limits(&mut self, limits: AccountLimits, server: Rc<Server>) {
+    pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) {
         self.account = limits;
         self.server = server;
     }

@@ -4,7 +4,7 @@ use super::Stream;
 use crate::answers::Answer;
 use crate::consumer::Event;
 use crate::store::Filter;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Stream {
     }
 
     /// The next event of a consumer, with its name.
-    pub fn next_event(&mut self) -> Option<(Rc<str>, Event)> {
+    pub fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
         self.consumers.next_event()
     }
 }

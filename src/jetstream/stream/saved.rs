@@ -23,7 +23,7 @@ use crate::store::{CONFIG_STATE, Doubt, FileOp, Log, SavedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 
 /// A configuration, and when its stream or consumer was created.
@@ -44,7 +44,7 @@ impl Stream {
     /// A stream that the log remembers, with its consumers. `None` if the log has no configuration
     /// that can be read. Messages must wait until [`Stream::is_ready`].
     pub fn restored(
-        server: Rc<Server>,
+        server: Arc<Server>,
         log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
         seed: u64,

@@ -21,7 +21,7 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
     let request = format!(r#"{{"name":"S","subjects":["a.>"],"storage":"{storage}"{fields}}}"#);
     let config = json::read(request.as_bytes(), UnknownFields::Refuse).expect("a configuration");
     let config = config::check(config, &AccountLimits::default(), &limits).expect("a valid one");
-    let server = Rc::new(Server {
+    let server = Arc::new(Server {
         name: "S1".to_owned(),
         version: "1".to_owned(),
         domain: String::new(),

@@ -21,7 +21,7 @@ use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -341,7 +341,7 @@ impl Role for AccountHome {
 
     fn serve_account(
         &mut self,
-        terms: Option<(JetstreamLimits, Rc<Server>)>,
+        terms: Option<(JetstreamLimits, Arc<Server>)>,
         context: &mut Context<'_>,
     ) {
         if let Some((limits, server)) = terms {

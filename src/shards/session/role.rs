@@ -12,7 +12,7 @@ use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
 use std::fmt;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
@@ -74,7 +74,7 @@ pub trait Role: fmt::Debug {
     /// settings, or has none any more. Only homes are told.
     fn serve_account(
         &mut self,
-        _terms: Option<(JetstreamLimits, Rc<Server>)>,
+        _terms: Option<(JetstreamLimits, Arc<Server>)>,
         _context: &mut Context<'_>,
     ) {
     }

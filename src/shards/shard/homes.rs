@@ -12,7 +12,6 @@ use crate::session::role::{FileDone, FileWork};
 use crate::session::settings::Settings;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::fnv::fnv_1a_64;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
@@ -277,7 +276,7 @@ impl Sessions {
     /// accounts only, or at all.
     pub(super) fn update_homes(&mut self, changed: Option<&BTreeSet<AccountId>>) {
         let accounts = &self.settings.accounts;
-        let server = server_of(&self.settings).map(Rc::new);
+        let server = server_of(&self.settings).map(Arc::new);
         let all = || accounts.iter().map(|(id, _)| id).collect();
         let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
         for id in ids {
@@ -308,7 +307,7 @@ impl Sessions {
             return Some(*id);
         }
         let known = self.settings.accounts.get(account)?;
-        let (limits, server) = (known.jetstream?, Rc::new(server_of(&self.settings)?));
+        let (limits, server) = (known.jetstream?, Arc::new(server_of(&self.settings)?));
         let (name, location) = (known.name.to_string(), self.location_of(&known.name));
         let seed = self.members.homes.secrets.next_u64();
         let home = Home::new(&name, server, limits, location, seed);

@@ -25,7 +25,7 @@ use filters::Filters;
 use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::slab::Slab;
@@ -37,7 +37,7 @@ pub(super) use showing::{ListConsumers, ResetConsumer, ShowConsumer};
 pub struct Consumers {
     /// Boxed, because one that is left keeps the memory of a whole chunk.
     entries: Slab<Box<Entry>>,
-    names: BTreeMap<Rc<str>, u32>,
+    names: BTreeMap<Arc<str>, u32>,
     filters: Filters,
     /// Those with something to do.
     ready: VecDeque<u32>,
@@ -48,13 +48,13 @@ pub struct Consumers {
     /// Those that may have delivered messages which their filters no longer let through.
     refiltered: BTreeSet<u32>,
     /// Those that no client has used for too long.
-    inactive: Vec<Rc<str>>,
+    inactive: Vec<Arc<str>>,
     /// Whether one of them wants to deliver a message that is not durable yet.
     wants_durable: bool,
     /// What they have for their clients.
     pub(super) outputs: Outputs,
     /// What has happened to them, with their names.
-    events: VecDeque<(Rc<str>, Event)>,
+    events: VecDeque<(Arc<str>, Event)>,
     /// What they have released in the present call.
     releases: VecDeque<Release>,
     /// A buffer for what one of them says in one call.
@@ -67,7 +67,7 @@ pub struct Consumers {
 
 #[derive(Debug)]
 struct Entry {
-    name: Rc<str>,
+    name: Arc<str>,
     consumer: Consumer,
     created: Time,
     /// Whether it is in `ready`. So is a new one until its creation is answered: before that it
@@ -126,10 +126,10 @@ impl Consumers {
     /// Adds a consumer. It delivers nothing before [`Consumers::start`].
     pub(super) fn insert(&mut self, consumer: Consumer, created: Time) {
         let filter = consumer.filter().clone();
-        let name: Rc<str> = consumer.name().into();
+        let name: Arc<str> = consumer.name().into();
         let is_refiltered = consumer.has_earlier_filter();
         let key = self.entries.insert(Box::new(Entry {
-            name: Rc::clone(&name),
+            name: Arc::clone(&name),
             consumer,
             created,
             is_ready: true,
@@ -250,7 +250,7 @@ impl Consumers {
     }
 
     /// The next event of a consumer, with its name.
-    pub(super) fn next_event(&mut self) -> Option<(Rc<str>, Event)> {
+    pub(super) fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
         self.events.pop_front()
     }
 

@@ -7,13 +7,13 @@ use crate::consumer::{Action, Delivery, Output, ReplySubject, SequenceSet};
 use crate::store::{Log, Lookup, Position, Sequence};
 use crate::stream::Outgoing;
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_protocols::protocol::headers;
 
 /// Something that a consumer wants to have done.
 #[derive(Debug)]
 pub(super) struct FromConsumer {
-    pub(super) consumer: Rc<str>,
+    pub(super) consumer: Arc<str>,
     pub(super) output: Output,
 }
 
@@ -180,7 +180,7 @@ impl Outputs {
     }
 
     /// The consumer, the receiver and the sequence of the last message, if that was a delivery.
-    pub(in crate::stream) fn take_last(&mut self) -> Option<(Rc<str>, ReplySubject, Sequence)> {
+    pub(in crate::stream) fn take_last(&mut self) -> Option<(Arc<str>, ReplySubject, Sequence)> {
         let last = self
             .ready
             .front()
@@ -189,7 +189,7 @@ impl Outputs {
             return None;
         };
         let sequence = delivery.numbers_at(self.left - 1)?.stream_sequence;
-        Some((Rc::clone(&last.consumer), delivery.to.clone(), sequence))
+        Some((Arc::clone(&last.consumer), delivery.to.clone(), sequence))
     }
 
     /// Another message has left since the last one from here.

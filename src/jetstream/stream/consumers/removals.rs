@@ -11,7 +11,7 @@ use super::{Consumers, Entry};
 use crate::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
 use crate::store::{Filter, Found, Leading, Log, Lookup, Sequence};
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::{Meter, price};
 use trunkline_configuration::subject::covers;
 
@@ -81,7 +81,7 @@ impl Consumers {
         let position = log.position_of(sequence);
         // One that has left the cache was durable long enough for these consumers.
         if let Lookup::Ready(message) = log.get_again(sequence) {
-            let copy = Rc::new(MessageCopy::of(&message, position));
+            let copy = Arc::new(MessageCopy::of(&message, position));
             for key in keys {
                 self.entries[*key].consumer.keep_copy(sequence, &copy);
             }
@@ -216,10 +216,10 @@ impl Consumers {
 }
 
 /// Of what a consumer says to a removal, only events matter: a removed message needs no release.
-fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Rc<str>, Event)>) {
+fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Arc<str>, Event)>) {
     for output in said.drain(..) {
         if let Action::Event(event) = output.action {
-            events.push_back((Rc::clone(&entry.name), event));
+            events.push_back((Arc::clone(&entry.name), event));
         }
     }
 }

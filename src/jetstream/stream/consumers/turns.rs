@@ -10,7 +10,7 @@ use crate::consumer::{
 use crate::store::{Filter, Log};
 use crate::stream::job::{Rest, Slice};
 use crate::stream::retention::Release;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
@@ -161,11 +161,11 @@ impl Consumers {
                 Action::Event(event) => {
                     // It may become an advisory, in the same slice.
                     log.meter.count(price::ERROR);
-                    self.events.push_back((Rc::clone(&entry.name), event));
+                    self.events.push_back((Arc::clone(&entry.name), event));
                 }
-                Action::DeleteInactive => self.inactive.push(Rc::clone(&entry.name)),
+                Action::DeleteInactive => self.inactive.push(Arc::clone(&entry.name)),
                 Action::Deliver(_) | Action::Status { .. } | Action::AnswerAck { .. } => {
-                    let consumer = Rc::clone(&entry.name);
+                    let consumer = Arc::clone(&entry.name);
                     self.outputs
                         .push(FromConsumer { consumer, output }, durable);
                 }
