@@ -103,7 +103,7 @@ const GATHERINGS_MAX: usize = 1024;
 /// Waiting requests that one slice handles.
 const REQUESTS_A_SLICE: usize = 64;
 
-const UNLISTED: &str = "the directory of its account could not be read at the start";
+const UNLISTED: &str = "the directory of its account cannot be read";
 
 impl Front {
     pub(super) fn new(

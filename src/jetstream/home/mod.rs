@@ -174,7 +174,9 @@ impl Home {
             ..
         } = inherited;
         self.host.responder.time = time;
-        if let Some(front) = &mut self.front {
+        if let Some(front) = &mut self.front
+            && !matches!(part, Part::EndOfListing)
+        {
             front.capacity = Arc::clone(&capacity);
         }
         match part {
@@ -183,7 +185,11 @@ impl Home {
                 .front_mut()
                 .restore(StreamId(directory.number), *listed),
             Part::Host(Restored::Unlisted) => {
-                self.front_mut().restore_unlisted();
+                self.front_mut().set_unlisted(true);
+                Ok(Claimed::Alone)
+            }
+            Part::EndOfListing => {
+                self.front_mut().set_unlisted(false);
                 Ok(Claimed::Alone)
             }
             Part::Host(restored) => {

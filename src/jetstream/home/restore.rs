@@ -32,6 +32,8 @@ pub struct Inherited {
 pub(super) enum Part {
     Catalog(Box<Listed>),
     Host(Restored),
+    /// For the front: all streams of an account that was [`Restored::Unlisted`] have come.
+    EndOfListing,
 }
 
 /// A stream for the catalog.
@@ -43,6 +45,25 @@ pub(super) struct Listed {
 }
 
 impl Inherited {
+    /// For the front of an account whose directory was listed after the start. It comes when all
+    /// shards have taken in the streams.
+    pub fn end_of_listing(account: &str) -> Inherited {
+        Inherited {
+            directory: Arc::new(StreamDirectory {
+                account: account.to_owned(),
+                stream: String::new(),
+                number: 0,
+            }),
+            capacity: Arc::default(),
+            part: Part::EndOfListing,
+            is_purged: Arc::default(),
+        }
+    }
+
+    pub fn is_end_of_listing(&self) -> bool {
+        matches!(self.part, Part::EndOfListing)
+    }
+
     /// Whether it stands for the files of a stream.
     pub fn has_files(&self) -> bool {
         matches!(self.part, Part::Host(_)) && !self.is_unlisted()

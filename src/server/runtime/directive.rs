@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_configuration::base::peer_address::PeerAddress;
-use trunkline_jetstream::home::Purging;
+use trunkline_jetstream::home::{Inherited, Purging};
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
@@ -69,6 +69,8 @@ pub enum Directive {
     /// Do the next step of deleting all streams of the account with this name, and say how far that
     /// is.
     PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
+    /// Take in streams that the start has not found, and then drop the sender.
+    Inherit(Vec<Inherited>, mpsc::Sender<Infallible>),
     /// The server is about to stop: answer the pull requests that wait. Drop the sender when the
     /// other shards have the answers for their clients.
     StopStreams(mpsc::Sender<Infallible>),

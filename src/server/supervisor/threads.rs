@@ -21,6 +21,7 @@ use crate::runtime::progress;
 use crate::runtime::store::directory::StoreDirectory;
 use crate::runtime::store::figures::StoreFigures;
 use crate::runtime::store::recovery::{Recovered, recover};
+use crate::runtime::store::unlisted::list_later;
 use crate::runtime::store::workers::StoreWorkers;
 use crate::runtime::thread;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use trunkline_configuration::base::limits::LANE_PARCELS;
 use trunkline_configuration::base::log::Record;
 use trunkline_configuration::base::sequence::Sequence;
 use trunkline_configuration::config::{Jetstream, Options, Placement};
+use trunkline_jetstream::home::Restored;
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::lanes;
@@ -208,10 +210,16 @@ impl OpenStore {
         settings: &Settings,
         logger: &Logger,
     ) -> Result<(StoreWorkers, Vec<Recovered>), String> {
+        let (directory, streams) = (Arc::new(self.directory), self.streams.iter());
+        let unlisted = streams.filter(|one| matches!(one.restored, Restored::Unlisted));
+        let unlisted = unlisted.map(|one| one.directory.account.clone()).collect();
+        let seed = process::secrets()?.next_u64();
+        list_later(unlisted, &directory, seed, bells, logger)
+            .map_err(|error| format!("Could not start a thread: {error}"))?;
         let bells = bells.clone();
         let done = move |shard, works| bells.tell_patiently(shard, Directive::FilesDone(works));
         let workers = StoreWorkers::start(
-            &Arc::new(self.directory),
+            &directory,
             self.options.sync_interval,
             Arc::clone(&settings.capacity.disk),
             logger,

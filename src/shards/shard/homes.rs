@@ -84,8 +84,7 @@ impl Homes {
 
 impl Shard {
     /// Takes in a stream that was there before a restart. [`place`] says which shard gets it.
-    /// This comes before the first turn. If its account has no JetStream now, or is not known yet,
-    /// the stream waits for that.
+    /// If its account has no JetStream now, or is not known yet, the stream waits for that.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason. Its files stay as they are.
@@ -219,7 +218,10 @@ impl Sessions {
         let Some(home) = account.and_then(|account| self.home_for(account)) else {
             let has_files = inherited.has_files() || inherited.is_unlisted();
             let waiting = self.members.homes.waiting.entry(name.clone());
-            waiting.or_default().push(inherited);
+            match inherited.is_end_of_listing() {
+                true => waiting.or_default().retain(|one| !one.is_unlisted()),
+                false => waiting.or_default().push(inherited),
+            }
             // The stream's host says it, so that it is said once.
             return match has_files {
                 true => Err("its account has no JetStream"),

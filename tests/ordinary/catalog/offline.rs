@@ -237,7 +237,6 @@ fn an_account_whose_directory_cannot_be_listed_has_no_empty_catalog() {
     }
     assert_eq!(status(server.server(), "/healthz"), 503);
     fs::rename(server.store().join("away"), volume).expect("an account");
-    server.restart("INT");
     comes_back(&mut server);
 }
 

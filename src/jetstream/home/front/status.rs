@@ -36,13 +36,14 @@ impl Front {
         Ok(claimed)
     }
 
-    /// The directory of the account could not be listed. So any stream may be there, and all are
-    /// offline until the next start.
-    pub(in crate::home) fn restore_unlisted(&mut self) {
-        self.is_unlisted = true;
+    /// While the directory of the account cannot be listed, any stream may be there, and all are
+    /// offline.
+    pub(in crate::home) fn set_unlisted(&mut self, is_unlisted: bool) {
+        self.is_unlisted = is_unlisted;
         let endings = ["CONSUMER.MSG.NEXT.*.*", "DIRECT.GET.>"];
         let patterns = api_patterns(&self.responder.server.domain, &endings);
-        self.interests.set(Purpose::Unlisted, &patterns);
+        let patterns = if is_unlisted { &patterns[..] } else { &[] };
+        self.interests.set(Purpose::Unlisted, patterns);
     }
 
     /// A stream is open, or has failed.
@@ -101,6 +102,9 @@ impl Front {
 
     /// Has one more stream deleted. It is done when the catalog is empty, and the hosts know that.
     pub(in crate::home) fn purge_some(&mut self) -> Purging {
+        if self.is_unlisted {
+            return Purging::Failed;
+        }
         if self.unconfirmed.is_some() {
             return Purging::Waiting;
         }
@@ -110,7 +114,6 @@ impl Front {
                 self.delete(&name, None);
                 Purging::More
             }
-            None if self.is_unlisted => Purging::Failed,
             None => Purging::Done,
         }
     }

@@ -113,6 +113,11 @@ impl Pump {
                 // The request may have been given up.
                 let _ = reply.send(shard.purge_some_streams(&account));
             }
+            Directive::Inherit(streams, _taken) => {
+                for inherited in streams {
+                    shard.inherit_or_warn(inherited);
+                }
+            }
             Directive::StopStreams(sender) => {
                 shard.shut_down_streams();
                 self.mailbox.stopping_streams = Some(sender);

@@ -206,6 +206,14 @@ impl StoreDirectory {
         Ok(all)
     }
 
+    /// Lists the streams of one account.
+    pub(super) fn list_account(&self, account: &str) -> io::Result<Listed> {
+        let streams = self.accounts.of(&self.path, account).join("streams");
+        let mut listed = Listed::default();
+        listed.add_streams(account, entries(fs::read_dir(streams)?)?);
+        Ok(listed)
+    }
+
     /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
     pub(super) fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
         let mut parts = path.strip_prefix(&self.path).ok()?.iter();

@@ -16,6 +16,7 @@
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
+//! | [`unlisted`] | tries accounts again that the start could not list |
 //! | [`check`] | verifies a store, without a server |
 //! | [`measure`] | what the disk can do |
 
@@ -32,6 +33,7 @@ mod names;
 pub mod recovery;
 mod removal;
 mod reserve;
+pub mod unlisted;
 mod unsynced;
 mod work;
 pub mod workers;

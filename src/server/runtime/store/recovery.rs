@@ -54,7 +54,7 @@ const THREADS: usize = 8;
 /// Attempts to open a stream. Without its files, its subjects may be unknown.
 const ATTEMPTS: usize = 3;
 
-/// Attempts to list the store. An account that was not listed is not tried again later.
+/// Attempts to list the store. Then the server starts without the accounts that are missing.
 const LIST_ATTEMPTS: usize = 20;
 const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
@@ -67,11 +67,20 @@ pub fn recover(
     seed: u64,
     logger: &Logger,
 ) -> Result<Vec<Recovered>, String> {
-    let begun = Instant::now();
     let shown = store.path().display();
     let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
     super::journal::replay(store.path(), logger)?;
-    let listed = list(store).map_err(failed)?;
+    recover_listed(store, list(store).map_err(failed)?, seed, logger)
+}
+
+/// The same for a part of the store, on which no other thread works.
+pub(super) fn recover_listed(
+    store: &StoreDirectory,
+    listed: Listed,
+    seed: u64,
+    logger: &Logger,
+) -> Result<Vec<Recovered>, String> {
+    let (begun, shown) = (Instant::now(), store.path().display());
     for path in listed.deleted {
         let _ = remove_remains(&path);
         progress::advance();
