@@ -2,7 +2,7 @@
 //!
 //! A new stream goes to the shard with the fewest streams of its account, the front's shard first.
 //! So an account with one stream uses one shard, and a shard without streams has no host. The place
-//! is not stored: each start chooses anew.
+//! is not stored: each start chooses anew, and a stream may move later because of its load.
 
 use crate::home::StreamId;
 use std::collections::BTreeMap;
@@ -62,6 +62,14 @@ impl Placement {
         let placed = self.streams.remove(name)?;
         *self.counts[placed.host.index()].get_or_insert(0) -= 1;
         Some(placed)
+    }
+
+    /// A stream has moved.
+    pub(crate) fn relocate(&mut self, name: &str, host: ShardId) {
+        let placed = self.remove(name).expect("it is not deleted while it moves");
+        *self.counts[host.index()].get_or_insert(0) += 1;
+        let placed = Placed { host, ..placed };
+        self.streams.insert(name.to_owned(), placed);
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<Placed> {

@@ -56,6 +56,11 @@ impl Audits {
         self.last > 0
     }
 
+    /// Whether no request waits to be reported.
+    pub(super) fn are_answered(&self) -> bool {
+        self.reported.is_empty()
+    }
+
     /// Returns a ticket with the reply subject.
     fn add(&mut self, audited: Audited, reply: &[u8]) -> Vec<u8> {
         self.last += 1;

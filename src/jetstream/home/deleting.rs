@@ -64,6 +64,7 @@ impl Remains {
 impl Host {
     /// Ends a stream in any state. Its name and its subjects are free at once.
     pub(super) fn delete(&mut self, key: u32, farewell: Farewell) {
+        self.stay(key);
         let slot = &mut self.streams[key];
         self.by_name.remove(&slot.name);
         self.damaged.remove(&slot.name);
@@ -84,6 +85,7 @@ impl Host {
                 }
                 (log, answers)
             }
+            State::Arriving(_) => unreachable!("the front makes one change at a time"),
             State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
         };
         self.interests.set((key, Role::Messages), &[]);

@@ -53,6 +53,8 @@ pub(super) struct Front {
     forwarded_bytes: usize,
     /// Requests that have come while the front was held up.
     waiting: Backlog<Waiting>,
+    /// Streams that are ready to move, each with its name and its new shard.
+    moves: VecDeque<(StreamId, String, ShardId)>,
     /// The account may have any streams: its directory could not be listed.
     is_unlisted: bool,
 }
@@ -74,6 +76,8 @@ enum Unconfirmed {
     /// With the configuration before it.
     Update(Box<StreamConfig>),
     Delete(StreamId),
+    /// With the new shard.
+    Move(String, ShardId),
 }
 
 #[derive(Debug)]
@@ -100,6 +104,8 @@ pub(super) const TAKEN_STEP: usize = 16 << 10;
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// Lists that are gathered at once.
 const GATHERINGS_MAX: usize = 1024;
+/// Moves that wait. Their hosts soon give up further ones.
+const MOVES_MAX: usize = 256;
 /// Waiting requests that one slice handles.
 const REQUESTS_A_SLICE: usize = 64;
 
@@ -134,6 +140,7 @@ impl Front {
             last_gathering: 0,
             forwarded_bytes: 0,
             waiting: Backlog::default(),
+            moves: VecDeque::new(),
             is_unlisted: false,
         }
     }
@@ -208,11 +215,27 @@ impl Front {
     /// Whether [`Front::run`] has something to do.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        !self.waiting.is_empty() && !self.is_held_up()
+        (!self.waiting.is_empty() || !self.moves.is_empty()) && !self.is_held_up()
     }
 
-    /// Handles some of the requests that have waited.
+    /// Handles some of the requests that have waited, and then one move.
     pub(super) fn run(&mut self) {
+        self.run_requests();
+        if !self.is_held_up()
+            && let Some((id, name, to)) = self.moves.pop_front()
+            && let Some(placed) = self.placement.get_mut(&name, id).copied()
+            && placed.host != to
+        {
+            let from = placed.host;
+            self.change(
+                placed,
+                Change::Move { from, to },
+                Unconfirmed::Move(name, to),
+            );
+        }
+    }
+
+    fn run_requests(&mut self) {
         let slice = self.responder.meter.after(price::SLICE);
         for _ in 0..REQUESTS_A_SLICE {
             if self.is_held_up() || self.responder.meter.has_reached(slice) {
@@ -242,6 +265,11 @@ impl Front {
             }
             ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
             ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
+            ToFront::WantsMove(id, name, to) => {
+                if self.moves.len() < MOVES_MAX {
+                    self.moves.push_back((id, name, to));
+                }
+            }
         }
     }
 
@@ -253,6 +281,7 @@ impl Front {
                 self.placement.remove(&name);
             }
             Unconfirmed::Update(old) if !is_made => self.catalog.take_back(*old),
+            Unconfirmed::Move(name, to) if is_made => self.placement.relocate(&name, to),
             _ => {}
         }
     }

@@ -114,9 +114,7 @@ impl Host {
             return;
         };
         self.note_backlog_refusals(key, 1);
-        let slot = &self.streams[key];
-        let known = slot.closed().map(|closed| &closed.entry.config);
-        match slot.held().map(|held| held.stream.config()).or(known) {
+        match self.streams[key].config() {
             Some(config) if role == Role::Messages => {
                 let error = STREAM_TOO_MANY_REQUESTS;
                 refuse_message(&mut self.responder, config, message, error);

@@ -92,6 +92,11 @@ impl Held {
         stream.min(consumers).max(earliest).min(log)
     }
 
+    /// No timer asks for a flush, until [`Held::take_orders`] sets it again.
+    pub(super) fn forget_flush(&mut self) {
+        self.flush_at = Now::NEVER;
+    }
+
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
     /// `now` is [`Now::NEVER`] when the server stops.
     pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {

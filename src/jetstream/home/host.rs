@@ -10,6 +10,7 @@ use super::deleting::Remains;
 use super::full::Refusals;
 use super::interests::{InterestId, Interests, Role, api_patterns};
 use super::letters::ToFront;
+use super::moving::Moves;
 use super::responder::Responder;
 use super::scheduler::Scheduler;
 use super::slot::{Queued, State, StreamSlot};
@@ -45,6 +46,7 @@ pub(super) struct Host {
     pub(super) refusals: Refusals,
     pub(super) scheduler: Scheduler,
     pub(super) start: Start,
+    pub(super) moves: Moves,
     /// The streams whose files are being removed.
     pub(super) deleting: BTreeSet<u32>,
     pub(super) remains: Remains,
@@ -97,6 +99,7 @@ impl Host {
             refusals: Refusals::default(),
             scheduler: Scheduler::default(),
             start: Start::default(),
+            moves: Moves::default(),
             deleting: BTreeSet::new(),
             remains: Remains::default(),
             damaged: BTreeSet::new(),
@@ -140,7 +143,8 @@ impl Host {
             (None, Some(closed)) if slot.failure().is_none() => {
                 (slot.consumers() > 0, closed.entry.config.allow_direct)
             }
-            (None, closed) => (closed.is_some(), closed.is_some()),
+            (None, Some(_)) => (true, true),
+            (None, None) => (slot.config()).map_or((false, false), |of| (true, of.allow_direct)),
         };
         if (consumers, direct_gets) != (slot.serves_consumers, slot.serves_direct_gets) {
             self.serve(key, consumers, direct_gets);
@@ -288,11 +292,14 @@ impl Host {
         };
         self.usage.update(held);
         let stream = &mut held.stream;
-        self.responder.meter.count(stream.log().meter.take());
+        let steps = stream.log().meter.take();
+        self.responder.meter.count(steps);
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
         let refused = stream.take_busy_refusals();
+        slot.steps += (price::STORED + steps) as u64;
+        self.scheduler.active.add(key);
         if refused > 0 {
             self.note_backlog_refusals(key, refused);
         }
@@ -309,6 +316,7 @@ impl Host {
         let now = self.responder.time.now;
         self.scheduler.wake_due(now);
         self.load_for_start();
+        self.run_moves(now);
         let slice = self.responder.meter.after(price::SLICE);
         for _ in 0..STREAMS_A_SLICE {
             let Some(key) = self.scheduler.busy.take() else {
@@ -334,7 +342,7 @@ impl Host {
             State::Deleting(_) => self.run_deleting(key),
             // Its backlog is refused first.
             State::Failed(_) if self.streams[key].backlog.is_empty() => self.run_failed(key),
-            State::Failed(_) | State::Unloaded(_) | State::Deleted => {}
+            State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
@@ -385,7 +393,7 @@ impl Host {
     fn next_own_time(&self) -> Now {
         match self.can_load_for_start() || !self.remains.is_empty() {
             true => Now::ZERO,
-            false => self.usage.cache.next_time(),
+            false => self.usage.cache.next_time().min(self.moves.next_time()),
         }
     }
 
@@ -407,6 +415,7 @@ impl Host {
                     continue;
                 }
                 if stream.prepare_message() {
+                    self.streams[key].steps += price::STORED as u64;
                     self.scheduler.last_speaker = Some(key);
                     return self.streams[key].held_mut()?.stream.next_message();
                 }
@@ -440,8 +449,10 @@ impl Host {
             let key = self.scheduler.changed.take()?;
             let slot = &mut self.streams[key];
             match &mut slot.state {
+                State::Open(_) if slot.is_leaving && !self.scheduler.is_stopping => {}
                 State::Open(held) | State::Recovering(held) => {
                     let later = held.take_orders(now, &mut orders);
+                    slot.orders_out += orders.len();
                     self.usage.cache.update(key, held);
                     if let Some(later) = later {
                         let wake = slot.wake.min(later);
@@ -475,6 +486,10 @@ impl Host {
             self.scheduler.changed.add(key);
         } else if let Some(held) = slot.held_mut() {
             held.stream.log_mut().completed(ticket, result);
+            slot.orders_out -= 1;
+            if slot.is_leaving {
+                self.ask_to_move(key);
+            }
             self.count(key);
         } else {
             self.removal_done(key, ticket, result);
@@ -483,6 +498,8 @@ impl Host {
 
     /// The server is about to stop: the pull requests that wait get their answer.
     pub(super) fn shut_down(&mut self, clients: &mut dyn Interest) {
+        self.scheduler.is_closing = true;
+        self.run_moves(Now::NEVER);
         for key in self.by_name.values().copied().collect::<Vec<_>>() {
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
@@ -494,13 +511,17 @@ impl Host {
 
     /// The server stops: all changes are written, and the progress of consumers.
     pub(super) fn stop(&mut self) {
-        self.scheduler.is_stopping = true;
-        for key in self.by_name.values() {
-            if let Some(held) = self.streams[*key].held_mut() {
-                held.stream.note_consumers();
-                held.stream.log_mut().retry_removals();
-                self.scheduler.changed.add(*key);
-            }
+        (self.scheduler.is_closing, self.scheduler.is_stopping) = (true, true);
+        for key in self.by_name.values().copied().collect::<Vec<_>>() {
+            self.stop_stream(key);
+        }
+    }
+
+    pub(super) fn stop_stream(&mut self, key: u32) {
+        if let Some(held) = self.streams[key].held_mut() {
+            held.stream.note_consumers();
+            held.stream.log_mut().retry_removals();
+            self.scheduler.changed.add(key);
         }
     }
 }

@@ -93,6 +93,15 @@ impl<T: Copy + Ord> Interests<T> {
     }
 }
 
+impl Interests<(u32, Role)> {
+    /// All subscriptions of one stream.
+    pub(super) fn of_stream(&self, key: u32) -> Vec<InterestId> {
+        let from = self.ids.range(((key, Role::Messages), Box::default())..);
+        let own = from.take_while(|(((other, _), _), _)| *other == key);
+        own.map(|(_, id)| *id).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 
 use super::StreamId;
 use super::backlog::QueuedMessage;
+use super::moving::MoveStep;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
@@ -42,6 +43,8 @@ pub(super) enum ToHost {
     Rename(StreamId, Box<Entry>),
     /// Answered with [`ToFront::Surveyed`].
     Survey { number: u64, streams: Vec<StreamId> },
+    /// From another host.
+    Move(StreamId, MoveStep),
 }
 
 /// What the catalog has decided. The host answers the client.
@@ -51,6 +54,11 @@ pub(super) enum Change {
     Update(Box<StreamConfig>, Forwarded),
     /// Without a request, the whole account is purged.
     Delete(Option<Forwarded>),
+    /// The host has asked for it. The new host confirms it, unless the old one refuses.
+    Move {
+        from: ShardId,
+        to: ShardId,
+    },
 }
 
 /// Why a request goes to the host of a stream. It waits there while the stream loads.
@@ -82,6 +90,8 @@ pub(super) enum ToFront {
     Surveyed(u64, Box<Figures>),
     /// The host has taken so many bytes of [`ToHost::Ask`].
     Taken(usize),
+    /// The stream of this name is ready to move to that shard. The front may ignore this.
+    WantsMove(StreamId, String, ShardId),
 }
 
 /// What has become of a stream that was there before a restart.
@@ -103,6 +113,24 @@ pub(super) struct Figures {
     pub(super) streams: Vec<StreamInfo>,
     pub(super) used: Used,
     pub(super) requests: ApiCounts,
+}
+
+impl Letter {
+    /// For the home itself: all shards have passed the [`Gate`] of a stream.
+    ///
+    /// [`Gate`]: super::Gate
+    pub fn switched(stream: StreamId) -> Letter {
+        Letter(Content::ToHost(ToHost::Move(stream, MoveStep::Switched)))
+    }
+
+    /// If it announces a stream that moves here: the answer of a shard that takes none.
+    pub fn refusal(&self) -> Option<(ShardId, Letter)> {
+        let Content::ToHost(ToHost::Move(id, MoveStep::Expect(from, ..))) = self.0 else {
+            return None;
+        };
+        let letter = ToHost::Move(id, MoveStep::Declined);
+        Some((from, Letter(Content::ToHost(letter))))
+    }
 }
 
 impl Forwarded {

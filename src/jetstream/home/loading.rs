@@ -27,7 +27,7 @@ impl Host {
             return true;
         }
         let Some(closed) = slot.closed() else {
-            return slot.held().is_some();
+            return slot.config().is_some();
         };
         if !closed.is_worth_waiting_for(now) {
             return false;

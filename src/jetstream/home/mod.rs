@@ -18,9 +18,9 @@
 //! - [`Home::run`] does one slice of all work that is left. It is called while
 //!   [`Home::next_time`] is not after the present.
 //! - After each of these: first [`Home::next_interest`], until there is no more. Then
-//!   [`Home::next_letter`] and [`Home::next_message`]: the answer to a request must not overtake
-//!   the subscriptions that the request has caused. If a message reaches no client,
-//!   [`Home::undelivered`] says so before the next one is taken out.
+//!   [`Home::next_gate`], [`Home::next_letter`] and [`Home::next_message`]: the answer to a request
+//!   must not overtake the subscriptions that the request has caused. If a message reaches no
+//!   client, [`Home::undelivered`] says so before the next one is taken out.
 //! - At the end of a turn, [`Home::next_order`] gives the work for files. Each result goes to
 //!   [`Home::file_done`].
 //! - [`Home::look_for_receivers`] tells that clients of the account have subscribed, on any shard.
@@ -43,6 +43,7 @@ mod host;
 mod interests;
 mod letters;
 mod loading;
+mod moving;
 mod ready_queue;
 mod requests;
 mod responder;
@@ -75,6 +76,7 @@ pub use failed::{Outage, Unopened};
 pub use full::Limit;
 pub use interests::{InterestChange, InterestId};
 pub use letters::Letter;
+pub use moving::Gate;
 pub use restore::{Inherited, spread, superseded};
 pub use survey::StreamTotals;
 
@@ -312,7 +314,32 @@ impl Home {
 
     /// The next letter for the account's home on another shard.
     pub fn next_letter(&mut self) -> Option<(ShardId, Letter)> {
-        self.letters.pop_front()
+        self.letters.pop_front().or_else(|| {
+            let (to, letter) = self.host.moves.letters.pop_front()?;
+            Some((to, Letter(Content::ToHost(letter))))
+        })
+    }
+
+    /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
+    pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
+        assert_ne!(to, self.location.shard, "a stream moves to another shard");
+        self.host.responder.time = time;
+        self.host.begin_move(id, to)
+    }
+
+    /// The next change of a gate for a stream that moves.
+    pub fn next_gate(&mut self) -> Option<Gate> {
+        self.host.moves.gates.pop_front()
+    }
+
+    /// Whether a stream is about to leave, or on its way here.
+    pub fn has_moving_streams(&self) -> bool {
+        self.host.moves.are_under_way()
+    }
+
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub fn take_work(&mut self, report: impl FnMut(StreamId, u64)) {
+        self.host.take_work(report);
     }
 
     /// Does one slice of the work that is left.

@@ -37,8 +37,10 @@ impl Host {
         match letter {
             ToHost::Change(id, change) => {
                 let is_made = self.change(id, change, clients);
-                self.letters.push_back(ToFront::Changed { is_made });
+                let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
+                self.letters.extend(confirmation);
             }
+            ToHost::Move(id, step) => self.take_move_step(id, step),
             ToHost::Ask(id, question, request) => {
                 self.take_question(id, question, request, clients)
             }
@@ -183,8 +185,9 @@ impl Host {
         self.touch(key);
     }
 
-    /// Makes a change that the catalog has decided. Returns `false` if it is refused.
-    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> bool {
+    /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
+    /// is not known yet.
+    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
         let (result, action, request) = match change {
             Change::Create(entry, capacity, request) => {
                 self.usage.join(&self.limits, &capacity);
@@ -193,8 +196,9 @@ impl Host {
             Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
             Change::Delete(request) => {
                 self.delete_for(id, request.as_ref(), clients);
-                return true;
+                return Some(true);
             }
+            Change::Move { from, to } => return (!self.leave(id, to, from)).then_some(false),
         };
         match result {
             Ok(key) => {
@@ -202,11 +206,11 @@ impl Host {
                 let name = &self.streams[key].name;
                 let advisory = Advisory::Stream { name, action };
                 self.responder.tell(&advisory, clients);
-                true
+                Some(true)
             }
             Err(error) => {
                 self.refuse_forwarded(&request, error);
-                false
+                Some(false)
             }
         }
     }

@@ -20,6 +20,10 @@ pub(super) struct Scheduler {
     pub(super) orders: VecDeque<(StreamId, FileOp)>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: ReadyQueue,
+    /// Streams that have worked since the driver last asked.
+    pub(super) active: ReadyQueue,
+    /// The server is about to stop.
+    pub(super) is_closing: bool,
     /// The server stops, so no change waits for more to write with it.
     pub(super) is_stopping: bool,
     /// The stream that has sent the last message.
@@ -65,6 +69,7 @@ impl Scheduler {
             &mut self.speaking,
             &mut self.changed,
             &mut self.unheard,
+            &mut self.active,
         ] {
             queue.remove(key);
         }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! Unloaded ──► Loading ──► Recovering ──► Open        a new stream begins as Open
-//!               ▲   │
-//!               │   ▼                     any of them ──► Deleting
-//!               Failed
+//!               ▲   │                     ▲
+//!               │   ▼                     │           any but Arriving ──► Deleting
+//!               Failed                 Arriving
 //! ```
 //!
 //! What comes for a stream that is not open waits in its own backlog, so it holds up no other
@@ -18,6 +18,7 @@ use super::letters::{Forwarded, Question};
 use super::unloaded::Unloaded;
 use super::{InterestId, StreamId};
 use crate::catalog::Entry;
+use crate::config::StreamConfig;
 use crate::store::{Opening, StreamDirectory};
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
@@ -33,6 +34,12 @@ pub(super) struct StreamSlot {
     pub(super) wake: Now,
     /// File work of the last [`Opening`] that is not done. No other work begins before it is.
     pub(super) opening_orders: usize,
+    /// File work of the open stream that is not done.
+    pub(super) orders_out: usize,
+    /// It is about to move to another shard, and begins no file work.
+    pub(super) is_leaving: bool,
+    /// Its work since the driver last asked.
+    pub(super) steps: u64,
     /// It loads because the server starts, and not because a client asks.
     pub(super) is_starting: bool,
     /// Whether the front knows that it is open.
@@ -50,6 +57,8 @@ pub(super) enum State {
     Loading(Box<Closed>, Box<Opening>),
     /// The second part of loading: it reads its message ids, and counts for its consumers.
     Recovering(Box<Held>),
+    /// It is on its way from another shard.
+    Arriving(Box<StreamConfig>),
     Open(Box<Held>),
     /// Its files could not be opened, and are tried again. Clients know it as offline.
     Failed(Box<Closed>),
@@ -93,6 +102,9 @@ impl StreamSlot {
             backlog: Backlog::default(),
             wake: Now::NEVER,
             opening_orders: 0,
+            orders_out: 0,
+            is_leaving: false,
+            steps: 0,
             is_starting: false,
             is_announced: false,
             serves_consumers: false,
@@ -126,6 +138,15 @@ impl StreamSlot {
         }
     }
 
+    /// The best that is known of its configuration. `None` if it is deleted.
+    pub(super) fn config(&self) -> Option<&StreamConfig> {
+        match &self.state {
+            State::Open(held) | State::Recovering(held) => Some(held.stream.config()),
+            State::Arriving(config) => Some(config),
+            _ => Some(&self.closed()?.entry.config),
+        }
+    }
+
     /// What the checkpoint says, until the files are open or have failed.
     pub(super) fn unloaded(&self) -> Option<&Unloaded> {
         match &self.closed()?.cause {
@@ -152,7 +173,7 @@ impl StreamSlot {
     pub(super) fn is_settled(&self) -> bool {
         !matches!(
             self.state,
-            State::Unloaded(_) | State::Loading(..) | State::Recovering(_)
+            State::Unloaded(_) | State::Loading(..) | State::Recovering(_) | State::Arriving(_)
         )
     }
 

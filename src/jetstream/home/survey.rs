@@ -10,6 +10,7 @@ use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
 use crate::json::Time;
+use std::iter::Sum;
 use std::ops::Bound;
 use trunkline_configuration::base::budget::price;
 
@@ -17,6 +18,7 @@ use trunkline_configuration::base::budget::price;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamTotals {
     pub accounts: usize,
+    pub streams: u64,
     pub memory: u64,
     pub storage: u64,
     pub reserved_memory: u64,
@@ -34,6 +36,9 @@ pub struct StreamTotals {
     pub asset_bytes: u64,
     /// Streams whose files cannot be opened.
     pub offline: u64,
+    /// Streams that have come from another shard, and that have left for one, since the start.
+    pub moved_here: u64,
+    pub moved_away: u64,
     /// Refusals since the start, in the order of [`Limit::ALL`].
     pub refused_at_limit: [u64; Limit::ALL.len()],
 }
@@ -52,9 +57,20 @@ impl StreamTotals {
         self.index_bytes += other.index_bytes;
         self.asset_bytes += other.asset_bytes;
         self.offline += other.offline;
+        self.streams += other.streams;
+        self.moved_here += other.moved_here;
+        self.moved_away += other.moved_away;
         for (sum, count) in self.refused_at_limit.iter_mut().zip(other.refused_at_limit) {
             *sum += count;
         }
+    }
+}
+
+impl<'a> Sum<&'a StreamTotals> for StreamTotals {
+    fn sum<I: Iterator<Item = &'a StreamTotals>>(parts: I) -> StreamTotals {
+        let mut all = StreamTotals::default();
+        parts.for_each(|part| all.add(part));
+        all
     }
 }
 
@@ -154,6 +170,9 @@ impl Home {
             index_bytes: usage.index.bytes(),
             asset_bytes: usage.assets.bytes(),
             offline: catalog.map_or(0, |catalog| catalog.offline().len() as u64),
+            streams: self.host.by_name.len() as u64,
+            moved_here: self.host.moves.came,
+            moved_away: self.host.moves.left,
             refused_at_limit: self.host.refusals.counts,
         }
     }

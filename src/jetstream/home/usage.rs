@@ -267,6 +267,37 @@ impl Usage {
         self.assets.bytes -= counted.in_assets;
     }
 
+    /// A stream leaves for another host. It takes along what it has of the limits of storage.
+    pub(super) fn hand_over(&mut self, key: u32, held: &mut Held) {
+        self.settle();
+        self.cache.forget(key, held);
+        held.cached = 0;
+        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+        for bytes in [
+            &mut used.bytes,
+            &mut used.of_server.0,
+            &mut used.of_account.0,
+        ] {
+            *bytes -= counted.bytes;
+        }
+        self.index.bytes -= counted.in_index;
+        self.assets.bytes -= counted.in_assets;
+    }
+
+    /// A stream has come from another host.
+    pub(super) fn take_over(&mut self, held: &Held) {
+        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+        for bytes in [
+            &mut used.bytes,
+            &mut used.of_server.0,
+            &mut used.of_account.0,
+        ] {
+            *bytes += counted.bytes;
+        }
+        self.index.bytes += counted.in_index;
+        self.assets.bytes += counted.in_assets;
+    }
+
     pub(super) fn bytes(&self) -> [u64; 2] {
         [self.memory.bytes, self.storage.bytes]
     }

@@ -356,6 +356,10 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
+        let key = incoming(copy, head, None).key;
+        if self.outboxes.sink_keeps_out(slot, key) {
+            return true;
+        }
         let import = self.subscribers.import_of(id);
         let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
         let (outboxes, mut is_taken) = (&mut *self.outboxes, true);

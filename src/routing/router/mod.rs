@@ -69,8 +69,8 @@ pub use delivering::Copy;
 pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{
-    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, SinkBatch, SinkMessage,
-    StreamTicket, Traffic,
+    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, SinkBatch, SinkGate,
+    SinkMessage, StreamTicket, Traffic,
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};

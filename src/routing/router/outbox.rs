@@ -41,7 +41,7 @@ pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
 pub use pressure::BacklogLimits;
 pub(super) use sink::Incoming;
-pub use sink::{Feeders, SinkBatch, SinkMessage, StreamTicket};
+pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, StreamTicket};
 
 /// A connection that has taken no bytes for this long may not pause publishers.
 const STUCK_AFTER: Duration = Duration::from_millis(250);

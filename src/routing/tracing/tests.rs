@@ -178,6 +178,7 @@ impl Routers {
                     weight,
                 } => router.peer_wants(peer, layer, pattern, queue, weight),
                 Item::Responder { .. }
+                | Item::Letter(..)
                 | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)

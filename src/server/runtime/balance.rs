@@ -12,11 +12,15 @@
 //! waits a second before it gives all away. The gap between "easily" and "without room" is wide. So
 //! no connection goes back and forth.
 //!
-//! A load is the part of its time in which a shard works, in thousandths.
+//! A load is the part of its time in which a shard works, in thousandths. Streams move as well
+//! (`streams`).
+
+mod streams;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use streams::StreamBalance;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ConnectionId, ShardId};
 
@@ -45,31 +49,52 @@ const RECENT: usize = 64;
 /// The loads of all shards. Each shard writes its own.
 #[derive(Clone, Debug)]
 pub struct Loads {
-    /// The load in the lowest 16 bits, above it the time in milliseconds.
-    shards: Arc<[AtomicU64]>,
+    shards: Board,
+    /// The work of their streams.
+    streams: Board,
+}
+
+/// A figure of each shard: in the lowest 16 bits, above it the time in milliseconds.
+#[derive(Clone, Debug)]
+struct Board(Arc<[AtomicU64]>);
+
+impl Board {
+    fn new(shards: u8) -> Board {
+        Board((0..shards).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    fn write(&self, shard: ShardId, figure: u64, now: Now) {
+        let millis = now.nanos() / 1_000_000;
+        let entry = millis << 16 | figure.min(0xffff);
+        self.0[shard.index()].store(entry, Ordering::Relaxed);
+    }
+
+    /// A figure that is older than `fresh` is 0.
+    fn read(&self, now: Now, fresh: Duration) -> Vec<(ShardId, u64)> {
+        let figure = |shard: &AtomicU64| {
+            let entry = shard.load(Ordering::Relaxed);
+            let is_awake = Duration::from_millis(entry >> 16) + fresh >= now.since(Now::ZERO);
+            if is_awake { entry & 0xffff } else { 0 }
+        };
+        let figures = self.0.iter().map(figure);
+        (0..).map(ShardId).zip(figures).collect()
+    }
 }
 
 impl Loads {
     pub fn new(shards: u8) -> Loads {
         Loads {
-            shards: (0..shards).map(|_| AtomicU64::new(0)).collect(),
+            shards: Board::new(shards),
+            streams: Board::new(shards),
         }
     }
 
     fn write(&self, shard: ShardId, load: u64, now: Now) {
-        let millis = now.nanos() / 1_000_000;
-        let entry = millis << 16 | load;
-        self.shards[shard.index()].store(entry, Ordering::Relaxed);
+        self.shards.write(shard, load, now);
     }
 
     fn read(&self, now: Now) -> Vec<(ShardId, u64)> {
-        let load = |shard: &AtomicU64| {
-            let entry = shard.load(Ordering::Relaxed);
-            let is_awake = Duration::from_millis(entry >> 16) + FRESH >= now.since(Now::ZERO);
-            if is_awake { entry & 0xffff } else { 0 }
-        };
-        let loads = self.shards.iter().map(load);
-        (0..).map(ShardId).zip(loads).collect()
+        self.shards.read(now, FRESH)
     }
 
     /// Where a new connection goes: to the first shard with room, or to the least busy one.
@@ -100,11 +125,13 @@ pub(super) struct Balance {
     /// The connections on which bytes came last. A busy connection is there often.
     recent: [Option<ConnectionId>; RECENT],
     arrivals: usize,
+    pub(super) streams: StreamBalance,
 }
 
 impl Balance {
     pub(super) fn new(shard: ShardId, loads: Loads) -> Balance {
         Balance {
+            streams: StreamBalance::new(shard, loads.clone()),
             shard,
             loads,
             began: Now::ZERO,
@@ -153,6 +180,7 @@ impl Balance {
         let work = window.saturating_sub(self.idle);
         let load = 1000 * work.as_micros() / window.as_micros();
         let load = u64::try_from(load).unwrap_or(u64::MAX);
+        self.streams.add_work(work, now);
         self.began = now;
         self.idle = Duration::ZERO;
         self.loads.write(self.shard, load, now);

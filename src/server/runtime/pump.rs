@@ -218,10 +218,16 @@ impl Pump {
         Ok(has_more)
     }
 
-    /// Moves connections to other shards if this one has too much to do, or next to nothing.
+    /// Moves connections and streams away if this shard has too much to do, or next to nothing.
     fn rebalance(&mut self) {
         if let Some(balance) = &mut self.io.balance {
             let moves = balance.turn_begins(self.io.now);
+            if balance.streams.is_due() {
+                let work = self.io.shard.take_stream_work();
+                for (stream, to) in balance.streams.decide(self.io.now, work) {
+                    self.io.shard.move_stream(stream, to);
+                }
+            }
             self.moving.relieve(&mut self.io, moves);
         }
     }

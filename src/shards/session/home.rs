@@ -13,6 +13,8 @@
 //! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
 //! what the request has caused.
 
+mod switch;
+
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
@@ -25,18 +27,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, Inherited, InterestId, Letter, Purging};
+use trunkline_jetstream::home::{Home, Inherited, InterestId, Letter, Purging, StreamId};
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
 use trunkline_routing::services::Services;
+
+pub(crate) use switch::Switch;
 
 /// No connection from outside has this number.
 const NUMBER: ClientNumber = ClientNumber(0);
@@ -202,11 +206,24 @@ impl AccountHome {
     }
 
     fn send_letters(&mut self, context: &mut Context<'_>) {
+        self.change_gates(context);
         while let Some((to, letter)) = self.home.next_letter() {
             context.router.charge(price::OPERATION);
             let lanes = &mut context.router.lanes;
             lanes.send_letter(to, self.account, Box::new(letter));
         }
+    }
+
+    /// Begins to move a stream to another shard. Returns whether it can.
+    pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
+        self.intake.fall_behind();
+        !self.port.is_resting() && self.home.move_stream(id, to, moment(context))
+    }
+
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub fn take_work(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
+        let account = self.account;
+        self.home.take_work(|id, steps| report(account, id, steps));
     }
 
     pub(super) fn streams(&self) -> &Home {

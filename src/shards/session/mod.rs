@@ -37,7 +37,7 @@ pub mod close;
 mod connected_user;
 pub mod description;
 pub mod endpoint;
-mod home;
+pub(crate) mod home;
 pub mod intake;
 mod internal_client;
 mod liveness;

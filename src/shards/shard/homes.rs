@@ -4,11 +4,14 @@
 //! asking. There, the account has a session (`session::home`). On another shard it gets one with
 //! its first stream there.
 
+mod moving;
+
 use super::Shard;
 use super::sessions::Sessions;
 use super::slots::Slots;
 use crate::session::Session;
-use crate::session::role::{FileDone, FileWork};
+use crate::session::home::AccountHome;
+use crate::session::role::{Context, FileDone, FileWork};
 use crate::session::settings::Settings;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +29,8 @@ use trunkline_jetstream::home::{
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::store::{Log, StreamDirectory};
 
+pub use moving::HostedStream;
+
 /// The homes on this shard.
 #[derive(Debug)]
 pub(super) struct Homes {
@@ -40,6 +45,10 @@ pub(super) struct Homes {
     failed_purges: BTreeSet<String>,
     /// Work on files that the driver has got and not reported.
     pub(super) files_out: usize,
+    /// The homes that have got messages since the driver last asked for the work of streams.
+    active: BTreeSet<Slot>,
+    /// The server is about to stop.
+    is_closing: bool,
     secrets: Secrets,
 }
 
@@ -61,6 +70,8 @@ impl Homes {
             purged: BTreeMap::new(),
             failed_purges: BTreeSet::new(),
             files_out: 0,
+            active: BTreeSet::new(),
+            is_closing: false,
             secrets,
         }
     }
@@ -127,13 +138,8 @@ impl Shard {
         let home = id.and_then(|id| homes.by_account.get(&id).copied());
         let mut purging = self.purge_waiting(account);
         if let (Purging::Done, Some(home)) = (purging, home) {
-            self.sessions.step(home, |session, context| {
-                if let Session::Home(home) = session {
-                    purging = home.purge_some(context);
-                }
-                Ok(())
-            });
-            self.sessions.enqueue(home);
+            self.sessions
+                .with_home(home, |home, context| purging = home.purge_some(context));
         }
         self.sessions.settle();
         purging
@@ -180,15 +186,10 @@ impl Shard {
 
     /// The server is about to stop: homes answer the pull requests that wait.
     pub fn shut_down_streams(&mut self) {
+        self.sessions.members.homes.is_closing = true;
         let homes = self.sessions.members.homes.by_account.values();
         for home in homes.copied().collect::<Vec<_>>() {
-            self.sessions.step(home, |session, context| {
-                if let Session::Home(home) = session {
-                    home.shut_down(context);
-                }
-                Ok(())
-            });
-            self.sessions.enqueue(home);
+            self.sessions.with_home(home, AccountHome::shut_down);
         }
         self.sessions.settle();
     }
@@ -229,35 +230,56 @@ impl Sessions {
             };
         };
         let mut result = Ok(Claimed::Alone);
-        self.step(home, |session, context| {
-            if let Session::Home(home) = session {
-                result = home.inherit(inherited, context);
-            }
+        self.with_home(home, |home, context| {
+            result = home.inherit(inherited, context)
+        });
+        result
+    }
+
+    /// Calls a home, which then gets a turn.
+    fn with_home(
+        &mut self,
+        id: ConnectionId,
+        call: impl FnOnce(&mut AccountHome, &mut Context<'_>),
+    ) {
+        self.step(id, |session, context| {
+            let Session::Home(home) = session else {
+                unreachable!("a home keeps its slot");
+            };
+            call(home, context);
             Ok(())
         });
-        self.enqueue(home);
-        result
+        self.enqueue(id);
     }
 
     /// Takes a letter that the account's home on another shard has sent.
     #[cold]
     pub(super) fn take_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
-        let letter = letter.downcast().expect("only homes send letters");
-        self.give_letter(account, *letter);
+        match letter.downcast() {
+            Ok(letter) => self.give_letter(account, *letter),
+            Err(other) => {
+                let switch = other.downcast().expect("only homes send letters");
+                self.take_switch(account, *switch);
+            }
+        }
     }
 
     fn give_letter(&mut self, account: AccountId, letter: Letter) {
-        let Some(home) = self.home_for(account) else {
-            let early = self.members.homes.early_letters.entry(account);
-            return early.or_default().push(letter);
+        let home = self.home_for(account);
+        let homes = &mut self.members.homes;
+        if (home.is_none() || homes.is_closing)
+            && let Some((to, refusal)) = letter.refusal()
+        {
+            return self
+                .router
+                .lanes
+                .send_letter(to, account, Box::new(refusal));
+        }
+        let Some(home) = home else {
+            return homes.early_letters.entry(account).or_default().push(letter);
         };
-        self.step(home, |session, context| {
-            if let Session::Home(home) = session {
-                home.take_letter(letter, context);
-            }
-            Ok(())
-        });
-        self.enqueue(home);
+        homes.active.insert(home.slot);
+        self.with_home(home, |home, context| home.take_letter(letter, context));
     }
 
     fn inherit_or_warn(&mut self, inherited: Inherited) {
@@ -352,6 +374,7 @@ impl Sessions {
     /// Lets a session without a socket read its sink.
     pub(super) fn hand_in(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
+        self.members.homes.active.insert(slot);
         self.step(id, |session, context| session.take_in(context));
         self.enqueue(id);
     }

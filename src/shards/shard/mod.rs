@@ -71,7 +71,7 @@ use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
 use homes::Homes;
-pub use homes::{home_of, place};
+pub use homes::{HostedStream, home_of, place};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use moving::Rest;

@@ -2,9 +2,11 @@
 
 use super::tools::*;
 use crate::support::jetstream::{ApiClient, StoringServer};
-use crate::support::{Launch, http};
+use crate::support::{Launch, http, wait_until};
 use serde_json::Value;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
+use std::time::Duration;
 
 /// More streams than shards, not in the order of their names.
 const NAMES: [&str; 6] = ["F", "A", "E", "B", "D", "C"];
@@ -143,5 +145,57 @@ fn a_request_finds_what_its_client_has_published_before() {
             }
             assert_eq!(client.state(name)["last_seq"], 50 * round, "{name}");
         }
+    }
+}
+
+/// How many streams each of the shards has.
+fn streams_by_shard<const SHARDS: usize>(server: &StoringServer) -> [u64; SHARDS] {
+    std::array::from_fn(|shard| {
+        let label = format!("shard=\"{shard}\"");
+        metric(server.server(), "trunkline_shard_streams", &label) as u64
+    })
+}
+
+#[test]
+fn streams_with_light_load_gather_and_busy_ones_part() {
+    let mut server = StoringServer::start(Launch::trunkline(2).flags(["--placement", "pack"]));
+    let mut client = server.client();
+    let names = ["A", "B"];
+    for name in names {
+        client.add_stream(name, r#""max_msgs":1000"#);
+    }
+    assert_eq!(streams_by_shard(&server), [1, 1]);
+    let mut stored = [0; 2];
+    let has_gathered = wait_until(PATIENCE, || {
+        for (name, stored) in names.into_iter().zip(&mut stored) {
+            *stored += 1;
+            assert_eq!(client.store(name, b"light")["seq"], *stored);
+        }
+        thread::sleep(Duration::from_millis(50));
+        streams_by_shard(&server) == [2, 0]
+    });
+    assert!(has_gathered, "{}", server.server().log());
+
+    let is_over = AtomicBool::new(false);
+    let has_parted = thread::scope(|scope| {
+        for (name, stored) in names.into_iter().zip(&mut stored) {
+            let (mut client, is_over) = (server.client(), &is_over);
+            let burst = format!("PUB {name} 4\r\nbusy\r\n").repeat(20_000);
+            scope.spawn(move || {
+                while !is_over.load(Relaxed) {
+                    client.raw.send(burst.as_bytes()).expect("the server reads");
+                    *stored += 20_001;
+                    assert_eq!(client.store(name, b"busy")["seq"], *stored);
+                }
+            });
+        }
+        let has_parted = wait_until(PATIENCE, || streams_by_shard(&server) == [1, 1]);
+        is_over.store(true, Relaxed);
+        has_parted
+    });
+    assert!(has_parted, "{}", server.server().log());
+    server.restart("KILL");
+    for (name, stored) in names.into_iter().zip(stored) {
+        assert_eq!(server.client().state(name)["last_seq"], stored);
     }
 }

@@ -14,6 +14,7 @@
 //! - Above [`BYTES_MAX`] it keeps only what an error needs. At twice that, it takes nothing.
 
 mod feeders;
+mod gate;
 mod messages;
 
 use super::Outboxes;
@@ -25,6 +26,7 @@ use trunkline_configuration::base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 use trunkline_protocols::protocol::dialect::Dialect;
 
 pub use feeders::Feeders;
+pub use gate::SinkGate;
 pub(in crate::router) use messages::Incoming;
 pub use messages::{SinkBatch, SinkMessage, StreamTicket};
 
@@ -57,6 +59,7 @@ struct Sink {
     is_announced: bool,
     is_heavy: bool,
     feeders: Feeders,
+    gates: Vec<SinkGate>,
 }
 
 impl Sinks {
@@ -108,6 +111,9 @@ impl Outboxes {
         } = &mut self.sinks;
         let sink = by_slot[slot.index()].as_deref_mut();
         let sink = sink.expect("the slot has a sink");
+        if !sink.gates.is_empty() && gate::keeps_out(&sink.gates, message.key, self.source) {
+            return true;
+        }
         let (before, sender) = (sink.pending, message.sender);
         if before > 2 * BYTES_MAX {
             return false;

@@ -79,7 +79,11 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     if let Some(store) = &context.server_state.store {
         let server_id = &context.server_state.info.server_id;
         own::add_store(&mut families, server_id, &store.get());
-        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        let by_shard = (context.surveyor.scan().await?)
+            .stream_totals_by_shard()
+            .await?;
+        let totals = by_shard.iter().sum();
+        own::add_streams(&mut families, &by_shard);
         let options = context.server_state.options.jetstream.as_ref();
         own::add_memory(&mut families, server_id, &totals, options);
         own::add_troubles(&mut families, server_id, &totals);

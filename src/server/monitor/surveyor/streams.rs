@@ -47,12 +47,34 @@ impl Surveyor {
     }
 }
 
+/// Streams that move can be missed or met twice, so a scan is repeated. The last attempt counts.
+const ATTEMPTS: usize = 8;
+
 impl Scan<'_> {
     /// Sums over all streams. They cost little, however many streams there are.
     pub(in crate::monitor) async fn stream_totals(&self) -> Result<StreamTotals, Refusal> {
-        let mut all = StreamTotals::default();
+        let shards = self.stream_totals_by_shard().await?;
+        Ok(shards.iter().sum())
+    }
+
+    /// The same for each shard.
+    pub(in crate::monitor) async fn stream_totals_by_shard(
+        &self,
+    ) -> Result<Vec<StreamTotals>, Refusal> {
+        for _ in 1..ATTEMPTS {
+            let shards = self.totals_once().await?;
+            let all: StreamTotals = shards.iter().sum();
+            if all.moved_here == all.moved_away {
+                return Ok(shards);
+            }
+        }
+        self.totals_once().await
+    }
+
+    async fn totals_once(&self) -> Result<Vec<StreamTotals>, Refusal> {
+        let mut shards = Vec::new();
         for shard in self.surveyor.shards() {
-            let mut from = Some(AccountId::default());
+            let (mut all, mut from) = (StreamTotals::default(), Some(AccountId::default()));
             while let Some(next) = from.take() {
                 let query = SurveyQuery::StreamTotals { from: next };
                 let page = self.surveyor.ask(shard, query).await?;
@@ -62,14 +84,28 @@ impl Scan<'_> {
                 all.add(&totals);
                 from = next;
             }
+            shards.push(all);
         }
-        Ok(all)
+        Ok(shards)
     }
 
     /// All streams, by account. Accounts with JetStream are there also without streams.
     pub(in crate::monitor) async fn streams(
         &self,
     ) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
+        let mut before = self.stream_totals().await?;
+        for _ in 1..ATTEMPTS {
+            let streams = self.streams_once().await?;
+            let after = self.stream_totals().await?;
+            if before.moved_here == after.moved_away {
+                return Ok(streams);
+            }
+            before = after;
+        }
+        self.streams_once().await
+    }
+
+    async fn streams_once(&self) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
         let mut all: BTreeMap<AccountId, StreamsOfAccount> = BTreeMap::new();
         for shard in self.surveyor.shards() {
             let mut from = Some(StreamCursor::default());
@@ -99,12 +135,28 @@ impl Scan<'_> {
         }
         for StreamsOfAccount { streams, .. } in all.values_mut() {
             streams.sort_by(|one, other| one.config.name.cmp(&other.config.name));
+            streams.dedup_by(|one, other| one.config.name == other.config.name);
         }
         Ok(all)
     }
 
-    /// All consumers of a stream, by name.
+    /// All consumers of a stream, by name. It was on `shard`, and may have moved since.
     pub(in crate::monitor) async fn consumers(
+        &self,
+        shard: ShardId,
+        account: AccountId,
+        stream: &str,
+    ) -> Result<Vec<ConsumerInfo>, Refusal> {
+        for shard in std::iter::once(shard).chain(self.surveyor.shards()) {
+            let found = self.consumers_on(shard, account, stream).await?;
+            if !found.is_empty() {
+                return Ok(found);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn consumers_on(
         &self,
         shard: ShardId,
         account: AccountId,

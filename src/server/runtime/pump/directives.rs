@@ -157,7 +157,10 @@ impl Pump {
         // A reload is done once the other shards can know everything that follows from it.
         let shard = &self.io.shard;
         let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
-        if self.mailbox.stopping_streams.is_some() && !shard.has_open_parcels() {
+        if self.mailbox.stopping_streams.is_some()
+            && !shard.has_open_parcels()
+            && !shard.has_moving_streams()
+        {
             self.mailbox.stopping_streams = None;
         }
         if self.mailbox.reloads_owed > 0 && shard.may_send() && !is_waiting() {

@@ -1,5 +1,7 @@
 //! Streams of an account, which spread over the shards and serve clients on all.
 
+mod moving;
+
 use super::{Driven, QUIET};
 use crate::session::settings::Settings;
 use std::time::Duration;

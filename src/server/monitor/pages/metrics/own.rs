@@ -189,6 +189,25 @@ pub(super) fn add_memory(
     }
 }
 
+/// Adds how the streams are spread over the shards.
+pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
+    for (shard, totals) in by_shard.iter().enumerate() {
+        let of_shard = || vec![("shard", shard.to_string())];
+        families.add(
+            &full("streams"),
+            "Streams of the shard now",
+            of_shard(),
+            Value::Gauge(figure(totals.streams)),
+        );
+        families.add(
+            &full("streams_moved_in"),
+            "Streams that have come from another shard",
+            of_shard(),
+            Value::Count(totals.moved_here),
+        );
+    }
+}
+
 /// Adds the streams that are offline, and what streams have refused at each limit.
 pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &StreamTotals) {
     let server = || ("server_id", server_id.to_owned());

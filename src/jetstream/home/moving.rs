@@ -1,0 +1,286 @@
+//! Moves an open stream to the host on another shard. *Per move, not per message.*
+//!
+//! 1. The old host gives out no more file work for the stream. When none is out, it asks the front.
+//! 2. The front treats the move as a change: it holds back requests until the move is confirmed.
+//! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
+//! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
+//!    The stream works on meanwhile.
+//! 5. When the old host has read all that is for it, the stream itself goes in a letter, with its
+//!    consumers, its cache and its unsent answers. The new host confirms the move.
+//!
+//! Invariants
+//! - The stream gets each message once, and those of one publisher in order.
+//! - The result of file work comes to the host that has the stream.
+//! - The front waits for no disk. Until it is asked, the old host can give the move up.
+//! - The bytes of the stream count for the limits all the time.
+
+use super::held::Held;
+use super::host::Host;
+use super::interests::Role;
+use super::letters::{ToFront, ToHost};
+use super::slot::{State, StreamSlot};
+use super::{InterestId, StreamId};
+use crate::capacity::AccountCapacity;
+use crate::config::StreamConfig;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ShardId;
+
+/// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
+/// The shard keeps the gate, and says when all shards have switched ([`Letter::switched`]).
+///
+/// [`Letter::switched`]: super::Letter::switched
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Gate {
+    /// These subscriptions get the messages of each shard until it switches.
+    Leaving {
+        stream: StreamId,
+        interests: Vec<InterestId>,
+    },
+    /// These get the messages of each shard from when it switches. All shards must now do that.
+    Arriving {
+        stream: StreamId,
+        interests: Vec<InterestId>,
+        from: ShardId,
+    },
+    /// The stream has left and its subscriptions have ended, or it stays after all.
+    Remove { stream: StreamId },
+}
+
+/// What two hosts say about a stream that moves from one to the other.
+#[derive(Debug)]
+pub(super) enum MoveStep {
+    /// For the new host, from the old one.
+    Expect(ShardId, Box<StreamConfig>, Arc<AccountCapacity>),
+    /// For the old host: the new shard takes no stream now.
+    Declined,
+    /// For both: the gate has switched for all shards.
+    Switched,
+    /// For the new host.
+    Arrive(Box<Held>),
+}
+
+/// The moves of a host.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    leaving: BTreeMap<u32, Leaving>,
+    /// How many of the stream and the switch of its gate a move still waits for.
+    arriving: BTreeMap<u32, u8>,
+    pub(super) gates: VecDeque<Gate>,
+    /// For other hosts.
+    pub(super) letters: VecDeque<(ShardId, ToHost)>,
+    /// Streams that have come, and that have left, since the start.
+    pub(super) came: u64,
+    pub(super) left: u64,
+}
+
+#[derive(Debug)]
+struct Leaving {
+    to: ShardId,
+    has_asked: bool,
+    /// When the stream stays after all. Never, once the front has agreed.
+    until: Now,
+}
+
+/// How long the writes of a stream wait for its disk and for the front, before it stays.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Streams of one host that wait for their move. The front lets one move at a time.
+const LEAVING_MAX: usize = 16;
+
+impl Moves {
+    /// Whether a stream is between this host and another one, or about to leave.
+    pub(super) fn are_under_way(&self) -> bool {
+        !self.leaving.is_empty() || !self.arriving.is_empty()
+    }
+
+    /// When [`Host::run_moves`] has something to do.
+    #[inline]
+    pub(super) fn next_time(&self) -> Now {
+        let times = self.leaving.values().map(|leaving| leaving.until);
+        times.min().unwrap_or(Now::NEVER)
+    }
+}
+
+impl Host {
+    /// Begins to move a stream to another shard. Returns whether it can.
+    pub(super) fn begin_move(&mut self, id: StreamId, to: ShardId) -> bool {
+        let Some(key) = self.by_id.get(&id).copied() else {
+            return false;
+        };
+        let is_moving = self.streams[key].is_leaving || self.moves.arriving.contains_key(&key);
+        if is_moving || self.moves.leaving.len() >= LEAVING_MAX || !self.can_leave(key) {
+            return false;
+        }
+        let leaving = Leaving {
+            to,
+            has_asked: false,
+            until: self.responder.time.now.after(WAIT_MAX),
+        };
+        self.moves.leaving.insert(key, leaving);
+        let slot = &mut self.streams[key];
+        slot.is_leaving = true;
+        slot.held_mut().expect("it is open").forget_flush();
+        self.ask_to_move(key);
+        true
+    }
+
+    /// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
+    fn can_leave(&self, key: u32) -> bool {
+        let slot = &self.streams[key];
+        let is_sound = |held: &Held| !held.stream.log().wants_retry();
+        (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
+            && !self.damaged.contains(&slot.name)
+            && self.surveys.is_empty()
+            && self.responder.audits.are_answered()
+            && !self.scheduler.is_closing
+    }
+
+    /// Asks the front for a move, as soon as no file work of the stream is out.
+    #[cold]
+    pub(super) fn ask_to_move(&mut self, key: u32) {
+        let slot = &self.streams[key];
+        let leaving = self.moves.leaving.get_mut(&key).expect("it is leaving");
+        if slot.orders_out == 0 && !std::mem::replace(&mut leaving.has_asked, true) {
+            let letter = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
+            self.letters.push_back(letter);
+        }
+    }
+
+    /// Gives up the moves that have waited too long for the disk or the front.
+    #[inline]
+    pub(super) fn run_moves(&mut self, now: Now) {
+        let is_due = |(key, leaving): (&u32, &Leaving)| {
+            (leaving.until <= now && leaving.until < Now::NEVER).then_some(*key)
+        };
+        while let Some(key) = self.moves.leaving.iter().find_map(is_due) {
+            self.stay(key);
+        }
+    }
+
+    /// Gives up a move, if there is one. The file work of the stream goes on.
+    pub(super) fn stay(&mut self, key: u32) {
+        if self.moves.leaving.remove(&key).is_some() {
+            self.streams[key].is_leaving = false;
+            self.scheduler.changed.add(key);
+        }
+    }
+
+    /// The front agrees to a move. Returns `false` if the stream cannot leave any more.
+    pub(super) fn leave(&mut self, id: StreamId, to: ShardId, here: ShardId) -> bool {
+        let Some(key) = self.by_id.get(&id).copied() else {
+            return false;
+        };
+        let is_ready = self.can_leave(key) && self.streams[key].orders_out == 0;
+        let leaving = self.moves.leaving.get_mut(&key);
+        let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
+            self.stay(key);
+            return false;
+        };
+        (leaving.has_asked, leaving.until) = (true, Now::NEVER);
+        let held = self.streams[key].held().expect("it is open");
+        let config = Box::new(held.stream.config().clone());
+        // A request that is under way may create a consumer, whose pulls must pass the gates too.
+        self.serve(key, true, config.allow_direct);
+        self.moves.gates.push_back(Gate::Leaving {
+            stream: id,
+            interests: self.interests.of_stream(key),
+        });
+        let step = MoveStep::Expect(here, config, Arc::clone(&self.usage.account));
+        self.moves.letters.push_back((to, ToHost::Move(id, step)));
+        true
+    }
+
+    pub(super) fn take_move_step(&mut self, id: StreamId, step: MoveStep) {
+        let key = self.by_id.get(&id).copied();
+        let key = || key.expect("no stream is deleted while it moves");
+        match step {
+            MoveStep::Expect(from, config, capacity) => {
+                self.usage.join(&self.limits, &capacity);
+                self.expect(id, from, config);
+            }
+            MoveStep::Declined => {
+                self.stay(key());
+                self.moves.gates.push_back(Gate::Remove { stream: id });
+                self.letters.push_back(ToFront::Changed { is_made: false });
+            }
+            MoveStep::Switched if self.streams[key()].is_leaving => self.depart(key()),
+            MoveStep::Switched => self.note_arrival(key()),
+            MoveStep::Arrive(held) => self.arrive(key(), held),
+        }
+    }
+
+    fn expect(&mut self, id: StreamId, from: ShardId, config: Box<StreamConfig>) {
+        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let mut slot = StreamSlot::new(id, name, State::Arriving(config));
+        slot.is_announced = true;
+        let key = self.insert(slot, &subjects);
+        self.moves.arriving.insert(key, 2);
+        self.moves.gates.push_back(Gate::Arriving {
+            stream: id,
+            interests: self.interests.of_stream(key),
+            from,
+        });
+    }
+
+    fn depart(&mut self, key: u32) {
+        if self.scheduler.is_stopping {
+            // The stop writes its files from here.
+            return;
+        }
+        let leaving = self.moves.leaving.remove(&key).expect("it is leaving");
+        let slot = &mut self.streams[key];
+        let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
+        assert!(is_idle, "a stream leaves its file work or backlog behind");
+        let State::Open(mut held) = slot.take_state() else {
+            unreachable!("only an open stream moves");
+        };
+        self.by_name.remove(&slot.name);
+        self.usage.hand_over(key, &mut held);
+        self.interests.set((key, Role::Messages), &[]);
+        self.follow_state(key);
+        self.remove(key);
+        self.moves.left += 1;
+        self.moves.gates.push_back(Gate::Remove { stream: id });
+        let letter = ToHost::Move(id, MoveStep::Arrive(held));
+        self.moves.letters.push_back((leaving.to, letter));
+    }
+
+    fn arrive(&mut self, key: u32, mut held: Box<Held>) {
+        self.usage.take_over(&held);
+        let server = Arc::clone(&self.responder.server);
+        held.stream.set_limits(self.limits, server);
+        // It has missed the news of subscriptions on its way.
+        held.stream.look_for_receivers();
+        if self.scheduler.is_closing {
+            held.stream.shut_down();
+        }
+        let before = std::mem::replace(&mut self.streams[key].state, State::Open(held));
+        assert!(matches!(before, State::Arriving(_)), "it comes once");
+        self.moves.came += 1;
+        self.touch(key);
+        if self.scheduler.is_stopping {
+            self.stop_stream(key);
+        }
+        self.note_arrival(key);
+    }
+
+    fn note_arrival(&mut self, key: u32) {
+        let awaited = self.moves.arriving.get_mut(&key).expect("it is expected");
+        *awaited -= 1;
+        if *awaited == 0 {
+            self.moves.arriving.remove(&key);
+            self.letters.push_back(ToFront::Changed { is_made: true });
+        }
+    }
+
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
+        while let Some(key) = self.scheduler.active.take() {
+            let slot = &mut self.streams[key];
+            report(slot.id, std::mem::take(&mut slot.steps));
+        }
+    }
+}
