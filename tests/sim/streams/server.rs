@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline::auth::NonceKey;
 use trunkline::base::clock::{Now, WallClock};
+use trunkline::base::ids::ShardId;
 use trunkline::base::rng::Rng;
 use trunkline::config::Options;
 use trunkline::jetstream::capacity::Tuning;
@@ -27,6 +28,8 @@ pub(super) struct Server {
     mutant: Mutant,
     /// The numbers of the streams whose directories a start has set aside.
     set_aside: BTreeSet<u64>,
+    /// Chooses the streams that move.
+    moves: Rng,
 }
 
 /// What all clients send first.
@@ -44,6 +47,7 @@ impl Server {
             settings: settings_of(options),
             mutant,
             set_aside: BTreeSet::new(),
+            moves: Rng::from_seed(seed),
         }
     }
 
@@ -145,8 +149,20 @@ impl Server {
     }
 
     pub(super) fn some_turn(&mut self, now: Now, rngs: &mut Rngs) {
+        self.move_streams();
         self.host.some_turn(now, rngs);
         self.submit_files();
+    }
+
+    /// Now and then a shard gives its active streams to other shards.
+    fn move_streams(&mut self) {
+        let (count, rng) = (self.host.shards.len() as u32, &mut self.moves);
+        if count > 1 && chance(rng, 2) {
+            let shard = &mut self.host.shards[rng.below(count) as usize];
+            for (stream, _) in shard.take_stream_work() {
+                shard.move_stream(stream, ShardId(rng.below(count) as u8));
+            }
+        }
     }
 
     pub(super) fn all_turns(&mut self, now: Now, rngs: &mut Rngs) {
