@@ -194,6 +194,10 @@ impl Host {
             true => self.enqueue(key, Queued::Message(id, queued), bytes),
             false => self.refuse_busy(id, message),
         }
+        if self.streams[key].is_settled() {
+            // So a backlog ends, however fast messages come.
+            self.run_backlog(key, 2, clients);
+        }
     }
 
     /// A message was on its way when its subscription ended. Others may want a published message,
@@ -247,10 +251,10 @@ impl Host {
         self.streams[key].backlog.push(queued, bytes);
     }
 
-    /// Handles some of the messages that have waited for a stream.
-    fn run_backlog(&mut self, key: u32, clients: &mut dyn Interest) {
+    /// Handles at most `max` of the messages that have waited for a stream.
+    fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
         let slice = self.responder.meter.after(price::SLICE);
-        for _ in 0..QUEUED_A_SLICE {
+        for _ in 0..max {
             let Some((queued, bytes)) = self.streams[key].backlog.pop() else {
                 break;
             };
@@ -347,7 +351,7 @@ impl Host {
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
             if slot.is_settled() {
-                self.run_backlog(key, clients);
+                self.run_backlog(key, QUEUED_A_SLICE, clients);
             }
         } else if matches!(slot.state, State::Deleted) {
             self.remove(key);
