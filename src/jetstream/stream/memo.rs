@@ -154,7 +154,7 @@ impl MemoReader {
             Lookup::Reading => return Rest::Reading,
             Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
         };
-        let count = self.later.get_or_insert(Count::new(self.memo.next));
+        let count = self.later.get_or_insert_with(|| Count::new(self.memo.next));
         if let Some((subject, state)) = log.subject(&name) {
             let later = match state.last < self.memo.next {
                 true => Some(0),

@@ -149,10 +149,10 @@ fn a_request_finds_what_its_client_has_published_before() {
 }
 
 /// How many streams each of the shards has.
-fn streams_by_shard<const SHARDS: usize>(server: &StoringServer) -> [u64; SHARDS] {
+fn streams_by_shard<const SHARDS: usize>(server: &StoringServer) -> [String; SHARDS] {
     std::array::from_fn(|shard| {
         let label = format!("shard=\"{shard}\"");
-        metric(server.server(), "trunkline_shard_streams", &label) as u64
+        metric(server.server(), "trunkline_shard_streams", &label).to_string()
     })
 }
 
@@ -164,7 +164,7 @@ fn streams_with_light_load_gather_and_busy_ones_part() {
     for name in names {
         client.add_stream(name, r#""max_msgs":1000"#);
     }
-    assert_eq!(streams_by_shard(&server), [1, 1]);
+    assert_eq!(streams_by_shard(&server), ["1", "1"]);
     let mut stored = [0; 2];
     let has_gathered = wait_until(PATIENCE, || {
         for (name, stored) in names.into_iter().zip(&mut stored) {
@@ -172,7 +172,7 @@ fn streams_with_light_load_gather_and_busy_ones_part() {
             assert_eq!(client.store(name, b"light")["seq"], *stored);
         }
         thread::sleep(Duration::from_millis(50));
-        streams_by_shard(&server) == [2, 0]
+        streams_by_shard(&server) == ["2", "0"]
     });
     assert!(has_gathered, "{}", server.server().log());
 
@@ -189,7 +189,7 @@ fn streams_with_light_load_gather_and_busy_ones_part() {
                 }
             });
         }
-        let has_parted = wait_until(PATIENCE, || streams_by_shard(&server) == [1, 1]);
+        let has_parted = wait_until(PATIENCE, || streams_by_shard(&server) == ["1", "1"]);
         is_over.store(true, Relaxed);
         has_parted
     });

@@ -156,11 +156,13 @@ impl Server {
 
     /// Now and then a shard gives its active streams to other shards.
     fn move_streams(&mut self) {
-        let (count, rng) = (self.host.shards.len() as u32, &mut self.moves);
+        let count = u32::try_from(self.host.shards.len()).expect("few");
+        let rng = &mut self.moves;
         if count > 1 && chance(rng, 2) {
             let shard = &mut self.host.shards[rng.below(count) as usize];
             for (stream, _) in shard.take_stream_work() {
-                shard.move_stream(stream, ShardId(rng.below(count) as u8));
+                let to = u8::try_from(rng.below(count)).expect("few");
+                shard.move_stream(stream, ShardId(to));
             }
         }
     }

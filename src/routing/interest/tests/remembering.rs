@@ -137,11 +137,8 @@ fn replies_leave_useful_answers_in_the_cache() {
     let subject = Subject::new(b"_INBOX.abc.new").expect("valid");
     let hash = interest.hash(subject.as_bytes());
     interest.take_work();
-    let answer = interest.answer_once(GLOBAL, subject, hash);
-    assert_eq!(
-        answer.expect("it is general").head_of_one(),
-        b"HMSG _INBOX.abc.new 0 "
-    );
+    assert!(interest.answer_once(GLOBAL, subject, hash));
+    assert_eq!(interest.once.head_of_one(), b"HMSG _INBOX.abc.new 0 ");
     assert_eq!(interest.take_work(), 0);
 }
 

@@ -87,7 +87,7 @@ fn each_message_is_stored_once_and_in_order_while_its_stream_moves() {
     for seed in 0..20 {
         let mut rng = Rng::from_seed(seed);
         let count = 2 + rng.below(3);
-        let mut world = World::new(count as u8);
+        let mut world = World::new(u8::try_from(count).expect("few"));
         let config = r#"{"stream_name":"S","config":{"name":"C","deliver_subject":"out"}}"#;
         let create = publish("$JS.API.CONSUMER.CREATE.S.C", "", config);
         // Other subscribers bring each message to every shard.
@@ -107,7 +107,8 @@ fn each_message_is_stored_once_and_in_order_while_its_stream_moves() {
                 asked += 1;
             }
             world.turn(index, &text);
-            moves += u32::from(world.move_to(rng.below(count) as u8));
+            let to = u8::try_from(rng.below(count)).expect("few");
+            moves += u32::from(world.move_to(to));
         }
         world.settle();
         assert!(moves > 3, "seed {seed}: {moves} moves");
