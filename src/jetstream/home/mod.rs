@@ -2,7 +2,7 @@
 //!
 //! | part | where | work |
 //! |---|---|---|
-//! | front, with the catalog | on one shard | takes requests of the API; decides, forwards, gathers |
+//! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
 //! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
 //!
 //! The parts share nothing but counts of bytes (`capacity`). They send each other letters.

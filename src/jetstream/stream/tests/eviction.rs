@@ -390,7 +390,7 @@ fn one_of_each() -> Step {
 /// A stream whose next messages displace some whose entries are on the disk only.
 fn full_world() -> World {
     let mut world = large_world(r#","max_msgs_per_subject":5000"#);
-    // The oldest segment stays in memory for the limit. The first message of this subject leaves it.
+    // The oldest segment stays in memory for the limit. This subject's first message leaves it.
     let many = (0..2000).map(|_| ("a.0".to_owned(), ""));
     world.take(&Step::Publish(many.collect()), SECOND);
     world

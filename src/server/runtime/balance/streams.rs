@@ -168,7 +168,8 @@ mod tests {
         assert_eq!(run(2, &[(1, 450), (1, 450)]), (vec![450, 450], 1));
         let (loads, moves) = run(4, &[(0, 700); 4]);
         assert_eq!(loads, [700; 4]);
-        assert!(moves <= 4, "{moves}");
+        // Two shards may choose the same third one at once, so a stream may move twice.
+        assert!(moves <= 2 * 3, "{moves}");
     }
 
     #[test]
