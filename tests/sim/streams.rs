@@ -56,7 +56,7 @@ mod work;
 mod world;
 
 use mutant::Mutant;
-use plan::Plan;
+use plan::{Plan, Retention};
 use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
@@ -116,6 +116,43 @@ fn changes_wait_for_a_failing_disk() {
         crashes: 3,
         ..plan
     });
+}
+
+/// A start from a checkpoint does not read the messages before it, so a read finds their damage.
+#[test]
+fn reads_find_the_damage_that_a_start_passes() {
+    let focus = |plan| Plan {
+        retention: Retention::Limits,
+        max_messages: None,
+        max_bytes: None,
+        max_per_subject: None,
+        changes: 0,
+        flips: 1,
+        lies: 0,
+        spoils: 0,
+        ..plan
+    };
+    run_until(focus, |work| work.found_by_reads);
+}
+
+/// Publishers are held while the disk stands still, and refused when that lasts too long.
+#[test]
+fn a_flood_is_refused_when_the_disk_is_stuck() {
+    let focus = |plan| Plan {
+        floods: true,
+        clients: 3,
+        rounds: 1,
+        lies: 0,
+        ..plan
+    };
+    run_until(focus, |work| work.flood_refusals);
+}
+
+/// Runs seeds with plans of one kind until three of them have met a rare case.
+fn run_until(focus: fn(Plan) -> Plan, count: fn(&Work) -> u64) {
+    let runs = (0..SEEDS).map(|seed| finish(seed, World::focused(seed, focus)));
+    let met = runs.filter(|work| count(work) > 0).take(3).count();
+    assert_eq!(met, 3, "too few runs meet the case");
 }
 
 /// Runs some seeds with plans of one kind, for a stream in files.

@@ -77,7 +77,7 @@ impl Work {
         self.disks.spread += other.disks.spread;
     }
 
-    /// Panics if one of the rare cases has not occurred.
+    /// Panics if one of the rare cases has not occurred. The rarest have focused runs.
     pub(super) fn assert_all_seen(&self) {
         let rare = [
             self.refused,
@@ -94,9 +94,7 @@ impl Work {
             self.beside,
             self.expired,
             self.stops,
-            self.found_by_reads,
             self.flooded,
-            self.flood_refusals,
             self.disks.index_reads,
             self.disks.spoiled_index_reads,
             self.disks.spoiled_checkpoints,

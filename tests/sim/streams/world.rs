@@ -70,8 +70,10 @@ impl World {
     pub(super) fn focused(seed: u64, focus: fn(Plan) -> Plan) -> World {
         World::with(seed, Mutant::None, |plan| Plan {
             is_file: true,
-            floods: false,
-            ..focus(plan)
+            ..focus(Plan {
+                floods: false,
+                ..plan
+            })
         })
     }
 
