@@ -786,6 +786,11 @@ impl Opening {
     fn end_segment(&mut self, scan: &Scan) {
         if let Some(segment) = self.log.as_mut().and_then(|log| log.segments.back_mut()) {
             segment.ends_at(scan.end());
+            // A crash may have brought back reserved space, and the head that knew the length of
+            // the segment may be gone.
+            if let Some(file) = segment.file.as_mut().filter(|_| !self.is_damaged) {
+                file.allocated = file.allocated.max(scan.closed_bytes());
+            }
         }
         let start = self.last_commit.take().map_or(0, |commit| commit.start);
         let is_inside = start > HEAD_BYTES && start < scan.end();

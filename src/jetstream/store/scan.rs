@@ -102,6 +102,14 @@ impl Scan {
         length(self.read_end())..length(self.limit)
     }
 
+    /// How far the file of a closed segment was read, with its reserved space. 0 for the last one.
+    pub(super) fn closed_bytes(&self) -> u32 {
+        match self.is_followed {
+            true => length(self.limit),
+            false => 0,
+        }
+    }
+
     fn read_end(&self) -> usize {
         self.skipped + self.data.len()
     }

@@ -94,3 +94,27 @@ fn a_checkpoint_that_is_given_up_leaves_no_file() {
     run.settle();
     assert!(!has_draft(&run));
 }
+
+/// With the space, the file would never have the length that a checkpoint names.
+#[test]
+fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
+    let mut run = filled();
+    let (number, end) = (
+        run.log.segments[0].number(),
+        run.log.segments[0].content.end(),
+    );
+    let next = run.log.segments[1].number();
+    for sequence in run.log.segments[1].base..run.log.segments[2].base {
+        run.remove(sequence);
+    }
+    store(&mut run, 30);
+    assert!(run.disk.content(next).is_none(), "the next segment stays");
+    run.disk.kill();
+    let mut file = run.disk.content(number).expect("a file").to_vec();
+    file.resize(16 << 10, 0);
+    run.disk.put(number, Some(file));
+    run.recover_and_compare();
+    run.settle();
+    let bytes = run.disk.content(number).map(<[u8]>::len);
+    assert_eq!(bytes, Some(end as usize));
+}
