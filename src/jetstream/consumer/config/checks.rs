@@ -75,7 +75,7 @@ pub fn check_work_queue<'a>(
     mut others: impl Iterator<Item = &'a ConsumerConfig>,
     meter: &Meter,
 ) -> Result<(), ApiError> {
-    if config.direct || config.sourcing {
+    if !config.is_worker() {
         return Ok(());
     }
     refuse_if(

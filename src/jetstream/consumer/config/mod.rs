@@ -142,6 +142,12 @@ pub enum PriorityPolicy {
 }
 
 impl ConsumerConfig {
+    /// Whether it serves clients, and feeds no other stream. In a work queue, no two of these have
+    /// a subject in common.
+    pub fn is_worker(&self) -> bool {
+        !self.direct && !self.sourcing
+    }
+
     pub fn is_durable(&self) -> bool {
         !self.durable.is_empty()
     }

@@ -158,11 +158,13 @@ impl Consumers {
     }
 
     /// Whether a consumer must still deliver a message, or wait for its ack. It must be indexed.
-    pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence) -> bool {
+    /// Workers do not count if its work `is_done`.
+    pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence, is_done: bool) -> bool {
         self.find_subject(log, sequence);
         let mut is_needed = self.outputs.leaving.contains(sequence);
         self.filters.visit(&self.subject, &log.meter, |key| {
-            is_needed |= self.entries[key].consumer.needs(sequence);
+            let consumer = &self.entries[key].consumer;
+            is_needed |= consumer.needs(sequence) && !(is_done && consumer.config().is_worker());
         });
         is_needed
     }

@@ -252,7 +252,7 @@ impl Stream {
 
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         let all = self.consumers.iter().map(|consumer| consumer.config());
-        let counted = all.filter(|other| !other.direct && !other.sourcing);
+        let counted = all.filter(|other| other.is_worker());
         let limits = [self.config.max_consumers, self.account.max_consumers];
         let max = limits.into_iter().filter(|limit| *limit > 0).min();
         let default = Some(self.server.limits.default_max_consumers).filter(|max| *max > 0);

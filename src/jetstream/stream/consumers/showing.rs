@@ -2,7 +2,7 @@
 //! need reads. *Control path.*
 
 use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
-use crate::config::add_server;
+use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
 use crate::store::Sequence;
@@ -41,6 +41,14 @@ impl ShowConsumer {
     }
 
     pub(in crate::stream) fn run(&self, stream: &mut Stream) -> Rest {
+        let is_queue = stream.config.retention == Retention::WorkQueue;
+        if self.change == Change::Created && is_queue && stream.is_amid_change() {
+            // It must not deliver what an earlier consumer has acknowledged.
+            return match stream.can_go_on_with_change() {
+                true => Rest::More,
+                false => Rest::Reading,
+            };
+        }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // The numbers of a new one are those before its first delivery.
             Rest::Idle => stream.shown_consumer(&self.name).map(Some),

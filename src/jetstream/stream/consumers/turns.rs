@@ -150,12 +150,12 @@ impl Consumers {
             match output.action {
                 Action::Release(first, last) => {
                     let release = Release::new(Filter::all(), first, last);
-                    self.releases.push_back(release);
+                    self.releases.push_back(release.by(entry.consumer.config()));
                 }
                 Action::ReleaseIfMatching(sequence) if log.contains(sequence) => {
                     let filter = entry.consumer.filter().clone();
                     let release = Release::new(filter, sequence, sequence);
-                    self.releases.push_back(release);
+                    self.releases.push_back(release.by(entry.consumer.config()));
                 }
                 Action::ReleaseIfMatching(_) => {}
                 Action::Event(event) => {

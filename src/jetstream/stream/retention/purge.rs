@@ -5,6 +5,7 @@ use super::{Unread, need_entry};
 use crate::api::{self, Purged, Success};
 use crate::config::Retention;
 use crate::consumer::Removal as Why;
+use crate::consumer::config::ConsumerConfig;
 use crate::errors::STREAM_MSG_DELETE_FAILED;
 use crate::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 use crate::stream::Stream;
@@ -187,6 +188,9 @@ pub(in crate::stream) struct Release {
     filter: Filter,
     next: Sequence,
     last: Sequence,
+    /// A [worker](ConsumerConfig::is_worker) has released them. In a work queue that is final, also
+    /// if another worker takes over their subject before they are removed.
+    is_of_worker: bool,
 }
 
 impl Release {
@@ -195,6 +199,15 @@ impl Release {
             filter,
             next: first,
             last,
+            is_of_worker: false,
+        }
+    }
+
+    /// The same for messages that this consumer is done with.
+    pub(in crate::stream) fn by(self, consumer: &ConsumerConfig) -> Release {
+        Release {
+            is_of_worker: consumer.is_worker(),
+            ..self
         }
     }
 
@@ -211,6 +224,7 @@ impl Release {
                 return Ok(Rest::More);
             }
         }
+        let is_done = self.is_of_worker && stream.config.retention == Retention::WorkQueue;
         let mut slice = stream.slice_of_removals();
         while self.next <= self.last {
             if !slice.goes_on(&stream.log) {
@@ -220,7 +234,7 @@ impl Release {
                 Found::Message(sequence) if sequence <= self.last => {
                     self.next = sequence;
                     need_entry(&stream.log, sequence)?;
-                    if !stream.consumers.need(&stream.log, sequence) {
+                    if !stream.consumers.need(&stream.log, sequence, is_done) {
                         stream.remove(sequence, Removal::Plain, Why::Purge)?;
                     }
                     self.next = sequence + 1;

@@ -442,3 +442,26 @@ fn unreadable_files_are_errors_and_stop_no_publisher() {
     world.settle(SECOND);
     assert_eq!(world.stream.state().messages, 20_000);
 }
+
+#[test]
+fn an_ack_that_waits_for_the_index_holds_for_the_next_consumer_of_a_work_queue() {
+    let mut world = World::new(r#","retention":"workqueue""#, true, 1);
+    let request = |what: &str, body: &str| Step::Request(format!("CONSUMER.{what}"), body.into());
+    let create = |name: &str| {
+        let config = format!(r#"{{"durable_name":"{name}","ack_policy":"explicit"}}"#);
+        let body = format!(r#"{{"stream_name":"S","config":{config}}}"#);
+        request(&format!("CREATE.S.{name}"), &body)
+    };
+    for _ in 0..50 {
+        world.take(&one_of_each(), SECOND);
+    }
+    world.take(&create("old"), SECOND);
+    let deliveries = world.take(&request("MSG.NEXT.S.old", "100"), SECOND);
+    world.begin(&Step::Ack(deliveries[50][1].clone()), SECOND);
+    assert!(world.stream.is_amid_change(), "no read is needed");
+    world.begin(&request("DELETE.S.old", ""), SECOND);
+    let heard = world.take(&create("new"), SECOND);
+    let [.., created] = heard.last().expect("an answer");
+    assert!(created.contains(r#""num_pending":199"#), "{created}");
+    assert!(!world.stream.log.contains(51));
+}
