@@ -118,6 +118,18 @@ fn changes_wait_for_a_failing_disk() {
     });
 }
 
+/// While a stream moves, two hosts subscribe for it. Neither counts as a responder for the other.
+#[test]
+fn a_moving_stream_says_that_a_consumer_is_missing() {
+    run_focused(|plan| Plan {
+        asks_nobody: true,
+        failures: 0,
+        lies: 0,
+        flips: 0,
+        ..plan
+    });
+}
+
 /// A start from a checkpoint does not read the messages before it, so a read finds their damage.
 #[test]
 fn reads_find_the_damage_that_a_start_passes() {

@@ -46,7 +46,7 @@ impl Host {
             self.touch(key);
         }
         if !is_taken {
-            self.responder.no_responders(message);
+            self.no_responders(key, message);
         }
     }
 

@@ -121,7 +121,7 @@ impl Host {
             }
             _ if matches!(role, Role::Acks | Role::FlowControl) => {
                 // Any other answer would confirm the ack.
-                self.responder.no_responders(message);
+                self.no_responders(key, message);
             }
             _ => self.responder.answer(message.reply, TOO_MANY_REQUESTS, b""),
         }

@@ -12,8 +12,11 @@
 //! - The stream gets each message once, and those of one publisher in order.
 //! - The result of file work comes to the host that has the stream.
 //! - The front waits for no disk. Until it is asked, the old host can give the move up.
+//! - Only a host that subscribes alone says "no responders": the shard drops that answer if another
+//!   subscription gets the request too. So those of the old host go with the stream.
 //! - The bytes of the stream count for the limits all the time.
 
+use super::backlog::QueuedMessage;
 use super::held::Held;
 use super::host::Host;
 use super::interests::Role;
@@ -22,6 +25,7 @@ use super::slot::{State, StreamSlot};
 use super::{InterestId, StreamId};
 use crate::capacity::AccountCapacity;
 use crate::config::StreamConfig;
+use crate::stream::Publication;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,8 +62,8 @@ pub(super) enum MoveStep {
     Declined,
     /// For both: the gate has switched for all shards.
     Switched,
-    /// For the new host.
-    Arrive(Box<Held>),
+    /// For the new host, with the requests that have found no responder during the move.
+    Arrive(Box<Held>, Vec<QueuedMessage>),
 }
 
 /// The moves of a host.
@@ -82,6 +86,8 @@ struct Leaving {
     has_asked: bool,
     /// When the stream stays after all. Never, once the front has agreed.
     until: Now,
+    /// Requests that have found no responder since then.
+    unanswered: Vec<QueuedMessage>,
 }
 
 /// How long the writes of a stream wait for its disk and for the front, before it stays.
@@ -89,6 +95,9 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Streams of one host that wait for their move. The front lets one move at a time.
 const LEAVING_MAX: usize = 16;
+
+/// So many requests without a responder go with a stream. The clients of further ones time out.
+const UNANSWERED_MAX: usize = 4096;
 
 impl Moves {
     /// Whether a stream is between this host and another one, or about to leave.
@@ -118,6 +127,7 @@ impl Host {
             to,
             has_asked: false,
             until: self.responder.time.now.after(WAIT_MAX),
+            unanswered: Vec::new(),
         };
         self.moves.leaving.insert(key, leaving);
         let slot = &mut self.streams[key];
@@ -162,9 +172,33 @@ impl Host {
 
     /// Gives up a move, if there is one. The file work of the stream goes on.
     pub(super) fn stay(&mut self, key: u32) {
-        if self.moves.leaving.remove(&key).is_some() {
+        if let Some(leaving) = self.moves.leaving.remove(&key) {
             self.streams[key].is_leaving = false;
             self.scheduler.changed.add(key);
+            self.answer_unanswered(&leaving.unanswered);
+        }
+    }
+
+    /// Answers as if nothing had subscribed to a request for this stream.
+    #[cold]
+    pub(super) fn no_responders(&mut self, key: u32, request: &Publication<'_>) {
+        match self.moves.leaving.get_mut(&key) {
+            Some(leaving) if leaving.until == Now::NEVER && !request.reply.is_empty() => {
+                if leaving.unanswered.len() < UNANSWERED_MAX {
+                    leaving.unanswered.push(QueuedMessage::new(&Publication {
+                        headers: b"",
+                        payload: b"",
+                        ..*request
+                    }));
+                }
+            }
+            _ => self.responder.no_responders(request),
+        }
+    }
+
+    fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
+        for request in requests {
+            self.responder.no_responders(&request.get());
         }
     }
 
@@ -208,7 +242,10 @@ impl Host {
             }
             MoveStep::Switched if self.streams[key()].is_leaving => self.depart(key()),
             MoveStep::Switched => self.note_arrival(key()),
-            MoveStep::Arrive(held) => self.arrive(key(), held),
+            MoveStep::Arrive(held, unanswered) => {
+                self.arrive(key(), held);
+                self.answer_unanswered(&unanswered);
+            }
         }
     }
 
@@ -244,7 +281,7 @@ impl Host {
         self.remove(key);
         self.moves.left += 1;
         self.moves.gates.push_back(Gate::Remove { stream: id });
-        let letter = ToHost::Move(id, MoveStep::Arrive(held));
+        let letter = ToHost::Move(id, MoveStep::Arrive(held, leaving.unanswered));
         self.moves.letters.push_back((leaving.to, letter));
     }
 

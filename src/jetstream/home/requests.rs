@@ -158,7 +158,7 @@ impl Host {
             }
         };
         if !has_responder {
-            responder.no_responders(message);
+            self.no_responders(key, message);
         }
         self.touch(key);
     }

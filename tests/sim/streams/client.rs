@@ -46,6 +46,8 @@ pub(super) enum Request {
         consumer: usize,
         sequence: u64,
     },
+    /// An ack or a pull for a consumer that has never existed.
+    Nobody,
     /// Creates or deletes a stream, and must succeed.
     Create,
     /// Gives the stream another description.
@@ -145,6 +147,12 @@ impl World {
 
     /// A client does something of its own accord.
     pub(super) fn act(&mut self, client: usize) {
+        if self.plan().asks_nobody {
+            for subject in ["$JS.ACK.S.X.1.1.1.1.0", "$JS.API.CONSUMER.MSG.NEXT.S.X"] {
+                let reply = self.await_answer(client, Request::Nobody);
+                self.put(client, subject, &reply, "", b"");
+            }
+        }
         if chance(&mut self.rngs.workload, self.ledger.plan.changes) {
             return self.change(client);
         }
@@ -662,6 +670,10 @@ impl World {
                     ledger.consumers[consumer].confirmed(sequence);
                 }
             }
+            Request::Nobody if has_responder => {
+                return broken(Rule::Answers, format!("nobody says {headers}{payload}"));
+            }
+            Request::Nobody => {}
             Request::Create | Request::Look(_) => {
                 assert!(!has_failed, "a request fails: {headers}{payload}");
             }

@@ -54,6 +54,8 @@ pub(super) struct Plan {
     pub(super) floods: bool,
     /// All consumers wait briefly for acks, and deliver a message a few times only.
     pub(super) is_impatient: bool,
+    /// Clients often send acks and pulls to a consumer that has never existed.
+    pub(super) asks_nobody: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +131,7 @@ impl Plan {
             spoils: *pick(rng, &[0, 0, 20, 70]),
             floods: chance(rng, 8),
             is_impatient: chance(rng, 5),
+            asks_nobody: false,
         };
         let plan = Plan {
             // A memory stream does not outlive the server.
