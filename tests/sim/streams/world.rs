@@ -288,7 +288,11 @@ impl World {
         let how = *pick(&mut self.rngs.faults, &[End::PowerCut, End::Stopped]);
         self.restart(how)?;
         self.look()?;
-        if !self.picture.is_same(&before) && !self.ledger.is_damaged {
+        // The wait for an ack outlasts a restart as a date. If the clock was set forward since, it
+        // is over, and the message is delivered again or given up.
+        let awaits_ack = before.consumers.values().any(|one| one.ack_pending > 0);
+        let may_go_on = awaits_ack && self.plan().has_clock_steps;
+        if !self.picture.is_same(&before) && !self.ledger.is_damaged && !may_go_on {
             let text = format!("before the restart {before:?}\nthen {:?}", self.picture);
             return broken(Rule::Changes, text);
         }
