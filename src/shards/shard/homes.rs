@@ -410,9 +410,9 @@ pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec
 }
 
 /// The shard of an account's front. All threads must find the same answer, so the hash has no
-/// secret.
+/// secret. The default account has the first shard, where light load gathers.
 pub fn home_of(account: &str, shards: usize) -> ShardId {
-    let hash = fnv_1a_64(account.as_bytes());
+    let hash = fnv_1a_64(account.as_bytes()) ^ fnv_1a_64(b"$G");
     let shard = (hash >> 32) % shards as u64;
     ShardId(u8::try_from(shard).unwrap_or(0))
 }
