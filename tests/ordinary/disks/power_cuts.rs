@@ -387,6 +387,25 @@ fn a_stream_that_was_restored_after_a_crash_stays_as_in_the_backup() {
     });
 }
 
+/// The journal may have the very purge that the operator wants to undo.
+#[test]
+fn so_does_one_whose_backup_ends_where_the_journal_begins() {
+    with_stage(200, |stage| {
+        stage.cut_power();
+        for segment in segments(stage.server.store(), "S0") {
+            let copy = segment.with_extension("copy");
+            fs::copy(&segment, &copy).expect("a file");
+            fs::rename(copy, segment).expect("a file");
+        }
+        stage.start();
+        let last = stage.client.state("S0")["last_seq"].as_u64();
+        assert!(last.expect("a number") < stage.last[0]);
+        let log = stage.server.server().log();
+        assert!(log.contains("which was replaced or moved"), "{log}");
+        (1..STREAMS).for_each(|stream| stage.check(stream));
+    });
+}
+
 #[test]
 fn damage_in_the_journal_is_reported_and_the_rest_is_used() {
     with_stage(200, |stage| {

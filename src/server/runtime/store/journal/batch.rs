@@ -1,8 +1,8 @@
 //! Adds waves to the journal. *Hot path, on the journal's thread.*
 
 use super::extents::{ANCHOR_BYTES, Extents};
-use super::file::HalfWriter;
-use super::format::{BATCH_HEAD_BYTES, ENTRY_HEAD_BYTES, Entry, HALF_BYTES};
+use super::file::{HalfWriter, identity};
+use super::format::{Anchor, BATCH_HEAD_BYTES, ENTRY_HEAD_BYTES, Entry, HALF_BYTES};
 use super::{Journal, JournalFile, held, relative};
 use crate::runtime::store::work;
 use bytes::Bytes;
@@ -123,12 +123,16 @@ impl Batch<'_> {
         let mut anchor = None;
         if !held(self.extents.read()).ends_at(path, offset) {
             // A snapshot of the segment's volume must have all that was acknowledged.
-            if file.metadata()?.dev() != self.file.device {
+            let metadata = file.metadata()?;
+            if metadata.dev() != self.file.device {
                 return Err(ErrorKind::CrossesDevices.into());
             }
             let mut before = [0; ANCHOR_BYTES as usize];
             file.read_exact_at(&mut before, (offset - ANCHOR_BYTES).into())?;
-            anchor = Some(crc32c::crc32c(&before));
+            anchor = Some(Anchor {
+                identity: identity(&metadata),
+                checksum: crc32c::crc32c(&before),
+            });
         }
         if let Some(bytes) = wave.allocate {
             work::allocate(&file, bytes)?;

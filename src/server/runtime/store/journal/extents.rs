@@ -1,6 +1,6 @@
 //! What a journal holds for each segment, and how it gets there. *On threads that may wait.*
 
-use super::format::Entry;
+use super::format::{Anchor, Entry};
 use crate::runtime::progress;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -28,7 +28,7 @@ pub(super) struct Extents(pub(super) BTreeMap<Vec<u8>, Vec<Extent>>);
 #[derive(Debug)]
 pub(super) struct Extent {
     pub(super) offset: u32,
-    pub(super) anchor: Option<u32>,
+    pub(super) anchor: Option<Anchor>,
     pub(super) data: Vec<u8>,
 }
 

@@ -5,8 +5,9 @@ use super::format::{BLOCK, HALF_BYTES, Head};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 /// Zeros that are written at once. Each piece takes a flush, and batches may wait for it.
 const ZEROS_BYTES: usize = 1 << 20;
@@ -34,6 +35,18 @@ pub(super) fn create(path: &Path) -> io::Result<File> {
         Err(error) if error.kind() == ErrorKind::InvalidInput => open(0),
         file => file,
     }
+}
+
+/// Tells a file from its copies, by its inode and the time of its birth. It is never 0.
+pub(super) fn identity(metadata: &fs::Metadata) -> u32 {
+    let birth = metadata.created().ok();
+    let birth = birth.and_then(|birth| birth.duration_since(UNIX_EPOCH).ok());
+    let of_inode = crc32c::crc32c(&metadata.ino().to_le_bytes());
+    crc32c::crc32c_append(
+        of_inode,
+        &birth.unwrap_or_default().as_nanos().to_le_bytes(),
+    )
+    .max(1)
 }
 
 /// Removes the file, if it is there, so that no power cut brings it back.
@@ -83,7 +96,11 @@ impl HalfWriter {
         let mut salt = [0; 8];
         getrandom(&mut salt, GetRandomFlags::empty())?;
         let salt = u64::from_le_bytes(salt);
-        self.head = Head { epoch, salt };
+        self.head = Head {
+            epoch,
+            salt,
+            identity: identity(&file.metadata()?),
+        };
         self.write(file, 0, &self.head.to_bytes(), BLOCK)?;
         for at in (BLOCK..self.end).step_by(ZEROS_BYTES) {
             self.write(file, at, &[], ZEROS_BYTES.min(self.end - at))?;

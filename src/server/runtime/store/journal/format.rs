@@ -1,9 +1,10 @@
 //! The bytes of one half of the journal.
 //!
 //! ```text
-//! head, in a block of its own: magic and version [8] | epoch u64 | salt u64 | crc u32
+//! head, in a block of its own: magic and version [8] | epoch u64 | salt u64 | identity u32 | crc u32
 //! batch: salt u64 | length u32 | crc u32 of the entries, which begins with the batch's offset
-//! entry: lengths of path and data, offset, 1 if it has an anchor, anchor: u32 each | path | data
+//! entry: lengths of path and data, offset, the anchor's identity and checksum: u32 each
+//!        | path | data
 //! ```
 //!
 //! The salt is secret and new for each use of a half, so neither an earlier batch nor the content
@@ -23,6 +24,17 @@ pub(super) struct Head {
     /// Of the two halves, the one with the lower epoch was written first.
     pub(super) epoch: u64,
     pub(super) salt: u64,
+    /// Of the journal's file. It is another one in a copy of the store.
+    pub(super) identity: u32,
+}
+
+/// Tells the segment that a wave was written to from one that an operator has put in its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Anchor {
+    /// Of the segment's file. It is not 0.
+    pub(super) identity: u32,
+    /// Of the bytes before the wave.
+    pub(super) checksum: u32,
 }
 
 /// Bytes that were added to a segment.
@@ -31,8 +43,8 @@ pub(super) struct Entry<'a> {
     /// Relative to the store.
     pub(super) path: &'a [u8],
     pub(super) offset: u32,
-    /// The checksum of the bytes before `offset`, unless the half has them too.
-    pub(super) anchor: Option<u32>,
+    /// `None` if the half has the bytes before `offset` too.
+    pub(super) anchor: Option<Anchor>,
     pub(super) data: &'a [u8],
 }
 
@@ -51,13 +63,17 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 impl Head {
     pub(super) fn to_bytes(self) -> Vec<u8> {
         let mut bytes = [MAGIC, self.epoch.to_le_bytes(), self.salt.to_le_bytes()].concat();
+        bytes.extend(self.identity.to_le_bytes());
         bytes.extend(crc32c(&bytes).to_le_bytes());
         bytes
     }
 
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Head> {
-        let (epoch, salt) = (u64_at(bytes, 8)?, u64_at(bytes, 16)?);
-        let head = Head { epoch, salt };
+        let head = Head {
+            epoch: u64_at(bytes, 8)?,
+            salt: u64_at(bytes, 16)?,
+            identity: u32_at(bytes, 24)?,
+        };
         bytes.starts_with(&head.to_bytes()).then_some(head)
     }
 
@@ -103,8 +119,8 @@ impl<'a> Entry<'a> {
             narrow(self.path.len()),
             narrow(self.data.len()),
             self.offset,
-            u32::from(self.anchor.is_some()),
-            self.anchor.unwrap_or(0),
+            self.anchor.map_or(0, |anchor| anchor.identity),
+            self.anchor.map_or(0, |anchor| anchor.checksum),
         ];
         batch.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
         batch.extend_from_slice(self.path);
@@ -115,7 +131,8 @@ impl<'a> Entry<'a> {
         let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
         let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
         let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
-        let anchor = (u32_at(bytes, 12)? == 1).then_some(u32_at(bytes, 16)?);
+        let (identity, checksum) = (u32_at(bytes, 12)?, u32_at(bytes, 16)?);
+        let anchor = (identity != 0).then_some(Anchor { identity, checksum });
         let offset = u32_at(bytes, 8)?;
         Some((
             Entry {
@@ -136,6 +153,7 @@ mod tests {
     const HEAD: Head = Head {
         epoch: 3,
         salt: 0x1234_5678_9abc_def0,
+        identity: 1,
     };
 
     /// A half with one batch for each piece of data, and where the batches end.
@@ -179,7 +197,11 @@ mod tests {
 
     #[test]
     fn batches_of_an_earlier_use_do_not_count() {
-        let renewed = Head { epoch: 5, salt: 7 };
+        let renewed = Head {
+            epoch: 5,
+            salt: 7,
+            ..HEAD
+        };
         assert_eq!(read(renewed, &half(&[b"one"]).0), (Vec::new(), false));
     }
 }

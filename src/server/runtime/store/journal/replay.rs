@@ -1,7 +1,7 @@
 //! Gives segments what a power cut has taken from them. *At the start, and in `store check`.*
 
 use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
-use super::format::{HALF_BYTES, Head};
+use super::format::{Anchor, HALF_BYTES, Head};
 use super::{NAME, file, relative};
 use crate::logger::Logger;
 use crate::runtime::files::ownership;
@@ -54,13 +54,19 @@ impl Replay {
     /// Reads the journal, if there is one, and changes nothing.
     pub(in crate::runtime::store) fn read(store: &Path) -> Result<Replay, String> {
         let (path, mut bytes) = (store.join(NAME), Vec::new());
-        let file = File::open(&path);
-        match file.and_then(|file| file.take(2 * HALF_BYTES as u64).read_to_end(&mut bytes)) {
+        let read = File::open(&path).and_then(|file| {
+            let identity = file::identity(&file.metadata()?);
+            file.take(2 * HALF_BYTES as u64).read_to_end(&mut bytes)?;
+            Ok(identity)
+        });
+        let identity = match read {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(explain((path, error)));
             }
-            _ => {}
-        }
+            read => read.ok(),
+        };
+        let mut heads = bytes.chunks(HALF_BYTES).filter_map(Head::from_bytes);
+        let is_original = heads.any(|head| Some(head.identity) == identity);
         let (mut extents, is_damaged) = parse(&bytes);
         let mut faults = Vec::new();
         if is_damaged {
@@ -69,7 +75,7 @@ impl Replay {
         } else {
             for (segment, extents) in &mut extents.0 {
                 let segment = path_in(store, segment);
-                let fitting = count_fitting(&segment, extents);
+                let fitting = count_fitting(&segment, extents, is_original);
                 let fitting = fitting.map_err(|error| explain((segment.clone(), error)))?;
                 if fitting < extents.len() {
                     extents.truncate(fitting);
@@ -155,7 +161,8 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
 }
 
 /// How many of the extents continue the file. An operator may have restored it from a backup.
-fn count_fitting(segment: &Path, extents: &[Extent]) -> io::Result<usize> {
+/// Only the bytes can tell that in a copy of the whole store, where no file `is_original`.
+fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
     let file = match File::open(segment) {
         // A log removes segments while the journal has them, but its directory goes later.
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -164,10 +171,15 @@ fn count_fitting(segment: &Path, extents: &[Extent]) -> io::Result<usize> {
         }
         file => file?,
     };
+    let identity = file::identity(&file.metadata()?);
     for (count, extent) in extents.iter().enumerate() {
         let before = extent.offset.saturating_sub(ANCHOR_BYTES);
         let before = work::read(&file, before, ANCHOR_BYTES)?;
-        if extent.anchor != Some(crc32c::crc32c(&before)) {
+        let fits = |anchor: Anchor| {
+            anchor.checksum == crc32c::crc32c(&before)
+                && (anchor.identity == identity || !is_original)
+        };
+        if !extent.anchor.is_some_and(fits) {
             return Ok(count);
         }
     }
