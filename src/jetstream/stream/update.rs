@@ -7,6 +7,7 @@ use super::job::Job;
 use super::retention::{Release, TrimSubjects};
 use crate::config::StreamConfig;
 use crate::store::Filter;
+use std::collections::BTreeMap;
 
 impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
@@ -23,9 +24,16 @@ impl Stream {
             self.jobs.push(Job::Trim);
         }
         if new.retention != old.retention {
+            // What consumers are done with goes. What none of them has ever wanted stays.
             let state = self.state();
-            let release = Release::new(Filter::all(), state.first, state.last);
-            self.jobs.push(Job::Release(release));
+            let filters = self.consumers.iter().map(|consumer| consumer.filter());
+            let filters: BTreeMap<Vec<&[u8]>, &Filter> = filters
+                .map(|filter| (filter.patterns().collect(), filter))
+                .collect();
+            for filter in filters.into_values() {
+                let release = Release::new(filter.clone(), state.first, state.last);
+                self.jobs.push(Job::Release(release));
+            }
         }
     }
 }

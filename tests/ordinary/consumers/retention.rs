@@ -12,6 +12,7 @@ on_both_servers!(
     a_reset_releases_what_it_skips,
     an_ack_removes_a_job_that_a_reset_has_skipped,
     a_purge_moves_the_numbers_of_consumers,
+    an_update_to_interest_keeps_what_no_consumer_has_had,
 );
 
 const INTEREST: &str = r#""subjects":["s.*"],"retention":"interest""#;
@@ -130,4 +131,17 @@ fn a_purge_moves_the_numbers_of_consumers(launch: Launch) {
             .reply
             .starts_with("$JS.ACK.S.C.1.11.2.")
     );
+}
+
+fn an_update_to_interest_keeps_what_no_consumer_has_had(launch: Launch) {
+    let server = StoringServer::start(launch);
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s.*"]"#);
+    client.add_consumer("S", "C", &format!(r#"{EXPLICIT},"filter_subject":"s.a""#));
+    fill(&mut client, "s.a", 2);
+    fill(&mut client, "s.b", 5);
+    let first = client.fetch("S", "C", 1, LONG).pop().expect("a message");
+    client.ack(&first, "+ACK");
+    client.must("STREAM.UPDATE.S", &format!(r#"{{"name":"S",{INTEREST}}}"#));
+    expect_messages(&mut client, 6);
 }
