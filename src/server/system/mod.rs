@@ -252,10 +252,14 @@ impl SystemService {
             match self.serve(&mut announcements, &started).await {
                 Ok(()) => return,
                 Err(error) => {
+                    // At a stop, the shard may close the connection a moment before the end.
+                    sleep(RETRY_AFTER).await;
+                    if announcements.is_closed() {
+                        return;
+                    }
                     let text =
                         format!("The system services connect again, after an error: {error}");
                     self.handler.log_error(&text);
-                    sleep(RETRY_AFTER).await;
                 }
             }
         }
