@@ -1,14 +1,17 @@
 //! This version reads a store that an earlier one has written, and `store check` finds it good.
 //!
 //! `tests/store` has one for each format. `WRITE_STORE=DIR` writes such a store with this version.
+//! That of format 3 is an archive: it has 4 MB of repeated bytes, and the times of its files count.
 
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Folder, Launch, RawClient, Server};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const OPTIONS: &str = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
+const LARGE_MESSAGES: u64 = 1300;
 
 #[test]
 fn a_store_of_format_1_is_read() {
@@ -23,9 +26,6 @@ fn a_store_of_format_1_is_read() {
 
 #[test]
 fn a_store_of_format_2_is_read() {
-    if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        write(&PathBuf::from(folder));
-    }
     let store = sample(2);
     let server = check_and_start(&store);
     // The wait for its ack has ended long ago.
@@ -33,6 +33,32 @@ fn a_store_of_format_2_is_read() {
     client.subscribe("next");
     client.publish("$JS.API.CONSUMER.MSG.NEXT.ORDERS.reader next", b"1");
     assert_eq!(client.message().expect("a message").body, b"third");
+}
+
+/// It has index files, a checkpoint with a body, and messages that only the journal has.
+#[test]
+fn a_store_of_format_3_is_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        write(Path::new(&folder));
+        add_large_stream(Path::new(&folder));
+    }
+    let store = Folder::create().expect("a folder");
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/3.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(archive).arg("-C").arg(store.path());
+    assert!(tar.status().expect("tar runs").success());
+    let server = check_and_start(&store);
+    let mut client = server.join(OPTIONS);
+    let info = ask(&mut client, "STREAM.INFO.LARGE", "");
+    assert_eq!(info["state"]["messages"], LARGE_MESSAGES, "{info}");
+    assert_eq!(info["state"]["num_subjects"], 7, "{info}");
+    for sequence in 1..=LARGE_MESSAGES {
+        let get = format!(r#"{{"seq":{sequence}}}"#);
+        let answer = ask(&mut client, "STREAM.MSG.GET.LARGE", &get);
+        let (subject, body) = large_message(sequence);
+        assert_eq!(answer["message"]["subject"], subject);
+        assert_eq!(text(&answer["message"]["data"]), body);
+    }
 }
 
 /// A copy of the store of this format.
@@ -113,16 +139,59 @@ fn write(folder: &Path) {
     }
 }
 
+fn large_message(sequence: u64) -> (String, String) {
+    let subject = format!("large.{}", sequence % 7);
+    (subject, format!("{sequence:>3500}"))
+}
+
+/// Adds a stream of several segments, and leaves the store as a power cut does.
+fn add_large_stream(folder: &Path) {
+    let mut server = launch(folder).start().expect("the server starts");
+    let mut client = server.join(OPTIONS);
+    let config = r#"{"name":"LARGE","subjects":["large.*"],"max_bytes":16777216}"#;
+    ask(&mut client, "STREAM.CREATE.LARGE", config);
+    let config = r#"{"name":"BUSY","subjects":["busy"],"max_msgs":1}"#;
+    ask(&mut client, "STREAM.CREATE.BUSY", config);
+    for (subject, body) in (1..LARGE_MESSAGES).map(large_message) {
+        request(&mut client, &subject, &body);
+    }
+    let stopped = server.stop("TERM", TEST_TIMEOUT);
+    assert!(stopped.expect("the server stops").success());
+
+    let server = launch(folder).start().expect("the server starts");
+    let mut client = server.join(OPTIONS);
+    for _ in 0..500 {
+        request(&mut client, "busy", "");
+    }
+    let files = |path: &Path| {
+        let entries = fs::read_dir(path).expect("a folder").flatten();
+        entries.map(|entry| entry.path())
+    };
+    let is_large = |path: &PathBuf| path.file_stem().is_some_and(|stem| stem == "LARGE");
+    let stream = files(&folder.join("jetstream/$G/streams")).find(is_large);
+    let is_segment = |path: &PathBuf| path.extension().is_some_and(|end| end == "seg");
+    let open = files(&stream.expect("the stream")).filter(is_segment).max();
+    let open = open.expect("a segment");
+    let flushed = fs::read(&open).expect("a segment");
+    let (subject, body) = large_message(LARGE_MESSAGES);
+    request(&mut client, &subject, &body);
+    drop(server);
+    fs::write(open, flushed).expect("a segment");
+}
+
 /// The answer to a request to the JetStream API.
-fn ask(client: &mut RawClient, request: &str, body: &str) -> Value {
+fn ask(client: &mut RawClient, api: &str, body: &str) -> Value {
+    request(client, &format!("$JS.API.{api}"), body)
+}
+
+fn request(client: &mut RawClient, subject: &str, body: &str) -> Value {
     let length = body.len();
-    let text =
-        format!("SUB _INBOX.one 9\r\nPUB $JS.API.{request} _INBOX.one {length}\r\n{body}\r\n");
+    let text = format!("SUB _INBOX.one 9\r\nPUB {subject} _INBOX.one {length}\r\n{body}\r\n");
     client.send(text.as_bytes()).expect("the server reads");
     let answer = client.message().expect("an answer");
     client.send(b"UNSUB 9\r\n").expect("the server reads");
     let answer: Value = serde_json::from_slice(&answer.body).expect("JSON");
-    assert!(answer["error"].is_null(), "{request}: {answer}");
+    assert!(answer["error"].is_null(), "{subject}: {answer}");
     answer
 }
 
