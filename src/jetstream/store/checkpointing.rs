@@ -18,7 +18,7 @@ use super::files::Purpose;
 use super::orders::{FileError, FileNumber, Work};
 use super::record::Record;
 use super::segment::Segment;
-use super::{Log, SavedState, Sequence};
+use super::{Log, Report, SavedState, Sequence};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_configuration::base::budget::price;
@@ -263,9 +263,9 @@ impl Log {
             return;
         };
         let own = &mut files.checkpoints;
-        let is_overtaken = match files.report {
-            Some(_) => !own.is_void,
-            None => files.end_mark.is_wanted && own.last.is_none(),
+        let is_overtaken = match files.report.as_deref().is_some_and(Report::is_lasting) {
+            true => !own.is_void,
+            false => files.end_mark.is_wanted && own.last.is_none(),
         };
         if is_overtaken {
             own.give_up();
@@ -294,7 +294,7 @@ impl Log {
     fn due(&self) -> Option<Kind> {
         let files = self.files.as_ref()?;
         let own = &files.checkpoints;
-        if files.report.is_some() {
+        if files.report.as_deref().is_some_and(Report::is_lasting) {
             return (!own.is_void || own.is_outdated).then_some(Kind::Void);
         }
         if files.end_mark.is_wanted {

@@ -955,6 +955,23 @@ impl Opening {
 }
 
 impl Report {
+    /// Whether the next start would find something of it again. Files in quarantine are out of its
+    /// way, and any crash during the first wave of a segment can leave one.
+    pub(super) fn is_lasting(&self) -> bool {
+        let Report {
+            lost,
+            damaged,
+            misplaced,
+            quarantined: _,
+            missing,
+            unexpected,
+            gaps,
+            doubts,
+        } = self;
+        let has_files = !damaged.is_empty() || !missing.is_empty() || !unexpected.is_empty();
+        has_files || !lost.is_empty() || *misplaced > 0 || !gaps.is_empty() || !doubts.is_empty()
+    }
+
     /// The sequences from `from` up to `next` may be lost.
     fn add_lost(&mut self, from: Sequence, next: Sequence) {
         if from < next {

@@ -118,3 +118,17 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
     let bytes = run.disk.content(number).map(<[u8]>::len);
     assert_eq!(bytes, Some(end as usize));
 }
+
+#[test]
+fn a_torn_first_wave_costs_no_later_checkpoint() {
+    let mut run = filled();
+    let torn = FileNumber(run.log.durable_place().0.0 + 1);
+    run.disk.kill();
+    run.disk.put(torn, Some([[0; 512], [7; 512]].concat()));
+    run.recover_and_compare();
+    assert_eq!(run.report.quarantined, [torn]);
+    write_whole(&mut run);
+    run.disk.kill();
+    run.recover_and_compare();
+    assert_eq!(run.resumed, 1);
+}
