@@ -104,17 +104,20 @@ impl Server {
         self.host.begin(&self.settings, count, now, rngs);
         self.host.set_wall_clock(wall);
         refused.extend(self.restore(found));
-        // The server accepts clients when every shard has had a turn.
-        let is_busy = |shard: &Shard| shard.has_chores() && !shard.is_congested();
-        for index in 0..self.host.shards.len() {
-            self.host.turn(index, now, rngs);
-            for turns in 0.. {
-                if !is_busy(&self.host.shards[index]) {
-                    break;
-                }
-                assert!(turns < TURNS_MAX, "shard {index} never gets ready");
+        // The server accepts clients when every shard has announced the subjects of its streams.
+        let mut starting: Vec<usize> = (0..self.host.shards.len()).collect();
+        for turns in 0.. {
+            for index in 0..self.host.shards.len() {
                 self.host.turn(index, now, rngs);
+                let shard = &self.host.shards[index];
+                if !shard.has_chores() && shard.may_send() {
+                    starting.retain(|other| *other != index);
+                }
             }
+            if starting.is_empty() {
+                break;
+            }
+            assert!(turns < TURNS_MAX, "the shards {starting:?} never get ready");
         }
         self.submit_files();
         refused
