@@ -52,6 +52,21 @@ struct StreamDisk {
     is_touched: bool,
     /// Segments whose index files are not what the server has written last.
     spoiled: BTreeSet<FileNumber>,
+    /// Segments in which a deleted message was overwritten, and those of them that have had a power
+    /// cut since.
+    erased: BTreeSet<FileNumber>,
+    maybe_torn: BTreeSet<FileNumber>,
+}
+
+/// The byte of a record that tells its kind, and the kind that overwrites a deleted message.
+const KIND_AT: usize = 8;
+const ERASED: u8 = 7;
+
+impl StreamDisk {
+    fn lose_power(&mut self) {
+        self.maybe_torn.append(&mut self.erased);
+        self.disk.crash();
+    }
 }
 
 /// How often the disks have met the rare cases.
@@ -136,9 +151,18 @@ impl Disks {
                 has_grown: false,
                 is_touched: false,
                 spoiled: BTreeSet::new(),
+                erased: BTreeSet::new(),
+                maybe_torn: BTreeSet::new(),
             });
         stream.home = (shard, home);
         stream.has_grown |= order.is_append;
+        if let Work::Write { pieces, .. } = &order.work
+            && order.file.is_segment()
+            && !order.is_append
+            && pieces.first().and_then(|piece| piece.get(KIND_AT)) == Some(&ERASED)
+        {
+            stream.erased.insert(order.file);
+        }
         self.versions.note(stream, &order);
         if matches!(order.work, Work::ReadIndex { .. }) {
             self.counts.index_reads += 1;
@@ -202,7 +226,7 @@ impl Disks {
             stream.linked.clear();
             match how {
                 End::Stopped | End::Killed => stream.disk.kill(),
-                End::PowerCut => stream.disk.crash(),
+                End::PowerCut => stream.lose_power(),
             }
             if self.mutant == Mutant::StopWithoutCheckpoint {
                 stream.disk.put(FileNumber::CHECKPOINT, None);

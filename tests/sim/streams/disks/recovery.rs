@@ -27,8 +27,10 @@ impl Disks {
     /// Describes a stream to which the last server has added, and whose checkpoint does not fit.
     pub(crate) fn ahead_of_its_checkpoint(&self) -> Option<String> {
         let mut streams = self.by_stream.values().filter(|stream| stream.has_grown);
-        let stream =
-            streams.find(|stream| !stream.disk.list().is_empty() && stream.fit() != Fit::Exact)?;
+        let stream = streams.find(|stream| {
+            let is_behind = !stream.disk.list().is_empty() && stream.fit() != Fit::Exact;
+            is_behind && !stream.shows_torn_erasure()
+        })?;
         let (name, files) = (&stream.directory.stream, stream.disk.list());
         let named = stream.checkpoint().map(|checkpoint| checkpoint.files);
         Some(format!("{name} has {files:?}, its checkpoint {named:?}"))
@@ -65,7 +67,7 @@ impl Disks {
         while chance(&mut self.rng, crashes) {
             let steps = range(&mut self.rng, 1, 40);
             self.open(stream, steps);
-            stream.disk.crash();
+            stream.lose_power();
         }
         let may_rest = chance(&mut self.rng, UNREAD);
         let is_large = chance(&mut self.rng, 50);
@@ -134,6 +136,14 @@ impl StreamDisk {
     fn checkpoint(&self) -> Option<Checkpoint> {
         let file = self.disk.content(FileNumber::CHECKPOINT)?;
         Checkpoint::from_bytes(file, self.directory.number)
+    }
+
+    /// A power cut can tear a record that is being overwritten. No message is lost, but the file is
+    /// damaged, and a log that knows of damage has a checkpoint that names no files.
+    fn shows_torn_erasure(&self) -> bool {
+        let is_there = |file: &FileNumber| self.disk.content(*file).is_some();
+        let is_void = self.checkpoint().is_some_and(|one| one.files.is_empty());
+        is_void && self.maybe_torn.iter().any(is_there)
     }
 
     fn fit(&self) -> Fit {
