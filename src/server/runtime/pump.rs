@@ -144,7 +144,7 @@ impl Pump {
         self.io.listen_to_bell();
         // Streams announce their subjects before any shard has a client.
         self.turn()?;
-        while self.io.shard.has_chores() && !self.io.shard.is_congested() {
+        while (self.io.shard.has_chores() || !self.io.shard.may_send()) && !self.io.is_stopping {
             self.turn()?;
         }
         let thread = ThreadId::current();
