@@ -24,9 +24,11 @@ impl Stream {
             self.jobs.push(Job::Trim);
         }
         if new.retention != old.retention {
-            // What consumers are done with goes. What none of them has ever wanted stays.
-            let state = self.state();
+            // What consumers are done with goes. What none of them has ever wanted stays, unless
+            // there is no consumer at all.
+            let (state, all) = (self.state(), Filter::all());
             let filters = self.consumers.iter().map(|consumer| consumer.filter());
+            let filters = filters.chain(self.consumers.is_empty().then_some(&all));
             let filters: BTreeMap<Vec<&[u8]>, &Filter> = filters
                 .map(|filter| (filter.patterns().collect(), filter))
                 .collect();

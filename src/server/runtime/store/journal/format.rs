@@ -1,7 +1,7 @@
 //! The bytes of one half of the journal.
 //!
 //! ```text
-//! head, in a block of its own: magic and version [8] | epoch u64 | salt u64 | identity u32 | crc u32
+//! head, in a block of its own: magic [8] | epoch u64 | salt u64 | identity u32 | crc u32
 //! batch: salt u64 | length u32 | crc u32 of the entries, which begins with the batch's offset
 //! entry: lengths of path and data, offset, the anchor's identity and checksum: u32 each
 //!        | path | data
