@@ -275,8 +275,7 @@ mod tests {
     fn a_pipe_without_a_reader_does_not_block_the_start() {
         let directory = directory("pipe");
         let path = directory.join("server.pid");
-        let made = std::process::Command::new("mkfifo").arg(&path).status();
-        assert!(made.is_ok_and(|status| status.success()));
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
         assert!(write_pid_file(&path).is_err());
         fs::remove_dir_all(directory).unwrap();
     }
