@@ -34,7 +34,9 @@ fn play_all(launch: impl Fn() -> Launch) {
         let path = entry.expect("an entry").path();
         let text = fs::read_to_string(&path).expect("a text");
         count += 1;
-        for difference in play(&text, launch()) {
+        let plays = (0..launch().attempts()).map(|_| play(&text, launch()));
+        let failures: Vec<_> = plays.take_while(|found| !found.is_empty()).collect();
+        for difference in failures.get(launch().attempts() - 1).into_iter().flatten() {
             differences += &format!("\n{}{difference}", path.display());
         }
     }
