@@ -11,11 +11,11 @@
 //! - [`Stream::next_message`] has what may leave.
 //!
 //! Its parts
-//! - [`admission`] decides whether a message is taken: checks, ids, batches, counters.
-//! - The [`Log`] has the messages, and [`retention`] removes them.
-//! - [`timers`] know which messages end or publish at a time of their own.
-//! - [`Consumers`] deliver messages, and [`readers`] answer gets.
-//! - [`replies`] wait for the log, and [`job`]s for further slices.
+//! - `admission` decides whether a message is taken: checks, ids, batches, counters.
+//! - The [`Log`] has the messages, and `retention` removes them.
+//! - `timers` know which messages end or publish at a time of their own.
+//! - [`Consumers`] deliver messages, and `readers` answer gets.
+//! - `replies` wait for the log, and `job`s for further slices.
 //!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
