@@ -53,7 +53,7 @@ pub enum Gate {
     Remove { stream: StreamId },
 }
 
-/// What two hosts say about a stream that moves from one to the other.
+/// A message between the old and the new host of a moving stream.
 #[derive(Debug)]
 pub(super) enum MoveStep {
     /// For the new host, from the old one.

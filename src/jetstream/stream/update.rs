@@ -24,8 +24,8 @@ impl Stream {
             self.jobs.push(Job::Trim);
         }
         if new.retention != old.retention {
-            // What consumers are done with goes. What none of them has ever wanted stays, unless
-            // there is no consumer at all.
+            // The stream removes the messages that its consumers are done with. It keeps those that
+            // match no consumer's filter, unless it has no consumer at all.
             let (state, all) = (self.state(), Filter::all());
             let filters = self.consumers.iter().map(|consumer| consumer.filter());
             let filters = filters.chain(self.consumers.is_empty().then_some(&all));

@@ -68,7 +68,7 @@ pub(super) struct Idle {
     /// Goes up with each idle period that was shorter than the spin budget, and down by more with
     /// each longer one.
     odds: i8,
-    /// The same for the first idle period after file work was ordered.
+    /// The odds for the first idle period after the shard has ordered file work.
     disk_odds: i8,
     awaits_disk: bool,
     lingers: bool,

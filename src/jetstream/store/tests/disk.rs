@@ -257,7 +257,7 @@ impl Disk {
         }
     }
 
-    /// What a read of the whole file gives.
+    /// The bytes of a file, if it exists.
     #[allow(dead_code, reason = "for the simulator of the server")]
     pub(super) fn content(&self, file: FileNumber) -> Option<&[u8]> {
         let file = self.files.get(&file).filter(|file| file.is_there)?;

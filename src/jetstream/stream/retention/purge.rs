@@ -203,7 +203,7 @@ impl Release {
         }
     }
 
-    /// The same for messages that this consumer is done with.
+    /// Marks the release as that of a consumer, which is done with the messages.
     pub(in crate::stream) fn by(self, consumer: &ConsumerConfig) -> Release {
         Release {
             is_of_worker: consumer.is_worker(),

@@ -57,7 +57,7 @@ impl Scan<'_> {
         Ok(shards.iter().sum())
     }
 
-    /// The same for each shard.
+    /// The sums over the streams of each shard.
     pub(in crate::monitor) async fn stream_totals_by_shard(
         &self,
     ) -> Result<Vec<StreamTotals>, Refusal> {

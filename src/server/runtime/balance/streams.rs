@@ -15,7 +15,7 @@ use trunkline_configuration::base::ids::ShardId;
 
 /// How long a shard measures its streams.
 const WINDOW: Duration = Duration::from_millis(100);
-/// What a shard has said of its streams is old after this time.
+/// A shard's figure for the work of its streams counts as 0 after this time.
 const FRESH: Duration = Duration::from_millis(300);
 /// With this load, a shard looks for one that could take some of its streams.
 const BUSY: u64 = 500;
@@ -28,7 +28,7 @@ const GAIN_PART: u64 = 5;
 /// Streams that a shard gives away at once.
 const MOVES_MAX: usize = 16;
 
-/// What one shard knows for its decisions about streams.
+/// The measurements by which one shard decides to move streams.
 #[derive(Debug)]
 pub(in crate::runtime) struct StreamBalance {
     shard: ShardId,
