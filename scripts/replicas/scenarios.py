@@ -1,0 +1,276 @@
+"""The faults. Each function is one round of a scenario, runs under load, and leaves the cluster whole."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import shutil
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster import Failure, NotYet, Server
+from workload import Workload
+
+# Longer than a server needs to give up a silent link.
+LONG_SECONDS = 22
+DISK_MIB = 128
+
+
+async def pick(load: Workload, is_leader: bool) -> Server:
+    """The leader of one of the streams, or one of its followers."""
+    stream = random.choice(load.streams).name
+    leader = await load.leader(stream)
+    load.cluster.note(f"{leader.name} leads {stream}")
+    return leader if is_leader else random.choice(load.cluster.others(leader))
+
+
+async def crash(load: Workload, *victims: Server) -> None:
+    await load.await_publish()
+    load.cluster.kill(*victims)
+    # Some return before an election is over, and some are killed again before they have caught up.
+    if len(victims) == 1 and random.random() < 0.7:
+        await load.await_progress()
+    load.cluster.start(*victims)
+    await load.await_progress()
+    if random.random() < 0.5:
+        await load.cluster.await_health()
+
+
+async def kill_leader(load: Workload, _: int) -> None:
+    await crash(load, await pick(load, True))
+
+
+async def kill_follower(load: Workload, _: int) -> None:
+    await crash(load, await pick(load, False))
+
+
+async def kill_all(load: Workload, _: int) -> None:
+    await crash(load, *load.cluster.servers)
+
+
+async def endure(load: Workload, number: int) -> None:
+    """The majority must go on. In every third round, the fault outlasts the links."""
+    await asyncio.gather(
+        load.await_progress(), asyncio.sleep(LONG_SECONDS if number % 3 == 2 else random.uniform(0, 3))
+    )
+
+
+async def recover(load: Workload) -> None:
+    load.cluster.heal()
+    await load.cluster.await_health()
+    await load.await_progress(*load.cluster.servers)
+
+
+async def pause(load: Workload, number: int) -> None:
+    """A leader that wakes up finds old requests in its sockets, and believes that it still leads."""
+    victim = await pick(load, number % 4 != 3)
+    await load.await_publish()
+    victim.signal(signal.SIGSTOP)
+    load.cluster.note(f"paused {victim.name}")
+    await endure(load, number)
+    victim.signal(signal.SIGCONT)
+    await recover(load)
+
+
+async def separate(load: Workload, number: int, victim: Server, pairs: list[tuple[Server, Server]]) -> None:
+    """Cuts the pairs, which leave the victim without an exchange with any other server."""
+    await load.await_publish()
+    load.cluster.cut(pairs)
+    began = time.monotonic()
+    await endure(load, number)
+    # A victim that can still send may get a message to the leader, but hears no answer.
+    for ledger in load.ledgers:
+        if ledger.served_at[victim.name] > began:
+            ledger.report(f"{victim.name} has acknowledged a message while it was cut off")
+    await recover(load)
+
+
+async def partition(load: Workload, number: int) -> None:
+    victim = await pick(load, number % 4 != 3)
+    one, other = load.cluster.others(victim)
+    await separate(load, number, victim, [(victim, one), (victim, other), (one, victim), (other, victim)])
+
+
+async def one_way(load: Workload, number: int) -> None:
+    """A leader cannot send, or cannot hear, or has one such fault towards each follower."""
+    victim = await pick(load, True)
+    one, other = load.cluster.others(victim)
+    shapes = [
+        [(victim, one), (victim, other)],
+        [(one, victim), (other, victim)],
+        [(victim, one), (other, victim)],
+    ]
+    await separate(load, number, victim, shapes[(number + number // 3) % 3])
+
+
+async def one_pair(load: Workload, number: int) -> None:
+    """A leader loses one follower, and the third server reaches both."""
+    leader = await pick(load, True)
+    follower = random.choice(load.cluster.others(leader))
+    load.cluster.cut([(leader, follower), (follower, leader)])
+    await endure(load, number)
+    await recover(load)
+
+
+async def no_majority(load: Workload, _: int) -> None:
+    await load.await_publish()
+    load.cluster.cut((one, other) for one in load.cluster.servers for other in load.cluster.others(one))
+    began = time.monotonic()
+    await asyncio.sleep(random.uniform(3, 12))
+    for ledger in load.ledgers:
+        if max(ledger.served_at.values()) > began:
+            ledger.report("a message was acknowledged without a majority")
+    await recover(load)
+
+
+async def lose_files(load: Workload, number: int, harm: Callable[[Path], str]) -> None:
+    victim = await pick(load, number % 2 == 0)
+    await asyncio.sleep(2)
+    load.cluster.kill(victim)
+    load.cluster.note(harm(victim.store))
+    await load.await_progress()
+    load.cluster.start(victim)
+    await load.cluster.await_health()
+
+
+async def wipe(load: Workload, number: int) -> None:
+    def empty(store: Path) -> str:
+        shutil.rmtree(store)
+        store.mkdir()
+        return f"wiped {store}"
+
+    await lose_files(load, number, empty)
+
+
+def written_bytes(file: Path) -> int:
+    """The length without the zeros of a reserved tail, where damage would have no effect."""
+    return len(file.read_bytes().rstrip(b"\0"))
+
+
+def choose_file(store: Path, number: int) -> Path:
+    """In turn: the file with the most messages, and any file but those that only name the store."""
+    files = [file for file in store.glob("jetstream/*/**/*") if file.is_file() and written_bytes(file)]
+    if number % 2:
+        return random.choice(files)
+    return max(
+        (
+            file
+            for file in files
+            if file.relative_to(store).match("streams/LOG*/*") or file.match("LOG/msgs/*")
+        ),
+        key=written_bytes,
+    )
+
+
+async def flip_bytes(load: Workload, number: int) -> None:
+    def flip(store: Path) -> str:
+        file = choose_file(store, number)
+        content, length = bytearray(file.read_bytes()), written_bytes(file)
+        offsets = random.sample(range(length), min(3, length))
+        for offset in offsets:
+            content[offset] ^= 1 << random.randrange(8)
+        file.write_bytes(content)
+        return f"flipped bits at {offsets} of {length} bytes in {file}"
+
+    await lose_files(load, number // 2, flip)
+
+
+async def shorten_file(load: Workload, number: int) -> None:
+    def shorten(store: Path) -> str:
+        file = choose_file(store, number)
+        length = written_bytes(file)
+        os.truncate(file, random.randrange(length))
+        return f"shortened {file} from {length} to {file.stat().st_size} bytes"
+
+    await lose_files(load, number // 2, shorten)
+
+
+async def remove_file(load: Workload, number: int) -> None:
+    def remove(store: Path) -> str:
+        file = choose_file(store, number)
+        file.unlink()
+        return f"removed {file}"
+
+    await lose_files(load, number // 2, remove)
+
+
+def fill(ballast: Path) -> None:
+    with ballast.open("ab", buffering=0) as file:
+        try:
+            while True:
+                file.write(bytes(1 << 20))
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+
+
+async def full_disk(load: Workload, number: int) -> None:
+    """The others must go on, and the server must recover without a restart when there is room."""
+    cluster = load.cluster
+    leader = await load.leader(load.log.name)
+    victim = leader if number % 2 == 0 else random.choice(cluster.others(leader))
+    client, ballast = load.client_of(cluster.others(victim)[0]), victim.store / "ballast"
+    cluster.note(f"filling the disk of {victim.name}; {leader.name} leads {load.log.name}")
+    # More than the server's reserve and the tails of its files can take.
+    for _ in range(32):
+        fill(ballast)
+        try:
+            await asyncio.wait_for(load.log.publish(client, 256 << 10), 60)
+        except TimeoutError as error:
+            raise Failure(f"no acknowledgement for 60 s while the disk of {victim.name} is full") from error
+    await load.await_progress()
+    with contextlib.suppress(NotYet):
+        if (await victim.page("/healthz"))[0] == 200:
+            load.log.report(f"{victim.name} says that it is healthy while its disk is full")
+    ballast.unlink()
+    cluster.note(f"{victim.name} has room")
+    await cluster.await_health()
+
+
+async def upgrade(load: Workload, _: int) -> None:
+    """Only the /healthz of the restarted server says when the next one may go."""
+    cluster = load.cluster
+    for server in random.sample(cluster.servers, 3):
+        process, server.process = server.process, None
+        assert process
+        cluster.note(f"lame duck mode on {server.name}")
+        process.send_signal(signal.SIGUSR2)
+        try:
+            code = await asyncio.to_thread(process.wait, 60)
+        finally:
+            process.kill()
+        if code:
+            raise Failure(f"{server.name} has left lame duck mode with {code}")
+        server.program = server.next_program
+        cluster.start(server)
+        await cluster.await_health(server)
+
+
+@dataclass
+class Scenario:
+    round: Callable[[Workload, int], Awaitable[None]]
+    # Takes its share of `--kills` as its number of rounds.
+    is_kill: bool = False
+    # Only where a majority always keeps its memory.
+    has_memory_stream: bool = False
+    # Without an audit, the next round could take a second copy of what this one has damaged.
+    audits_each_round: bool = False
+    has_small_disks: bool = False
+
+
+SCENARIOS = {
+    scenario.round.__name__: scenario
+    for scenario in [
+        *(Scenario(one, is_kill=True) for one in [kill_leader, kill_follower, kill_all]),
+        *(
+            Scenario(one, has_memory_stream=True)
+            for one in [pause, partition, one_way, one_pair, no_majority, upgrade]
+        ),
+        *(Scenario(one, audits_each_round=True) for one in [wipe, flip_bytes, shorten_file, remove_file]),
+        Scenario(full_disk, audits_each_round=True, has_small_disks=True),
+    ]
+}
