@@ -29,6 +29,7 @@ pub mod api;
 mod buffers;
 pub mod capacity;
 pub mod catalog;
+pub mod cluster;
 pub mod config;
 pub mod consumer;
 pub mod errors;

@@ -1,5 +1,6 @@
 //! Requests about consumers, and the answers.
 
+use super::Cluster;
 use super::Page;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Moment, Progress};
@@ -67,6 +68,8 @@ pub struct ConsumerInfo {
     pub num_redelivered: u64,
     pub num_waiting: usize,
     pub num_pending: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Cluster>,
     #[serde(skip_serializing_if = "is_default")]
     push_bound: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -124,6 +127,7 @@ impl ConsumerInfo {
             num_redelivered: counts.redelivered,
             num_waiting: counts.waiting,
             num_pending: counts.pending,
+            cluster: None,
             push_bound: counts.is_bound,
             paused: counts.pause_remaining.is_some(),
             pause_remaining: Nanos(i64::try_from(remaining).unwrap_or(i64::MAX)),

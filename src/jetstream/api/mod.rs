@@ -22,7 +22,7 @@ pub use consumers::{
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
     AccountInfo, AccountStats, ApiCounts, Cluster, Info, InfoRequest, List, Lost, NamesRequest,
-    Page, StreamInfo, StreamList, StreamState, Tier, fitting, listed_bytes,
+    Page, PeerInfo, StreamInfo, StreamList, StreamState, Tier, fitting, listed_bytes,
 };
 
 /// What answers tell of the server, and how it reads requests.

@@ -1,6 +1,7 @@
 //! Requests about streams and the account, and the answers.
 
 use crate::config::{AccountLimits, StreamConfig};
+use crate::json::Nanos;
 use crate::json::{Time, is_default};
 use crate::store::{LogState, Report};
 use serde::{Deserialize, Serialize};
@@ -118,10 +119,43 @@ pub struct StreamInfo {
     pub did_create: bool,
 }
 
-/// A server without a cluster leads all its streams.
+/// The servers that have a stream. A server without a cluster leads all its streams.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Cluster {
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub raft_group: String,
+    #[serde(skip_serializing_if = "is_default")]
     pub leader: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader_since: Option<Time>,
+    /// Whether the group's frames travel in the system account.
+    #[serde(skip_serializing_if = "is_default")]
+    pub system_account: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub traffic_account: String,
+    /// All but the leader, by name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<PeerInfo>,
+}
+
+/// A server that follows, or is meant to.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct PeerInfo {
+    pub name: String,
+    pub current: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub offline: bool,
+    /// How long ago it was heard of.
+    pub active: Nanos,
+    /// Committed entries that it lacks.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lag: u64,
+    pub peer: String,
+    /// It does not vote yet.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pending: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]

@@ -113,6 +113,7 @@ impl Show {
         add_server(&mut info.config.metadata, &stream.server.version);
         info.cluster = Some(Cluster {
             leader: stream.server.name.clone(),
+            ..Cluster::default()
         });
         info.state.deleted = std::mem::take(&mut self.deleted);
         info.state.subjects = std::mem::take(&mut self.page);

@@ -1,0 +1,3 @@
+//! JetStream in a cluster.
+
+pub mod report;

@@ -1,0 +1,98 @@
+//! What the monitor learns of a cluster: of its catalog, and of each replica. *Control path.*
+
+use crate::api::Cluster;
+use crate::json::Time;
+use std::time::Duration;
+
+/// The cluster as the coordinator of one server sees it.
+#[derive(Clone, Debug, Default)]
+pub struct CatalogReport {
+    /// The name of the cluster, the catalog's leader, and all other servers.
+    pub cluster: Cluster,
+    /// The peer id of the catalog's leader. Empty if there is none.
+    pub leader_peer: String,
+    /// All servers of the catalog, this one too.
+    pub servers: Vec<ServerReport>,
+    /// `None` until the server has founded or joined a cluster.
+    pub group: Option<GroupReport>,
+    /// The server votes in the catalog's group, which has a leader, and has applied what is
+    /// committed.
+    pub is_current: bool,
+    /// A rescue was asked for, and is not over.
+    pub is_rescuing: bool,
+    /// Requests that wait here.
+    pub pending_requests: usize,
+    /// Streams, as account and name, that are placed here while their account is not available.
+    pub unplaced: Vec<(String, String)>,
+    /// Why the server cannot found or join a cluster, or what else an operator must mend.
+    pub trouble: Option<String>,
+}
+
+/// One server of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ServerReport {
+    pub name: String,
+    pub peer: String,
+    pub is_up: bool,
+}
+
+/// One member's view of a Raft group.
+#[derive(Clone, Debug, Default)]
+pub struct GroupReport {
+    /// `_meta_` for the catalog.
+    pub name: String,
+    /// The peer id of this server.
+    pub peer: String,
+    /// `LEADER`, `FOLLOWER` or `CANDIDATE`.
+    pub state: &'static str,
+    pub voters: usize,
+    pub committed: u64,
+    pub applied: u64,
+    /// It is no voter yet, or gets a copy.
+    pub is_catching_up: bool,
+    /// It has no timer, because nothing happens.
+    pub is_resting: bool,
+    /// The peer id of the leader. Empty if there is none.
+    pub leader: String,
+    /// Only on the leader.
+    pub leader_since: Option<Time>,
+    pub ever_had_leader: bool,
+    pub term: u64,
+    /// A peer id, or empty.
+    pub voted_for: String,
+    pub last_term: u64,
+    pub last_index: u64,
+    /// The entries in memory: the index of the first one, and their bytes.
+    pub first_index: u64,
+    pub bytes: u64,
+    /// All members but this one.
+    pub peers: Vec<MemberReport>,
+}
+
+/// Another member of a group.
+#[derive(Clone, Debug, Default)]
+pub struct MemberReport {
+    pub name: String,
+    pub peer: String,
+    pub is_voter: bool,
+    /// Only the leader knows it.
+    pub last_replicated_index: u64,
+    /// How long ago its last frame came.
+    pub last_seen: Option<Duration>,
+}
+
+/// One stream that is placed on this server.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaReport {
+    pub stream: String,
+    /// The `num_replicas` of its configuration.
+    pub replicas: usize,
+    pub consumers: usize,
+    /// This server answers for the stream and its consumers.
+    pub is_leader: bool,
+    pub cluster: Cluster,
+    /// `None` for a stream that has always had one replica.
+    pub group: Option<GroupReport>,
+    /// Why the replica is not current, as the end of a sentence. `/healthz` fails then.
+    pub trouble: Option<String>,
+}
