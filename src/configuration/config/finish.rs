@@ -4,11 +4,12 @@
 
 use super::cluster::Cluster;
 use super::duration::GoDuration;
+use super::jetstream::{RAFT_ACCOUNT, SyncInterval};
 use super::table::{Draft, Options, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
 use crate::base::go_text::go_quote;
 use crate::base::ids::AccountId;
-use crate::model::{Auth, Credentials, DEFAULT_USER, JetstreamLimits, Secret, User};
+use crate::model::{Account, Auth, Credentials, DEFAULT_USER, JetstreamLimits, Secret, User};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +87,8 @@ impl Draft {
         }
         options.jetstream = jetstream_on.then_some(jetstream);
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
-        options.cluster = finish_cluster(cluster, cluster_port, jetstream_on)?;
+        options.cluster = finish_cluster(cluster, cluster_port)?;
+        sync_always_in_cluster(&mut options);
         give_jetstream_to_global_account(&mut options);
         map_domain(&mut options);
         options.trace_verbose &= options.trace;
@@ -97,11 +99,7 @@ impl Draft {
 }
 
 /// `None` without a port for routes.
-fn finish_cluster(
-    cluster: Cluster,
-    port: Option<u16>,
-    has_jetstream: bool,
-) -> Result<Option<Cluster>, Contradiction> {
+fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>, Contradiction> {
     let has_blank = |name: &String| name.contains(char::is_whitespace);
     let text = if cluster.name.as_ref().is_some_and(has_blank) {
         "cluster name cannot contain spaces"
@@ -109,8 +107,6 @@ fn finish_cluster(
         "pool_size cannot be negative if pinned accounts are specified"
     } else if port.is_none() && !cluster.routes.is_empty() {
         "solicited routes require cluster capabilities, e.g. --cluster"
-    } else if port.is_some() && has_jetstream {
-        "JetStream in a cluster is not supported yet: remove the cluster or JetStream"
     } else {
         return Ok(port.map(|port| Cluster { port, ..cluster }));
     };
@@ -118,6 +114,14 @@ fn finish_cluster(
         keys: &["cluster"],
         text: text.to_owned(),
     })
+}
+
+/// A replica that forgets a write could let its group lose an acknowledged message.
+fn sync_always_in_cluster(options: &mut Options) {
+    if let (Some(jetstream), Some(_)) = (&mut options.jetstream, &options.cluster) {
+        let asked = std::mem::replace(&mut jetstream.sync_interval, SyncInterval::Always);
+        jetstream.ignores_sync_interval = asked != SyncInterval::Always;
+    }
 }
 
 /// Options that exclude each other, or one with an impossible value.
@@ -280,10 +284,44 @@ fn check(options: &Options) -> Result<(), Contradiction> {
         let text = "trusted operators or trusted keys configuration is required for JWT authentication via cookie";
         return contradiction(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
+    check_replication(options)?;
     check_callout(options)?;
     check_certificates_count(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
+}
+
+/// What JetStream needs in a cluster. The first three texts are nats-server's.
+fn check_replication(options: &Options) -> Result<(), Contradiction> {
+    let (Some(cluster), Some(_)) = (&options.cluster, &options.jetstream) else {
+        return Ok(());
+    };
+    let is_unset = |name: &Option<String>| name.as_deref().is_none_or(str::is_empty);
+    let is_reserved = |one: &Account| one.name == RAFT_ACCOUNT && one.jetstream.is_some();
+    let (keys, text): (&[&str], _) = if is_unset(&options.server_name) {
+        (
+            &["cluster"],
+            "jetstream cluster requires `server_name` to be set",
+        )
+    } else if is_unset(&cluster.name) {
+        (
+            &["cluster"],
+            "jetstream cluster requires `cluster.name` to be set",
+        )
+    } else if cluster.routes.is_empty() {
+        let text = "JetStream cluster requires configured routes or solicited leafnode for the system account";
+        (&["cluster"], text)
+    } else if options.no_system_account {
+        let text = "JetStream cluster requires a system account: remove `no_system_account`";
+        (&["no_system_account"], text)
+    } else if options.accounts.iter().any(is_reserved) {
+        let text = "the account $RAFT cannot have JetStream in a cluster: the store uses this name";
+        (&["accounts"], text)
+    } else {
+        return Ok(());
+    };
+    let text = text.to_owned();
+    Err(Contradiction { keys, text })
 }
 
 /// Where a certificate is all that a client needs, the HTTP gateway must ask for one too. Otherwise

@@ -8,6 +8,9 @@ use crate::model::{Destination, Mapping};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// The name under which the store of a cluster's server keeps the catalog and the Raft logs.
+pub const RAFT_ACCOUNT: &str = "$RAFT";
+
 /// The server's own settings of JetStream. Accounts have [`crate::model::JetstreamLimits`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Jetstream {
@@ -27,7 +30,15 @@ pub struct Jetstream {
     pub found: FoundStores,
     /// Empty: none.
     pub domain: String,
+    /// Always [`SyncInterval::Always`] in a cluster.
     pub sync_interval: SyncInterval,
+    /// The server is in a cluster, and its configuration asks for an interval.
+    pub ignores_sync_interval: bool,
+    /// The replicas of a stream differ in the server tag with this prefix. In lower case. Empty:
+    /// none.
+    pub unique_tag: String,
+    /// Replicated streams on one server. Zero or less means no limit.
+    pub max_ha_assets: i64,
     /// Whether requests with unknown fields are refused.
     pub strict: bool,
     /// Limits of each stream and consumer. Zero means none.
@@ -208,6 +219,9 @@ impl Default for Jetstream {
             found: FoundStores::default(),
             domain: String::new(),
             sync_interval: SyncInterval::Always,
+            ignores_sync_interval: false,
+            unique_tag: String::new(),
+            max_ha_assets: 0,
             strict: true,
             max_ack_pending: 0,
             max_request_batch: 0,

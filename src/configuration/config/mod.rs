@@ -47,7 +47,7 @@ pub use file::{Configured, FileRequest};
 pub use host_port::{HostPort, host_port, listening_host};
 pub use identity::{Identity, JETSTREAM_API_LEVEL, NATS_SERVER_VERSION};
 pub use io::Io;
-pub use jetstream::Jetstream;
+pub use jetstream::{Jetstream, RAFT_ACCOUNT};
 pub use labels::Labels;
 pub use log::{LogFormat, RemoteSyslog};
 pub use pin::Pin;

@@ -14,6 +14,11 @@ use crate::model::{
 use std::sync::Arc;
 
 impl Options {
+    /// Whether the server has JetStream and is in a cluster.
+    pub fn is_replicated(&self) -> bool {
+        self.jetstream.is_some() && self.cluster.is_some()
+    }
+
     /// Who may connect.
     pub fn access(&self) -> Access<'_> {
         Access {
@@ -171,6 +176,12 @@ impl Options {
         if jetstream.is_some_and(|jetstream| jetstream.store_dir.is_none()) {
             warnings.push(
                 "Temporary storage directory used, data could be lost on system reboot".to_owned(),
+            );
+        }
+        if jetstream.is_some_and(|jetstream| jetstream.ignores_sync_interval) {
+            warnings.push(
+                "sync_interval has no effect in a cluster: each write is synced before its acknowledgement"
+                    .to_owned(),
             );
         }
         if self.trust().is_some() && self.system_account == AccountId::SYSTEM {

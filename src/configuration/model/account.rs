@@ -3,9 +3,9 @@
 //! *Control path.* Subjects and patterns are checked texts. `account` compiles them. After
 //! nats-server's `opts.go` and `accounts.go`.
 
+use super::JetstreamLimits;
 use super::{Permissions, TrustedAccount};
 use crate::base::ids::AccountId;
-use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,50 +61,6 @@ pub struct AccountLimits {
     /// Bytes of one message.
     pub payload_max: Option<u32>,
     pub leafnodes_max: Option<u32>,
-}
-
-/// What an account may store in JetStream, as `$JS.API.INFO` shows it. -1 means no limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct JetstreamLimits {
-    pub max_memory: i64,
-    pub max_storage: i64,
-    pub max_streams: i64,
-    pub max_consumers: i64,
-    pub max_ack_pending: i64,
-    pub memory_max_stream_bytes: i64,
-    pub storage_max_stream_bytes: i64,
-    pub max_bytes_required: bool,
-    /// These are the limits of the tier [`JetstreamLimits::TIER`] in the account's token.
-    #[serde(skip)]
-    pub is_tier: bool,
-}
-
-impl JetstreamLimits {
-    /// The tier of streams with one replica, which are all streams of a single server.
-    pub const TIER: &str = "R1";
-
-    /// What `$JS.API.INFO` shows as the limits of an account that has tiers.
-    pub const ZERO: JetstreamLimits = JetstreamLimits::all(0);
-
-    const fn all(limit: i64) -> JetstreamLimits {
-        JetstreamLimits {
-            max_memory: limit,
-            max_storage: limit,
-            max_streams: limit,
-            max_consumers: limit,
-            max_ack_pending: limit,
-            memory_max_stream_bytes: limit,
-            storage_max_stream_bytes: limit,
-            max_bytes_required: false,
-            is_tier: false,
-        }
-    }
-}
-
-impl Default for JetstreamLimits {
-    fn default() -> JetstreamLimits {
-        JetstreamLimits::all(-1)
-    }
 }
 
 /// Subjects that an account offers to other accounts.

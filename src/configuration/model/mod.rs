@@ -9,6 +9,7 @@
 
 mod access;
 mod account;
+mod jetstream_limits;
 mod permissions;
 mod secret;
 mod trust;
@@ -16,9 +17,10 @@ mod user;
 
 pub use access::{Access, Callout, CertifiedWays, DEFAULT_USER, is_default_user};
 pub use account::{
-    Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, JetstreamLimits,
-    Mapping, MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
+    Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, Mapping,
+    MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
 };
+pub use jetstream_limits::{JetstreamLimits, Tiers};
 pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
 pub use secret::Secret;
 pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};

@@ -45,6 +45,10 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
         index: budget.part(Part::Index),
         assets: budget.part(Part::Assets),
     };
+    if options.cluster.is_some() {
+        // The accounts share the space of all servers.
+        return Ok(());
+    }
     fit_accounts(jetstream, &options.accounts)
         .map_err(|why| format!("Can't start JetStream: {why}"))
 }
@@ -149,6 +153,7 @@ pub(super) fn keep(
                 jetstream.store_dir = Some(parent);
             }
             match (&jetstream.store_dir, &opened.store_dir) {
+                (new, old) if new == old && options.cluster.is_some() => Ok(()),
                 (new, old) if new == old => fit_accounts(jetstream, &options.accounts),
                 (None, _) => {
                     Err("config reload not supported for jetstream storage dir".to_owned())

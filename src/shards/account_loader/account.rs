@@ -45,11 +45,17 @@ impl Maker<'_> {
                 "Not allowed to enable JetStream on the system account",
             );
         }
+        // The streams of a single server have one replica. Those of a cluster share its servers.
+        let server = options
+            .jetstream
+            .as_ref()
+            .filter(|_| !options.is_replicated());
+        if !options.is_replicated() {
+            let limits = &mut self.account().jetstream;
+            *limits = limits.and_then(|limits| limits.of_replicas(1));
+        }
         let wanted = self.account().jetstream;
-        if let Err(why) = self
-            .promised
-            .change(had, wanted, options.jetstream.as_ref())
-        {
+        if let Err(why) = self.promised.change(had, wanted, server) {
             self.account().jetstream = had;
             self.omit("JetStream limits", &why);
         }
@@ -317,19 +323,23 @@ fn limit(claimed: i64) -> Option<u32> {
     }
 }
 
-/// `None` if the account may not use JetStream. Of tiered limits, those for one replica count,
-/// because streams of a single server have one.
+/// `None` if the account may not use JetStream.
 fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
     if !limits.has_jetstream() {
         return None;
     }
-    let is_tier = !limits.tiered_limits.is_empty();
-    let limits = match is_tier {
-        true => limits.tiered_limits.get(JetstreamLimits::TIER)?,
-        false => &limits.jetstream,
-    };
+    if limits.tiered_limits.is_empty() {
+        return Some(plain_limits(&limits.jetstream));
+    }
+    JetstreamLimits::tiered(|replicas| {
+        let tier = limits.tiered_limits.get(&format!("R{replicas}"));
+        tier.map(plain_limits)
+    })
+}
+
+fn plain_limits(limits: &claims::JetstreamLimits) -> JetstreamLimits {
     let unless_zero = |limit: i64| if limit > 0 { limit } else { -1 };
-    Some(JetstreamLimits {
+    JetstreamLimits {
         max_memory: limits.mem_storage,
         max_storage: limits.disk_storage,
         max_streams: limits.streams,
@@ -338,8 +348,8 @@ fn jetstream(limits: &claims::Limits) -> Option<JetstreamLimits> {
         memory_max_stream_bytes: unless_zero(limits.mem_max_stream_bytes),
         storage_max_stream_bytes: unless_zero(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,
-        is_tier,
-    })
+        ..JetstreamLimits::default()
+    }
 }
 
 fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {

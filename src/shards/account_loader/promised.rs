@@ -1,6 +1,6 @@
 //! The storage that the tokens of all loaded accounts promise together.
 //!
-//! Invariant: no token adds to a sum that is then more than the server has.
+//! Invariant: on a single server, no token adds to a sum that is then more than the server has.
 
 use trunkline_configuration::config::Jetstream;
 use trunkline_configuration::model::JetstreamLimits;

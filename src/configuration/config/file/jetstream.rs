@@ -71,6 +71,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "max_asset_memory" => settings.max_asset_memory = size(reader, &part),
             "domain" => settings.domain = domain(reader, &part),
             "sync_interval" => settings.sync_interval = sync_interval(reader, &part),
+            "unique_tag" => settings.unique_tag = part.text().trim().to_lowercase(),
             "strict" => settings.strict = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
             // Messages and requests wait in the outbox of the account's home.
@@ -89,6 +90,7 @@ fn server_limits<'a>(reader: &mut Reader<'a>, map: &'a Map, settings: &mut Jetst
         match part.name() {
             "max_ack_pending" => settings.max_ack_pending = integer(&part),
             "max_request_batch" => settings.max_request_batch = integer(&part),
+            "max_ha_assets" => settings.max_ha_assets = integer(&part),
             "default_max_consumers" => {
                 let max = Some(integer(&part)).filter(|max| *max != 0);
                 settings.default_max_consumers = max.unwrap_or(DEFAULT_MAX_CONSUMERS);

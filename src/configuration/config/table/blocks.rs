@@ -172,7 +172,7 @@ const WEBSOCKET: &str = "WebSocket, in `websocket`";
 const CLUSTER: &str = "Cluster, in `cluster`";
 const PROXIES: &str = "Proxies";
 
-const FOR_REPLICAS: &str = "it is for JetStream in a cluster";
+const NO_SNAPSHOTS: &str = "the catalog of streams compacts itself";
 
 /// Every part of a block.
 #[rustfmt::skip] // As in the table.
@@ -240,7 +240,7 @@ pub static BLOCKS: &[Row] = &[
         "In `jetstream`: largest `max_bytes` of a memory stream, -1 for any").default("-1"),
     part(ACCOUNT, &["account_jetstream.disk_max_stream_bytes", "account_jetstream.store_max_stream_bytes"], SIZE,
         "In `jetstream`: largest `max_bytes` of a file stream, -1 for any").default("-1"),
-    ignored(&["account_jetstream.cluster_traffic"], Expected::Text, FOR_REPLICAS),
+    ignored(&["account_jetstream.cluster_traffic"], Expected::Text, "replication always uses the system account"),
 
     part(EXPORT, &["export.stream"], TEXT, "Subjects whose messages other accounts may receive"),
     part(EXPORT, &["export.service"], TEXT, "Or subjects to which other accounts may send requests"),
@@ -308,8 +308,10 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.max_asset_memory"], SIZE_OR_TEXT,
         "Bytes of memory for all streams and consumers themselves (default: an eighth of `memory_limit`)"),
     part(JETSTREAM, &["jetstream.sync_interval", "jetstream.sync"], DURATION_OR_ALWAYS,
-        "When written data goes to stable storage: before it is acknowledged (`always`), or at this interval").default("always").refused(),
+        "When written data goes to stable storage: before it is acknowledged (`always`), or at this interval. A cluster uses `always`").default("always").refused(),
     part(JETSTREAM, &["jetstream.domain"], TEXT, "Name of this server's JetStream: clients also reach it at `$JS.<domain>.API`").refused(),
+    part(JETSTREAM, &["jetstream.unique_tag"], TEXT,
+        "In a cluster: the replicas of a stream go to servers that differ in the tag with this prefix, such as `az:`").refused(),
     part(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are refused").default("true").refused(),
     part(JETSTREAM, &["jetstream.limits"], MAP, "Limits of each stream and consumer: a map with the next keys"),
     part(JETSTREAM, &["jetstream_limits.max_ack_pending"], INTEGER,
@@ -320,6 +322,8 @@ pub static BLOCKS: &[Row] = &[
         "In `limits`: longest time for which a stream remembers message ids; 0, any").default("0"),
     part(JETSTREAM, &["jetstream_limits.default_max_consumers"], INTEGER,
         "In `limits`: consumers of a stream, if neither the stream nor its account has a limit; -1, any number").default("1000"),
+    part(JETSTREAM, &["jetstream_limits.max_ha_assets"], INTEGER,
+        "In `limits`: streams with several replicas that one server of a cluster may have; 0, any number").default("0"),
     part(JETSTREAM, &["jetstream_limits.batch"], MAP, "In `limits`: limits of atomic and fast batches, a map with the next keys; 0 is the default"),
     part(JETSTREAM, &["jetstream_batch.max_inflight_per_stream"], INTEGER,
         "In `batch`: open batches of a stream, of each of the two kinds (default: 50 atomic and 1,000 fast ones)"),
@@ -330,17 +334,15 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.max_buffered_msgs"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.request_queue_limit"], INTEGER, "No effect, as the one before"),
     part(JETSTREAM, &["jetstream.info_queue_limit"], INTEGER, "No effect, as the one before"),
-    ignored(&["jetstream_limits.max_ha_assets"], Expected::Integer, FOR_REPLICAS),
     key(&["jetstream.encryption_key", "jetstream.key", "jetstream.ek"]),
     key(&["jetstream.prev_encryption_key", "jetstream.prev_key", "jetstream.prev_ek"]),
     ignored(&["jetstream.cipher"], Expected::Text, "it is for encryption, and `key` itself is refused"),
     key(&["jetstream.tpm"]),
-    ignored(&["jetstream.extension_hint"], Expected::Text, FOR_REPLICAS),
-    ignored(&["jetstream.unique_tag"], Expected::Text, FOR_REPLICAS),
-    ignored(&["jetstream.max_outstanding_catchup"], Expected::Size, FOR_REPLICAS),
-    ignored(&["jetstream.meta_compact"], Expected::Integer, FOR_REPLICAS),
-    ignored(&["jetstream.meta_compact_size"], Expected::Size, FOR_REPLICAS),
-    ignored(&["jetstream.meta_compact_sync"], Expected::Boolean, FOR_REPLICAS),
+    ignored(&["jetstream.extension_hint"], Expected::Text, "it is for leaf nodes"),
+    ignored(&["jetstream.max_outstanding_catchup"], Expected::Size, "each replica that catches up has a fixed limit"),
+    ignored(&["jetstream.meta_compact"], Expected::Integer, NO_SNAPSHOTS),
+    ignored(&["jetstream.meta_compact_size"], Expected::Size, NO_SNAPSHOTS),
+    ignored(&["jetstream.meta_compact_sync"], Expected::Boolean, NO_SNAPSHOTS),
     ignored(&["jetstream.max_concurrent_io"], Expected::Integer, "the store chooses the number of its threads itself"),
 
     part(TLS, &["tls.cert_file"], TEXT, "File with the server's certificate, followed by intermediate ones (PEM)"),

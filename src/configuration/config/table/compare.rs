@@ -65,6 +65,10 @@ pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
+    if old.is_replicated() && new.jetstream.is_none() {
+        let why = "config reload not supported for JetStream: it cannot be turned off in a cluster";
+        return Err(why.to_owned());
+    }
     let (old, new) = match (&old.jetstream, &new.jetstream) {
         (Some(old), Some(new)) => (old, new),
         (None, None) => return Ok(Vec::new()),
@@ -111,12 +115,16 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     if old.domain != new.domain {
         return refuse("JetStreamDomain", &old.domain, &new.domain);
     }
+    if old.unique_tag != new.unique_tag {
+        return refuse("JetStreamUniqueTag", &old.unique_tag, &new.unique_tag);
+    }
     let limits = |of: &Jetstream| {
         let of_consumers = (of.max_ack_pending, of.max_request_batch);
         (
             of_consumers,
             of.duplicate_window,
             of.default_max_consumers,
+            of.max_ha_assets,
             of.batch,
         )
     };

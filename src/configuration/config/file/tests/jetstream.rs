@@ -137,7 +137,7 @@ fn accounts_have_jetstream_if_they_say_so() {
         memory_max_stream_bytes: 6,
         storage_max_stream_bytes: 7,
         max_bytes_required: true,
-        is_tier: false,
+        ..JetstreamLimits::default()
     };
     let unlimited = Some(JetstreamLimits::default());
     assert_eq!(limits, [None, None, unlimited, None, None, Some(of_d)]);

@@ -1,0 +1,185 @@
+//! The limits of an account in JetStream, and the tiers of a token. *Control path.* Pure.
+
+use serde::Serialize;
+
+/// What an account may store in JetStream, as `$JS.API.INFO` shows it. -1 means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct JetstreamLimits {
+    pub max_memory: i64,
+    pub max_storage: i64,
+    pub max_streams: i64,
+    pub max_consumers: i64,
+    pub max_ack_pending: i64,
+    pub memory_max_stream_bytes: i64,
+    pub storage_max_stream_bytes: i64,
+    pub max_bytes_required: bool,
+    /// The account's token has tiers, and the fields above are those of one: that for one replica,
+    /// unless [`JetstreamLimits::of_replicas`] has chosen another.
+    #[serde(skip)]
+    pub is_tier: bool,
+    #[serde(skip)]
+    pub tiers: Tiers,
+}
+
+/// The limits of the tiers R1 to R5, where a token has them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tiers([Option<Tier>; TIERS]);
+
+/// The seven limits in the order of their fields, and `max_bytes_required`.
+type Tier = ([i64; 7], bool);
+
+const TIERS: usize = 5;
+
+/// A [`Tier`] takes so many numbers.
+const TIER_NUMBERS: usize = 8;
+
+impl JetstreamLimits {
+    /// The tier of streams with one replica, which are all streams of a single server.
+    pub const TIER: &str = "R1";
+
+    /// What `$JS.API.INFO` shows as the limits of an account that has tiers.
+    pub const ZERO: JetstreamLimits = JetstreamLimits::all(0);
+
+    const fn all(limit: i64) -> JetstreamLimits {
+        JetstreamLimits {
+            max_memory: limit,
+            max_storage: limit,
+            max_streams: limit,
+            max_consumers: limit,
+            max_ack_pending: limit,
+            memory_max_stream_bytes: limit,
+            storage_max_stream_bytes: limit,
+            max_bytes_required: false,
+            is_tier: false,
+            tiers: Tiers([None; TIERS]),
+        }
+    }
+
+    /// The limits of a token with tiers. `of_replicas` gives each tier. `None` if there is none.
+    pub fn tiered(of_replicas: impl Fn(usize) -> Option<JetstreamLimits>) -> Option<Self> {
+        let tiers = std::array::from_fn(|index| Some(of_replicas(index + 1)?.tier()));
+        let all = JetstreamLimits {
+            is_tier: true,
+            tiers: Tiers(tiers),
+            ..JetstreamLimits::ZERO
+        };
+        let has_some = tiers.iter().any(Option::is_some);
+        has_some.then(|| all.of_replicas(1).unwrap_or(all))
+    }
+
+    /// The limits of streams with so many replicas. `None` if the account has no tier for them.
+    pub fn of_replicas(&self, replicas: i64) -> Option<JetstreamLimits> {
+        if !self.is_tier {
+            return Some(*self);
+        }
+        let index = usize::try_from(replicas.max(1) - 1).ok()?;
+        Some(self.with_tier((*self.tiers.0.get(index)?)?))
+    }
+
+    /// All of this value, for another server: `is_tier`, the limits, and then the number of replicas
+    /// and the limits of each tier.
+    pub fn to_numbers(&self) -> Vec<i64> {
+        let own = (i64::from(self.is_tier), Some(self.tier()));
+        let mut numbers = Vec::new();
+        for (label, tier) in std::iter::once(own).chain((1..).zip(self.tiers.0)) {
+            if let Some((limits, is_required)) = tier {
+                numbers.push(label);
+                numbers.extend(limits);
+                numbers.push(i64::from(is_required));
+            }
+        }
+        numbers
+    }
+
+    /// Reads what [`JetstreamLimits::to_numbers`] has made.
+    pub fn from_numbers(numbers: &[i64]) -> Option<JetstreamLimits> {
+        let (rows, []) = numbers.as_chunks::<{ 1 + TIER_NUMBERS }>() else {
+            return None;
+        };
+        let mut rows = rows
+            .iter()
+            .map(|[label, limits @ .., is_required]| (*label, (*limits, *is_required != 0)));
+        let (is_tier, own) = rows.next()?;
+        let mut all = JetstreamLimits::ZERO.with_tier(own);
+        all.is_tier = is_tier != 0;
+        for (replicas, tier) in rows {
+            let index = usize::try_from(replicas).ok()?.checked_sub(1)?;
+            *all.tiers.0.get_mut(index)? = Some(tier);
+        }
+        Some(all)
+    }
+
+    fn tier(&self) -> Tier {
+        let limits = [
+            self.max_memory,
+            self.max_storage,
+            self.max_streams,
+            self.max_consumers,
+            self.max_ack_pending,
+            self.memory_max_stream_bytes,
+            self.storage_max_stream_bytes,
+        ];
+        (limits, self.max_bytes_required)
+    }
+
+    fn with_tier(mut self, (limits, is_required): Tier) -> JetstreamLimits {
+        [
+            self.max_memory,
+            self.max_storage,
+            self.max_streams,
+            self.max_consumers,
+            self.max_ack_pending,
+            self.memory_max_stream_bytes,
+            self.storage_max_stream_bytes,
+        ] = limits;
+        self.max_bytes_required = is_required;
+        self
+    }
+}
+
+impl Default for JetstreamLimits {
+    fn default() -> JetstreamLimits {
+        JetstreamLimits::all(-1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_tiers(tiers: &[usize]) -> Option<JetstreamLimits> {
+        JetstreamLimits::tiered(|replicas| {
+            let base = 10 * i64::try_from(replicas).unwrap();
+            let tier = ([1, 2, 3, 4, 5, 6, 7].map(|one| base + one), replicas == 3);
+            let limits = JetstreamLimits::ZERO.with_tier(tier);
+            tiers.contains(&replicas).then_some(limits)
+        })
+    }
+
+    #[test]
+    fn each_number_of_replicas_has_its_own_tier() {
+        let limits = with_tiers(&[1, 3]).unwrap();
+        let storage = |replicas| Some(limits.of_replicas(replicas)?.max_storage);
+        let expected = [Some(12), Some(12), None, Some(32), None, None];
+        assert_eq!([0, 1, 2, 3, 5, 6].map(storage), expected);
+        assert_eq!(limits.of_replicas(1), Some(limits));
+        assert_eq!(with_tiers(&[3]).unwrap().max_storage, 0);
+        assert_eq!(with_tiers(&[7]), None);
+        let plain = JetstreamLimits::default();
+        assert_eq!(plain.of_replicas(3), Some(plain));
+    }
+
+    #[test]
+    fn limits_survive_as_numbers() {
+        let tiered = with_tiers(&[3, 5]).unwrap();
+        let chosen = tiered.of_replicas(3).unwrap();
+        for limits in [JetstreamLimits::default(), tiered, chosen] {
+            let numbers = limits.to_numbers();
+            assert_eq!(JetstreamLimits::from_numbers(&numbers), Some(limits));
+            assert_eq!(JetstreamLimits::from_numbers(&numbers[1..]), None);
+        }
+        for invalid in [&[][..], &[0; 18], &[6; 18], &[i64::MIN; 18]] {
+            assert_eq!(JetstreamLimits::from_numbers(invalid), None);
+        }
+    }
+}
