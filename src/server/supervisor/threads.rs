@@ -185,10 +185,14 @@ pub(super) struct OpenStore {
 impl OpenStore {
     /// `None` without JetStream.
     pub(super) fn open(options: &Options, logger: &Logger) -> Result<Option<OpenStore>, String> {
+        let member = options
+            .server_name
+            .as_deref()
+            .filter(|_| options.is_replicated());
         let Some(options) = options.jetstream.clone() else {
             return Ok(None);
         };
-        let directory = StoreDirectory::open(options.directory())?;
+        let directory = StoreDirectory::open_for(options.directory(), member)?;
         let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
         Ok(Some(OpenStore {
             directory,
@@ -199,9 +203,9 @@ impl OpenStore {
 
     /// The account of each stream.
     pub(super) fn accounts(&self) -> impl Iterator<Item = &str> {
-        self.streams
-            .iter()
-            .map(|stream| stream.directory.account.as_str())
+        let directories = self.streams.iter().map(|stream| &*stream.directory);
+        let of_streams = directories.filter(|one| !self.directory.is_internal(one));
+        of_streams.map(|one| one.account.as_str())
     }
 
     fn start(

@@ -6,6 +6,7 @@
 
 use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
 use super::journal::Replay;
+use super::raft_logs::CATALOG;
 use bytes::Bytes;
 use std::fs;
 use std::ops::RangeInclusive;
@@ -73,16 +74,26 @@ fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
         };
         name(one).cmp(&name(other))
     });
-    let (count, mut damaged) = (streams.len(), unreadable.len());
+    let is_stream = |found: &&Found| !store.is_internal(&found.directory);
+    let (count, mut damaged) = (streams.iter().filter(is_stream).count(), unreadable.len());
     for found in streams {
         let (account, stream) = (&found.directory.account, &found.directory.stream);
-        let name = format!("Stream {stream:?} of account {account:?}");
+        let is_internal = store.is_internal(&found.directory);
+        let name = match found.directory.number {
+            _ if !is_internal => format!("Stream {stream:?} of account {account:?}"),
+            CATALOG => "The catalog".to_owned(),
+            number if number == !CATALOG => "The Raft log of the catalog".to_owned(),
+            number => format!(
+                "The Raft log of the stream with the number {:016x}",
+                !number
+            ),
+        };
         let path = store.of(&found.directory);
         let Checked {
             opened,
             faults,
             notes,
-        } = check_stream(found, &path, &replay);
+        } = check_log(found, is_internal, &path, &replay);
         let state = opened.map(|opened| opened.log.state()).unwrap_or_default();
         let verdict = if faults.is_empty() { "good" } else { "DAMAGED" };
         let LogState {
@@ -91,9 +102,12 @@ fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
             last,
             ..
         } = state;
-        say(&format!(
-            "{name}: {verdict}, sequences {first} to {last}, messages: {messages}"
-        ));
+        say(&match is_internal {
+            true => format!("{name}: {verdict}"),
+            false => {
+                format!("{name}: {verdict}, sequences {first} to {last}, messages: {messages}")
+            }
+        });
         if !faults.is_empty() {
             damaged += 1;
             say(&format!("    in {}", path.display()));
@@ -117,12 +131,12 @@ struct Checked {
     notes: Vec<String>,
 }
 
-fn check_stream(mut found: Found, path: &Path, replay: &Replay) -> Checked {
+/// `is_internal`: the log has no stream.
+fn check_log(mut found: Found, is_internal: bool, path: &Path, replay: &Replay) -> Checked {
     replay.lengthen(path, &mut found.files);
     let mut checked = Checked::default();
-    let number = found.directory.number;
-    let mut opening =
-        Opening::new(Arc::new(found.directory), found.files.clone(), 1, 0).without_checkpoint();
+    let mut opening = Opening::new(Arc::new(found.directory.clone()), found.files.clone(), 1, 0)
+        .without_checkpoint();
     let opened = loop {
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
@@ -140,31 +154,8 @@ fn check_stream(mut found: Found, path: &Path, replay: &Replay) -> Checked {
         }
     };
     checked.add_report(&opened.report);
-    checked.compare(&path.join(CHECKPOINT), number, &found.files, &opened);
-    let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
-    if is_unfinished && checked.faults.is_empty() && found.others.is_empty() {
-        match found.files.is_empty() {
-            true => checked
-                .notes
-                .push("its creation was not finished. A start removes it".into()),
-            false => checked
-                .faults
-                .push("its files are cut, or were never finished".into()),
-        }
-    } else if !opened.states.contains_key(&b"."[..]) {
-        let fault = "its configuration is lost, so the stream is offline";
-        checked.faults.push(fault.to_owned());
-    }
-    for (name, saved) in &opened.states {
-        if !is_readable(name, saved) {
-            let name = String::from_utf8_lossy(name);
-            let fault = format!("the state {name:?} cannot be read");
-            checked.faults.push(fault);
-        }
-    }
-    if has_open_damage(&opened.states) {
-        let fault = "earlier damage has cost it a configuration or a consumer: see /healthz";
-        checked.faults.push(fault.to_owned());
+    if !is_internal {
+        checked.check_stream(&found, path, &opened);
     }
     for other in found.others {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
@@ -176,6 +167,41 @@ fn check_stream(mut found: Found, path: &Path, replay: &Replay) -> Checked {
 }
 
 impl Checked {
+    /// Checks what only the log of a stream has.
+    fn check_stream(&mut self, found: &Found, path: &Path, opened: &Opened) {
+        self.compare(
+            &path.join(CHECKPOINT),
+            found.directory.number,
+            &found.files,
+            opened,
+        );
+        let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
+        if is_unfinished && self.faults.is_empty() && found.others.is_empty() {
+            match found.files.is_empty() {
+                true => self
+                    .notes
+                    .push("its creation was not finished. A start removes it".into()),
+                false => self
+                    .faults
+                    .push("its files are cut, or were never finished".into()),
+            }
+        } else if !opened.states.contains_key(&b"."[..]) {
+            let fault = "its configuration is lost, so the stream is offline";
+            self.faults.push(fault.to_owned());
+        }
+        for (name, saved) in &opened.states {
+            if !is_readable(name, saved) {
+                let name = String::from_utf8_lossy(name);
+                let fault = format!("the state {name:?} cannot be read");
+                self.faults.push(fault);
+            }
+        }
+        if has_open_damage(&opened.states) {
+            let fault = "earlier damage has cost it a configuration or a consumer: see /healthz";
+            self.faults.push(fault.to_owned());
+        }
+    }
+
     /// Does an order if it reads. Otherwise notes what it would do.
     fn look(
         &mut self,

@@ -4,23 +4,27 @@
 //!   that no second server writes into the same files.
 //! - nats-server uses the same names for its directories. A store that it has written is refused
 //!   and not touched.
+//! - The store of a server in a cluster has a format of its own, and belongs to one `server_name`.
 //! - What the store does not know stays as it is.
 //!
 //! The directory and its files are for the user of the server only.
 
 use super::accounts::AccountDirectories;
-use super::names;
 use super::removal::{self, DELETED, DELETED_FILE};
+use super::{names, server_name};
 use crate::runtime::files::ownership;
 use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
 /// What the format file has: the version is at the end.
 const FORMAT: &str = "trunkline store 3\n";
+/// The format of a server in a cluster.
+const REPLICATED_FORMAT: &str = "trunkline store 4\n";
 /// Earlier formats that this version reads. A start makes them the present one.
 const EARLIER_FORMATS: [&str; 2] = ["trunkline store 1\n", "trunkline store 2\n"];
 const FORMAT_FILE: &str = "trunkline";
@@ -33,8 +37,9 @@ pub(super) const CHECKPOINT: &str = "checkpoint";
 pub struct StoreDirectory {
     path: PathBuf,
     accounts: AccountDirectories,
+    is_replicated: bool,
     /// The lock ends when it is dropped.
-    _lock: File,
+    format_file: File,
 }
 
 /// A stream of which there is a directory.
@@ -59,11 +64,19 @@ pub(super) struct Listed {
 }
 
 impl StoreDirectory {
-    /// Opens the store in `parent`, or creates it.
+    /// Opens the store of a single server in `parent`, or creates it.
     ///
     /// # Errors
     /// When it cannot be used, with a text for the operator.
     pub fn open(parent: &Path) -> Result<StoreDirectory, String> {
+        StoreDirectory::open_for(parent, None)
+    }
+
+    /// The same for any server. `member` is its name, if it is in a cluster.
+    ///
+    /// # Errors
+    /// When it cannot be used, with a text for the operator.
+    pub fn open_for(parent: &Path, member: Option<&str>) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
         let shown = path.display();
         let format_file = path.join(FORMAT_FILE);
@@ -114,18 +127,62 @@ impl StoreDirectory {
         } else if !is_known(&format) {
             return Err(other_format(&path, &format));
         }
-        if format != FORMAT {
-            file.write_all_at(FORMAT.as_bytes(), 0).map_err(failed)?;
-            file.sync_all().map_err(failed)?;
+        let mut store = StoreDirectory::locked(&path, file, &format).map_err(failed)?;
+        let wanted = match member {
+            Some(name) => store.claim(name).map(|()| REPLICATED_FORMAT)?,
+            None if store.is_replicated => {
+                return Err(format!(
+                    "The store directory {shown} belongs to a server of a cluster. Configure the \
+                     cluster again, or run `trunkline store detach {}` to use its streams on a \
+                     single server",
+                    parent.display()
+                ));
+            }
+            None => FORMAT,
+        };
+        if format != wanted {
+            store.write_format(wanted).map_err(failed)?;
         }
-        StoreDirectory::locked(&path, file).map_err(failed)
+        Ok(store)
     }
 
-    fn locked(path: &Path, lock: File) -> io::Result<StoreDirectory> {
+    /// Checks that a server of a cluster may use the store, and notes its name.
+    fn claim(&self, name: &str) -> Result<(), String> {
+        let shown = self.path.display();
+        let failed = |error| format!("Could not use the store directory {shown}: {error}");
+        if self.is_replicated {
+            match server_name::read(&self.path).map_err(failed)? {
+                Some(owner) if owner == name => return Ok(()),
+                Some(owner) => {
+                    return Err(format!(
+                        "The store directory {shown} belongs to the server {owner:?}, and this \
+                         server_name is {name:?}. Servers of a cluster cannot share or copy a \
+                         store: set the name back, or give this server an empty store_dir"
+                    ));
+                }
+                None => {}
+            }
+        } else if (self.list_account(RAFT_ACCOUNT)).is_ok_and(|own| !own.streams.is_empty()) {
+            return Err(format!(
+                "The store directory {shown} has streams of an account {RAFT_ACCOUNT}, and a \
+                 cluster needs this name: delete them first"
+            ));
+        }
+        server_name::write(&self.path, name).map_err(failed)
+    }
+
+    fn write_format(&mut self, format: &str) -> io::Result<()> {
+        self.format_file.write_all_at(format.as_bytes(), 0)?;
+        self.is_replicated = format == REPLICATED_FORMAT;
+        self.format_file.sync_all()
+    }
+
+    fn locked(path: &Path, format_file: File, format: &str) -> io::Result<StoreDirectory> {
         Ok(StoreDirectory {
             path: path.to_owned(),
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
-            _lock: lock,
+            is_replicated: format == REPLICATED_FORMAT,
+            format_file,
         })
     }
 
@@ -153,11 +210,21 @@ impl StoreDirectory {
         if !is_known(&format) && !is_unfinished(&format) {
             return Err(other_format(&path, &format));
         }
-        StoreDirectory::locked(&path, file).map_err(failed)
+        StoreDirectory::locked(&path, file, &format).map_err(failed)
     }
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Whether it is the store of a server in a cluster.
+    pub(super) fn is_replicated(&self) -> bool {
+        self.is_replicated
+    }
+
+    /// Whether a directory has the catalog or a Raft log, and no stream.
+    pub fn is_internal(&self, directory: &StreamDirectory) -> bool {
+        self.is_replicated && directory.account == RAFT_ACCOUNT
     }
 
     /// The directory of a stream.
@@ -178,6 +245,15 @@ impl StoreDirectory {
         create_directories(stream)
     }
 
+    /// Removes what a deletion has left under the name of a stream's directory. A replica that is
+    /// repaired gets the same name again.
+    pub(super) fn clear_remains(&self, stream: &Path) -> io::Result<()> {
+        match self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
+            true => removal::remove_remains(stream),
+            false => Ok(()),
+        }
+    }
+
     /// Removes a stream.
     pub(super) fn remove(&self, stream: &Path) -> io::Result<()> {
         removal::remove(stream)
@@ -187,7 +263,8 @@ impl StoreDirectory {
     pub(super) fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(&self.path)?)? {
-            if name == FORMAT_FILE || name == super::journal::NAME {
+            if [FORMAT_FILE, super::journal::NAME].contains(&&*name) || server_name::is_file(&name)
+            {
                 continue;
             }
             let account = names::account(&name).map(|(account, _)| account);
@@ -326,13 +403,13 @@ fn read_format(file: &mut File) -> io::Result<String> {
 }
 
 fn is_known(format: &str) -> bool {
-    format == FORMAT || EARLIER_FORMATS.contains(&format)
+    format == FORMAT || format == REPLICATED_FORMAT || EARLIER_FORMATS.contains(&format)
 }
 
 /// Whether a first start has ended before it had written the whole format.
 fn is_unfinished(format: &str) -> bool {
     let written = format.trim_end_matches('\0');
-    let mut formats = EARLIER_FORMATS.iter().chain([&FORMAT]);
+    let mut formats = EARLIER_FORMATS.iter().chain([&FORMAT, &REPLICATED_FORMAT]);
     !is_known(format) && formats.any(|whole| whole.starts_with(written))
 }
 
@@ -341,7 +418,7 @@ fn other_format(store: &Path, format: &str) -> String {
         "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} and earlier ones only",
         store.display(),
         format.trim_end(),
-        FORMAT.trim_end()
+        REPLICATED_FORMAT.trim_end()
     )
 }
 
@@ -430,7 +507,7 @@ pub(super) mod tests {
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
         let format = scratch.0.join("jetstream").join(FORMAT_FILE);
-        for unknown in ["trunkline store 4\n", "something else"] {
+        for unknown in ["trunkline store 5\n", "something else"] {
             fs::write(&format, unknown).unwrap();
             let refused = StoreDirectory::open(&scratch.0).unwrap_err();
             assert!(refused.contains(unknown.trim_end()), "{refused}");

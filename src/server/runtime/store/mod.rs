@@ -16,6 +16,8 @@
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
+//! | `raft_logs` | the catalog and the Raft logs of a server in a cluster |
+//! | `server_name` | the server to which such a store belongs |
 //! | [`unlisted`] | tries accounts again that the start could not list |
 //! | [`check`] | verifies a store, without a server |
 //! | [`measure`] | what the disk can do |
@@ -30,9 +32,11 @@ mod job;
 mod journal;
 pub mod measure;
 mod names;
+mod raft_logs;
 pub mod recovery;
 mod removal;
 mod reserve;
+mod server_name;
 pub mod unlisted;
 mod unsynced;
 mod work;

@@ -20,6 +20,7 @@
 )]
 
 use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
+use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
 use crate::logger::Logger;
@@ -70,7 +71,25 @@ pub fn recover(
     let shown = store.path().display();
     let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
     super::journal::replay(store.path(), logger)?;
-    recover_listed(store, list(store).map_err(failed)?, seed, logger)
+    let listed = list(store).map_err(failed)?;
+    if store.is_replicated() {
+        check_accounts_listed(store, &listed)?;
+    }
+    recover_listed(store, listed, seed, logger)
+}
+
+/// A server of a cluster must know all its replicas: it would take a missing one for lost.
+pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> Result<(), String> {
+    let is_account = |path: &Path| matches!(store.owner_of(path), Some((_, None)));
+    let Some((path, error)) = listed.unreadable.iter().find(|(path, _)| is_account(path)) else {
+        return Ok(());
+    };
+    let advice = ownership::advice(path, error);
+    Err(format!(
+        "Could not list {}: {error}{advice}. A server of a cluster needs the directories of all \
+         accounts",
+        path.display()
+    ))
 }
 
 /// The same for a part of the store, on which no other thread works.
@@ -88,17 +107,30 @@ pub(super) fn recover_listed(
     for path in listed.foreign {
         tell_foreign(&path, logger);
     }
-    let mut recovered = open_all(store, listed.streams, seed, logger);
+    let is_internal = |found: &Found| store.is_internal(&found.directory);
+    let (logs, streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
+    let mut rng = Rng::from_seed(seed);
+    let mut recovered = open_all(streams, rng.next_u64(), |found, seed| {
+        let (fit, checkpoint) = compare_with_checkpoint(store, &found);
+        let unread = checkpoint.and_then(|checkpoint| unread(checkpoint, fit, &found));
+        unread.or_else(|| open(store, found, fit, seed, logger))
+    });
     for (path, error) in listed.unreadable {
         let advice = ownership::advice(&path, &error);
         let text = format!("Store: {} cannot be read: {error}{advice}", path.display());
         logger.log(Record::new(Level::Error, text));
         recovered.extend(unreadable(store, &path));
     }
-    if recovered.is_empty() {
+    if recovered.is_empty() && logs.is_empty() {
         return Ok(recovered);
     }
-    let recovered = without_superseded(store, recovered, logger);
+    let is_internal = |one: &Recovered| store.is_internal(&one.directory);
+    let (mut internal, streams): (Vec<_>, Vec<_>) = recovered.into_iter().partition(is_internal);
+    let mut recovered = without_superseded(store, streams, logger);
+    let logs = raft_logs::without_orphans(store, logs, &recovered)?;
+    internal.extend(open_all(logs, rng.next_u64(), |found, seed| {
+        Some(raft_logs::open(store, found, seed, logger))
+    }));
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
     synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
     progress::advance();
@@ -122,6 +154,7 @@ pub(super) fn recover_listed(
     let seconds = begun.elapsed().as_secs_f64();
     let text = format!("Restored {count} streams from {shown} in {seconds:.3} s{rest}");
     logger.log(Record::new(Level::Info, text));
+    recovered.append(&mut internal);
     Ok(recovered)
 }
 
@@ -148,12 +181,11 @@ fn tell_foreign(path: &Path, logger: &Logger) {
     logger.log(Record::new(Level::Warn, text));
 }
 
-/// Opens streams side by side.
+/// Opens logs side by side. `open` gets a seed for each.
 fn open_all(
-    store: &StoreDirectory,
     found: Vec<Found>,
     seed: u64,
-    logger: &Logger,
+    open: impl Fn(Found, u64) -> Option<Recovered> + Sync,
 ) -> Vec<Recovered> {
     let threads = THREADS.min(found.len());
     let found = Mutex::new((found, Rng::from_seed(seed)));
@@ -165,9 +197,7 @@ fn open_all(
     let work = || {
         let mut recovered = Vec::new();
         while let Some((found, seed)) = next() {
-            let (fit, checkpoint) = compare_with_checkpoint(store, &found);
-            let unread = checkpoint.and_then(|checkpoint| unread(checkpoint, fit, &found));
-            recovered.extend(unread.or_else(|| open(store, found, fit, seed, logger)));
+            recovered.extend(open(found, seed));
             progress::advance();
         }
         recovered
@@ -210,6 +240,9 @@ fn without_superseded(
 /// The stream or the account whose directory could not be listed.
 fn unreadable(store: &StoreDirectory, path: &Path) -> Option<Recovered> {
     Some(match store.owner_of(path)? {
+        (_, Some(directory)) if store.is_internal(&directory) => {
+            raft_logs::offline(Arc::new(directory), 0)
+        }
         (_, Some(directory)) => offline(store, Arc::new(directory), 0, Outage::Unreadable),
         (account, None) => Recovered {
             directory: Arc::new(StreamDirectory {
@@ -280,7 +313,7 @@ fn is_touched(store: &StoreDirectory, found: &Found) -> bool {
     !segments.all(|(file, _)| time(*file).is_ok_and(|changed| changed <= written))
 }
 
-fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
+pub(super) fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
     let segments = files.iter().filter(|(file, _)| file.is_segment());
     segments.map(|(_, length)| length).sum()
 }
@@ -329,11 +362,7 @@ fn open(
     };
     let bytes = segments_bytes(&found.files);
     let had_files = !found.files.is_empty();
-    // An attempt that has failed may have changed the files.
-    let first = Opening::new(Arc::clone(&directory), found.files, 1, seed);
-    let later = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
-    let opened = std::iter::once(first)
-        .chain(later)
+    let opened = attempts(&directory, found.files, seed)
         .map(|opening| opening.with_fit(fit))
         .find_map(|opening| read(store, opening, log));
     let Some(opened) = opened else {
@@ -379,8 +408,20 @@ fn open(
     })
 }
 
+/// The openings to try for one log.
+pub(super) fn attempts(
+    directory: &Arc<StreamDirectory>,
+    files: Vec<(FileNumber, u64)>,
+    seed: u64,
+) -> impl Iterator<Item = Opening> {
+    // An attempt that has failed may have changed the files.
+    let first = Opening::new(Arc::clone(directory), files, 1, seed);
+    let later = (1..ATTEMPTS).map(move |_| Opening::listing(Arc::clone(directory), seed));
+    std::iter::once(first).chain(later)
+}
+
 /// Does the work of an opening. `None` if some of it fails.
-fn read(
+pub(super) fn read(
     store: &StoreDirectory,
     mut opening: Opening,
     log: impl Fn(Level, &str),
@@ -415,7 +456,7 @@ fn read(
 }
 
 /// Logs what is damaged.
-fn tell(opened: &Opened, log: impl Fn(Level, &str)) {
+pub(super) fn tell(opened: &Opened, log: impl Fn(Level, &str)) {
     let report = &opened.report;
     for range in &report.lost {
         let (first, last) = (range.start(), range.end());

@@ -128,10 +128,14 @@ impl Chain<'_> {
         };
         let from = |offset: u32| u64::from(offset)..u64::MAX;
         match order.work {
+            // The journal may still have waves of a removed directory with the same name.
+            Work::Make if order.file.is_segment() => {
+                journal.release(&self.path(order.file), from(0))
+            }
             _ if order.is_append => Ok(()),
             // A start trusts a checkpoint only if no segment was written after it.
-            Work::Make if !order.file.is_segment() => journal.release(&self.stream, from(0)),
-            Work::Make | Work::Replace { .. } => journal.release(&self.path(order.file), from(0)),
+            Work::Make => journal.release(&self.stream, from(0)),
+            Work::Replace { .. } => journal.release(&self.path(order.file), from(0)),
             Work::Truncate { bytes } => journal.release(&self.path(order.file), from(bytes)),
             Work::Write { offset, ref pieces } => {
                 let bytes: usize = pieces.iter().map(Bytes::len).sum();
@@ -242,6 +246,7 @@ impl Chain<'_> {
     }
 
     fn make(&mut self, number: FileNumber) -> io::Result<()> {
+        self.store.clear_remains(&self.stream)?;
         let path = self.path(number);
         let make = || {
             let mut options = OpenOptions::new();

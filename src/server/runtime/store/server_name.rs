@@ -1,0 +1,40 @@
+//! The file that names the server of a store in a cluster. *At the start.*
+//!
+//! Two servers with copies of one store would vote as one member twice.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// No account's directory can have these names.
+const NAME: &str = "%server";
+const UNFINISHED: &str = "%server.new";
+
+/// Whether an entry of the store's directory is this file.
+pub(super) fn is_file(name: &str) -> bool {
+    name == NAME || name == UNFINISHED
+}
+
+/// `None` if the store has no such file.
+pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
+    match fs::read(store.join(NAME)) {
+        Ok(bytes) => {
+            let name = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
+            Ok(Some(String::from_utf8_lossy(name).into_owned()))
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// A crash leaves the whole name, or what was there before.
+pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(store.join(UNFINISHED))?;
+    file.write_all(format!("{name}\n").as_bytes())?;
+    file.sync_all()?;
+    fs::rename(store.join(UNFINISHED), store.join(NAME))?;
+    File::open(store)?.sync_all()
+}
