@@ -14,7 +14,7 @@ use super::links::relink;
 use super::service::{ServiceImport, ServiceImports};
 use super::stream::StreamImport;
 use super::system_services::SystemServices;
-use super::{Account, Accounts};
+use super::{Account, Accounts, Routes};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_configuration::base::ids::AccountId;
@@ -30,26 +30,30 @@ impl Accounts {
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
-        Accounts::compile_in(None, false, accounts, system)
+        Accounts::compile_in(None, Routes::None, accounts, system)
     }
 
-    /// The same for a server in the cluster with this name. `has_routes` if it has a port for them.
+    /// The same for a server in the cluster with this name.
     ///
     /// # Errors
     /// If an account is invalid.
     pub fn compile_in(
         cluster: Option<&str>,
-        has_routes: bool,
+        routes: Routes,
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
         let empty = Accounts {
             system,
             cluster: cluster.map(Arc::from),
-            has_routes,
+            routes,
             ..Accounts::default()
         };
         empty.with(&empty.changes(accounts))
+    }
+
+    pub(super) fn has_routes(&self) -> bool {
+        self.routes != Routes::None
     }
 
     /// The accounts of the list that are new or have changed. The index of an account is its
@@ -92,7 +96,7 @@ impl Accounts {
             if has_other_exports && let Some(importers) = self.importers.get(id.index()) {
                 to_link.extend(importers.accounts());
             }
-            if has_other_exports && *id == self.system && self.has_routes {
+            if has_other_exports && *id == self.system && self.has_routes() {
                 // Any account may import JetStream from it.
                 to_link.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
             }
@@ -135,10 +139,10 @@ impl Accounts {
             None => {
                 let mut exports = Exports::new(model, self.version);
                 if id == self.system && self.system_services.is_some() {
-                    let services = SystemServices::new(id, &mut exports, self.has_routes);
+                    let services = SystemServices::new(id, &mut exports, self.has_routes());
                     self.system_services = Some(Arc::new(services));
                 }
-                if id == self.system && self.has_routes {
+                if id == self.system && self.has_routes() {
                     jetstream_api::export(&mut exports);
                 }
                 Arc::new(exports)

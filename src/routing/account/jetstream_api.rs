@@ -2,11 +2,12 @@
 //!
 //! A nats-server listens to the requests of all accounts in the system account. So in a cluster,
 //! each account with JetStream imports the API from there, and its requests say who asks. This
-//! holds on a server that stores no streams itself, as in nats-server.
+//! holds on a server that stores no streams itself. One that does takes the requests in their own
+//! accounts.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
-use super::{Account, Accounts};
+use super::{Account, Accounts, Routes};
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 use trunkline_configuration::subject::matches;
@@ -45,7 +46,8 @@ impl Accounts {
     ) -> Option<ServiceImport> {
         let is_it =
             |import: &ServiceImport| import.from == self.system && import.here() == API.as_bytes();
-        let is_needed = self.has_routes && id != self.system && self.has_jetstream(id, account);
+        let is_needed =
+            self.routes == Routes::Plain && id != self.system && self.has_jetstream(id, account);
         if !is_needed || own.iter().any(is_it) {
             return None;
         }

@@ -62,8 +62,7 @@ pub struct Accounts {
     by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
     /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
-    /// The server has a port for routes.
-    has_routes: bool,
+    routes: Routes,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,
@@ -71,6 +70,18 @@ pub struct Accounts {
     version: u32,
     /// The accounts that are not the same as in the previous version.
     changed: Arc<BTreeSet<AccountId>>,
+}
+
+/// What a server does with other servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Routes {
+    /// It has no port for routes.
+    #[default]
+    None,
+    /// It routes messages, and has no JetStream.
+    Plain,
+    /// It also replicates streams.
+    Replicating,
 }
 
 /// One account.

@@ -125,7 +125,7 @@ impl Accounts {
             self.system_services = Some(Arc::new(SystemServices::new(
                 system,
                 exports,
-                self.has_routes,
+                self.routes != super::Routes::None,
             )));
         }
         self

@@ -76,7 +76,8 @@ impl Digest {
         !self.entries.is_empty() && !self.find(layer, Prefixed::literal(subject)).is_empty()
     }
 
-    fn find(&self, layer: Layer, pattern: Prefixed<'_>) -> ShardSet {
+    /// The shards that want exactly this pattern.
+    pub(super) fn find(&self, layer: Layer, pattern: Prefixed<'_>) -> ShardSet {
         let (hash, key) = self.hash(layer, pattern);
         let mut shards = ShardSet::EMPTY;
         self.entries.find(hash, |entry| {

@@ -80,6 +80,9 @@ type PatternId = u32;
 
 const NONE: u32 = u32::MAX;
 
+/// The queue group of the server's own subscriptions. Clients cannot join it.
+pub const SYSTEM_QUEUE: &[u8] = b"_sys_";
+
 /// The subscriptions of one shard, and what it knows of those on other shards.
 #[derive(Debug)]
 pub struct Interest {

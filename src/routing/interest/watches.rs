@@ -1,9 +1,11 @@
 //! Accounts in which a part of the server wants to know when subscriptions begin or end, on any
-//! shard. *Off the hot path.*
+//! shard or behind a link. *Off the hot path.*
 
+use super::prefixed::Prefixed;
 use super::{Interest, Layer, NONE};
 use std::collections::BTreeSet;
 use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::subject::Pattern;
 
 #[derive(Debug, Default)]
 pub struct Watches {
@@ -42,11 +44,16 @@ impl Watches {
 }
 
 impl Interest {
-    /// Whether exactly this subject has a subscription in an account, on any shard. It may be one
-    /// of another account that imports the stream. Plain ones only, or those of queue groups too.
+    /// Whether exactly this subject has a subscription in an account, on any shard or server. It
+    /// may be one of another account that imports the stream. Plain ones only, or those of queue
+    /// groups too.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
         let hash = self.hash(subject);
-        let layers = [Layer::own(account), Layer::importers(account)];
+        let links = Layer::links(account);
+        if self.remote.digest.has_literal(links, subject) {
+            return true;
+        }
+        let layers = [Layer::own(account), Layer::importers(account), links];
         let mut found = layers
             .into_iter()
             .filter_map(|layer| self.patterns.find_literal(layer, subject, hash));
@@ -54,5 +61,17 @@ impl Interest {
             let wanted = &self.patterns[id];
             !is_plain || wanted.plain != NONE || !wanted.shards.is_empty()
         })
+    }
+
+    /// Whether another server has announced exactly this pattern, to any shard.
+    pub fn is_linked(&self, account: AccountId, pattern: &[u8]) -> bool {
+        let (layer, Some(pattern)) = (Layer::links(account), Pattern::new(pattern)) else {
+            return false;
+        };
+        let is_digested = |pattern| !self.remote.digest.find(layer, pattern).is_empty();
+        self.patterns
+            .find(self.patterns.key(layer, pattern))
+            .is_some()
+            || Prefixed::new(pattern).is_some_and(is_digested)
     }
 }

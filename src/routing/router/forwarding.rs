@@ -290,7 +290,11 @@ impl<W: Watch> Delivering<'_, W> {
             let link = link.filter(|link| link.is_trunkline || suits_nats_server);
             link.is_some_and(|link| {
                 self.outboxes.pending(*slot) + message.tail.len() <= link.terms.pending_max
-                    && link.terms.exports(message.subject, &group.name)
+                    && link.terms.exports(
+                        copy.routing.scope.account(),
+                        message.subject,
+                        &group.name,
+                    )
             })
         };
         from.iter().chain(before).map(|(slot, _)| *slot).find(takes)
@@ -335,7 +339,9 @@ impl<W: Watch> Delivering<'_, W> {
         let (mut copy, has_groups) = (*copy, names.len() > 0);
         let first = &copy.run.first;
         let link = self.links.get_mut(slot);
-        let Some(link) = link.filter(|link| has_groups || link.terms.exports(first.subject, b""))
+        let (scope, subject) = (copy.routing.scope, first.subject);
+        let Some(link) =
+            link.filter(|link| has_groups || link.terms.exports(scope.account(), subject, b""))
         else {
             return false;
         };

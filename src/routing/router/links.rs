@@ -35,6 +35,11 @@ const LOCAL_ONLY: [&[u8]; 3] = [
     b"$SYS.DEBUG.SUBSCRIBERS",
 ];
 
+/// Begins the subjects of replication. The permissions of routes do not apply to them.
+const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
+/// Each nats-server with JetStream subscribes to it, for the election of its meta leader.
+const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
+
 /// The links of a shard.
 #[derive(Debug, Default)]
 pub struct Links {
@@ -86,6 +91,8 @@ pub struct OpenLink {
 pub struct LinkTerms {
     /// What may be published is imported, and what may be subscribed to is exported.
     pub permissions: Option<Arc<Permissions>>,
+    /// The system account, if the server replicates streams.
+    pub replicates_in: Option<AccountId>,
     /// Bytes of messages that may wait. Other lines may take as many again.
     pub pending_max: usize,
 }
@@ -169,6 +176,12 @@ impl Links {
 }
 
 impl Router {
+    /// Whether a link of any shard leads to a nats-server with JetStream.
+    pub fn foreign_jetstream(&self) -> bool {
+        let system = self.interest.accounts().system();
+        self.interest.is_linked(system, FOREIGN_VOTES)
+    }
+
     /// Appends something other than a message.
     pub fn write_to_link(&mut self, slot: Slot, line: &[u8]) {
         if let Some(link) = self.links.get(slot) {
@@ -225,11 +238,11 @@ impl Router {
         let mut steps = price::OPERATION;
         let has_more = interest.walk_ledger(cursor, |entry, weight| {
             steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-            if link.terms.imports(entry.pattern) {
+            if link.terms.imports(entry.account, entry.pattern) {
                 if !is_skipped(entry) {
                     link.tell(entry, weight, interest.accounts(), outboxes);
                 }
-            } else if before.is_some_and(|before| before.imports(entry.pattern)) {
+            } else if before.is_some_and(|before| before.imports(entry.account, entry.pattern)) {
                 link.tell(entry, 0, interest.accounts(), outboxes);
             }
         });
@@ -321,7 +334,7 @@ impl Router {
         } = self;
         for link in links
             .iter()
-            .filter(|link| link.terms.imports(entry.pattern))
+            .filter(|link| link.terms.imports(entry.account, entry.pattern))
         {
             link.tell(entry, weight, interest.accounts(), outboxes);
         }
@@ -380,9 +393,10 @@ impl OpenLink {
 
 impl LinkTerms {
     /// Whether other servers are asked for the messages of a pattern.
-    pub fn imports(&self, pattern: &[u8]) -> bool {
+    pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
         let permissions = self.permissions.as_ref();
         permissions.is_none_or(|permissions| permissions.may_publish(pattern))
+            || self.is_replication(account, pattern)
     }
 
     /// The subjects that other servers may get. `None` for all.
@@ -392,9 +406,14 @@ impl LinkTerms {
 
     /// Whether other servers may get the messages of a pattern or a subject.
     #[inline]
-    pub fn exports(&self, pattern: &[u8], queue: &[u8]) -> bool {
+    pub fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8]) -> bool {
         let permissions = self.permissions.as_ref();
         permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
+            || self.is_replication(account, pattern)
+    }
+
+    fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
+        self.replicates_in == Some(account) && pattern.starts_with(REPLICATION_PREFIX)
     }
 }
 

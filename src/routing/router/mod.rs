@@ -316,8 +316,8 @@ impl Router {
         answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
     }
 
-    /// Whether an account has a subscription of exactly this subject, on any shard. Plain ones
-    /// only, or those of queue groups too.
+    /// Whether an account has a subscription of exactly this subject, on any shard or server.
+    /// Plain ones only, or those of queue groups too.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
         self.interest.has_subscription(account, subject, is_plain)
     }

@@ -34,7 +34,7 @@ impl Router {
     /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
     pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
         if name_of_pull(subject).is_some() {
-            return self.is_pull_wanted(subject);
+            return self.is_pull_wanted(account, subject);
         }
         if has_white_space(subject) {
             return false;
@@ -48,16 +48,24 @@ impl Router {
     }
 
     #[cold]
-    fn is_pull_wanted(&mut self, subject: &[u8]) -> bool {
+    fn is_pull_wanted(&mut self, exporter: AccountId, subject: &[u8]) -> bool {
         let pull = name_of_pull(subject).and_then(|name| self.pulls.get(name));
         let Some((importer, reply)) = pull.cloned() else {
-            return false;
+            return self.is_awaited_behind_link(exporter, subject);
         };
         let account = self.interest.accounts().get(importer);
         // A mapping may choose another subject for each message.
         let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
         // In a chain of imports, `reply` is that of an earlier pull. So the recursion ends.
         is_mapped || self.is_wanted(importer, &reply)
+    }
+
+    /// Whether a shard of another server takes the responses to a reply subject. Only that server
+    /// knows whether the requester is still there.
+    fn is_awaited_behind_link(&self, exporter: AccountId, subject: &[u8]) -> bool {
+        let prefix = memchr::memchr_iter(b'.', subject).nth(1);
+        let pattern = prefix.map(|dot| [&subject[..=dot], b">"].concat());
+        pattern.is_some_and(|pattern| self.interest.is_linked(exporter, &pattern))
     }
 
     /// Tells all shards that responses to `subject` go to `reply` in the account `importer`.

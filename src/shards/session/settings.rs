@@ -14,7 +14,7 @@ use trunkline_configuration::config::{Options, Websocket};
 use trunkline_configuration::model::{self, Access, ConnectionType};
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
-use trunkline_routing::account::{AccountError, Accounts};
+use trunkline_routing::account::{AccountError, Accounts, Routes};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
 use trunkline_routing::router::{LinkTerms, OutboxLimits};
 
@@ -73,6 +73,7 @@ impl RouteSettings {
         RouteSettings {
             terms: LinkTerms {
                 permissions: permissions.map(Arc::new),
+                replicates_in: options.is_replicated().then_some(options.system_account),
                 pending_max: cluster.max_pending,
             },
             interest_max: cluster.max_interest,
@@ -117,9 +118,14 @@ impl Settings {
         key: NonceKey,
     ) -> Result<Settings, AccountError> {
         let without_port = options.cluster_name_without_port.as_deref();
+        let routes = match (&options.cluster, &options.jetstream) {
+            (None, _) => Routes::None,
+            (Some(_), None) => Routes::Plain,
+            (Some(_), Some(_)) => Routes::Replicating,
+        };
         let accounts = Accounts::compile_in(
             options.cluster_name().or(without_port),
-            options.cluster.is_some(),
+            routes,
             &options.accounts,
             options.system_account,
         )?;

@@ -6,9 +6,7 @@ use crate::session::subscriptions::Subscribe;
 use trunkline_configuration::subject;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_routing::auth::Permissions;
-
-/// The queue group of the server's own subscriptions.
-const SYSTEM_QUEUE: &[u8] = b"_sys_";
+use trunkline_routing::interest::SYSTEM_QUEUE;
 
 impl ConnectedUser {
     pub(in crate::session) fn subscribe(

@@ -65,7 +65,9 @@ impl Listing {
         let (before, mut steps) = (self.before.as_ref(), 0);
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
             Wanted::All => false,
-            Wanted::NewlyImported => before.is_some_and(|before| before.imports(entry.pattern)),
+            Wanted::NewlyImported => {
+                before.is_some_and(|before| before.imports(entry.account, entry.pattern))
+            }
             Wanted::NewlyExported(both) => {
                 let [before, now] = &**both;
                 steps += 2 * (before.price_of_subscribe() + now.price_of_subscribe());

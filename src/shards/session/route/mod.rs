@@ -37,7 +37,7 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp, delivery};
 use trunkline_routing::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
-use trunkline_routing::interest::{Audience, Memo, Scope};
+use trunkline_routing::interest::{Audience, Memo, SYSTEM_QUEUE, Scope};
 use trunkline_routing::router::{OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched};
 use trunkline_routing::services::is_measured;
 
@@ -396,7 +396,12 @@ impl Route {
     fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) {
         let account = self.account_named(announced.account, context);
         let terms = &context.settings.routes.terms;
-        if announced.weight > 0 && !terms.exports(announced.pattern, announced.queue) {
+        if terms.replicates_in.is_some() && is_front(&announced) {
+            return;
+        }
+        // An account that is not loaded yet is not the system account.
+        let judged_as = account.unwrap_or(AccountId::GLOBAL);
+        if announced.weight > 0 && !terms.exports(judged_as, announced.pattern, announced.queue) {
             context.router.charge(price::PERMISSION);
             return context.log.debug(|| {
                 let pattern = quoted(announced.pattern);
@@ -572,6 +577,14 @@ impl Route {
         let text = format!("<<- [{}]", String::from_utf8_lossy(line.trim_ascii_end()));
         context.log.trace(|| self.endpoint.line(&text));
     }
+}
+
+/// Whether this is the subscription by which another server takes requests to JetStream. A server
+/// with JetStream leaves its clients' requests to its own. Direct gets go to any replica.
+fn is_front(announced: &Announced<'_>) -> bool {
+    const DIRECT_GET: &[u8] = b".DIRECT.GET.";
+    let mut parts = announced.pattern.windows(DIRECT_GET.len());
+    announced.queue == SYSTEM_QUEUE && !parts.any(|part| part == DIRECT_GET)
 }
 
 impl Ingest for Route {

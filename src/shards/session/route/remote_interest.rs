@@ -145,7 +145,7 @@ impl RemoteInterest {
         weight: u32,
         router: &mut Router,
     ) -> Result<(), Ignored> {
-        let is_exported = self.exports(wish.pattern.as_bytes(), wish.queue, router);
+        let is_exported = self.exports(wish.account, wish.pattern.as_bytes(), wish.queue, router);
         let weight = if is_exported { weight } else { 0 };
         let tokens = match wish.pattern.is_literal() {
             true => 0,
@@ -168,9 +168,9 @@ impl RemoteInterest {
         Ok(())
     }
 
-    fn exports(&self, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
+    fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
         let link = router.links.get(self.link);
-        link.is_none_or(|link| link.terms.exports(pattern, queue))
+        link.is_none_or(|link| link.terms.exports(account, pattern, queue))
     }
 
     /// This server exports other subjects now. Interest in those that it does not export will end.
@@ -184,7 +184,7 @@ impl RemoteInterest {
         let (mut refused, mut steps) = (Vec::new(), CHECKED_AT_ONCE as usize * price::PICK);
         let check = |account, pattern: &[u8], queue: &[u8]| {
             steps += price::PERMISSION;
-            if !self.exports(pattern, queue, router) {
+            if !self.exports(account, pattern, queue, router) {
                 refused.push((account, pattern.to_vec(), queue.to_vec()));
             }
         };

@@ -123,7 +123,7 @@ impl Route {
             };
         };
         if is_server_subject(&destination, account == accounts.system())
-            || !context.settings.routes.terms.imports(&destination)
+            || !context.settings.routes.terms.imports(account, &destination)
         {
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
             self.endpoint.log_seldom(&text, context);
