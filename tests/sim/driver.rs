@@ -456,6 +456,7 @@ impl World {
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
+                | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)
                 | Effect::File(_) => {}

@@ -381,6 +381,7 @@ impl Host {
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
+                | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}
             }

@@ -202,6 +202,8 @@ pub enum Report {
     Deserted(ShardId),
     /// A login needs the account with this public nkey.
     AccountWanted(WaitingLogin, String),
+    /// A stream of the account with this public nkey is placed on this server.
+    AccountOfStream(String),
     Stopped(ShardId),
     Failed(ShardId, String),
 }

@@ -327,6 +327,7 @@ impl Pump {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }
             Effect::AccountChanged(change) => self.account_changes.note(change),
+            Effect::AccountWanted(key) => self.reports.send(Report::AccountOfStream(key)),
             // The thread has gone when the server stops.
             Effect::Link(number, news) => drop(self.link_news.send((number, news))),
             Effect::Compress(id, is_on) => {

@@ -161,7 +161,12 @@ impl OperatorMode {
             .name(settings.accounts.system())
             .to_owned();
         mode.loader().load(&system, None);
-        with_streams.for_each(|key| mode.loader.load(key, None));
+        for key in with_streams {
+            match settings.options.is_replicated() {
+                true => mode.loader.require(key),
+                false => mode.loader.load(key, None),
+            }
+        }
         load_now(&mut mode.loader, &mode.source, settings)?;
         if is_public_key(&system, &KeyPairType::Account) && !mode.loader.keys().contains(&system) {
             mode.bootstrap(&system);

@@ -491,6 +491,7 @@ impl<'a> Broker<'a> {
                         | Report::StoppedAccepting(_)
                         | Report::Deserted(_)
                         | Report::AccountWanted(..)
+                        | Report::AccountOfStream(_)
                         | Report::Stopped(_),
                     )),
                 ) => self.kept.push_back(early),
@@ -576,6 +577,11 @@ impl<'a> Broker<'a> {
                 Ok(Message::Report(Report::AccountWanted(login, key))) => {
                     if let Some(mode) = &mut self.operator_mode {
                         mode.loader().want(&key, Waiter::Login(login));
+                    }
+                }
+                Ok(Message::Report(Report::AccountOfStream(key))) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.loader().require(&key);
                     }
                 }
                 Ok(Message::Cluster(survey)) => self.hear_of_cluster(survey),

@@ -44,6 +44,9 @@ use trunkline_configuration::model::{Account, TrustedAccount};
 const LOADS_MAX: usize = 16_384;
 const WAITERS_MAX: usize = 65_536;
 
+/// Seconds after which a required account is fetched again.
+const REQUIRED_RETRY_SECONDS: i64 = 5;
+
 /// All accounts. A `W` stands for a login or a request that waits for them.
 #[derive(Debug)]
 pub struct AccountLoader<W> {
@@ -62,6 +65,9 @@ pub struct AccountLoader<W> {
     now: i64,
     /// The account that has a stand-in for its token, and when the resolver is asked again.
     stand_in: Option<(String, i64)>,
+    /// Accounts of [`AccountLoader::require`] that may be missing, and when to look again.
+    required: BTreeSet<String>,
+    required_at: Option<i64>,
     /// Waiters for the next changes.
     ready: Vec<(W, Outcome)>,
     /// What has waited until all shards have the new accounts of the last changes.
@@ -114,6 +120,8 @@ impl<W> AccountLoader<W> {
             misses: BTreeMap::new(),
             now: 0,
             stand_in: None,
+            required: BTreeSet::new(),
+            required_at: None,
             ready: Vec::new(),
             held_back: Changes::default(),
             unreported: BTreeMap::new(),
@@ -131,7 +139,8 @@ impl<W> AccountLoader<W> {
     /// When [`AccountLoader::take_changes`] has something to do by itself.
     pub fn deadline(&self) -> Option<i64> {
         let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
-        self.loaded.deadline().into_iter().chain(asks_at).min()
+        let times = [self.loaded.deadline(), asks_at, self.required_at];
+        times.into_iter().flatten().min()
     }
 
     /// Lets the system account work without a token. The resolver is asked for it every second.
@@ -152,6 +161,7 @@ impl<W> AccountLoader<W> {
     /// Whether a new token of this account would have an effect now.
     pub fn is_in_use(&self, key: &str) -> bool {
         self.loaded.token(key).is_some()
+            || self.required.contains(key)
             || self.loaded.has_importers(key)
             || self.loads.values().any(|load| load.keys.contains(key))
     }
@@ -163,6 +173,18 @@ impl<W> AccountLoader<W> {
             return self.ready.push((waiter, Err(why)));
         }
         self.load(key, Some(waiter));
+    }
+
+    /// Loads an account that has replicas here, and tries again until that succeeds. Its token may
+    /// reach this server later than its stream.
+    pub fn require(&mut self, key: &str) {
+        let is_missing = self.loaded.token(key).is_none();
+        if is_missing && is_public_key(key, &KeyPairType::Account) {
+            self.required.insert(key.to_owned());
+            let at = self.now.saturating_add(REQUIRED_RETRY_SECONDS);
+            self.required_at.get_or_insert(at);
+            self.load(key, None);
+        }
     }
 
     /// Loads an account, and the exporters that it lacks.
@@ -204,6 +226,7 @@ impl<W> AccountLoader<W> {
 
     pub fn remove(&mut self, key: &str) {
         self.loaded.set(key, None);
+        self.required.remove(key);
         self.arrive(key, Err("account missing".to_owned()));
     }
 
@@ -235,6 +258,11 @@ impl<W> AccountLoader<W> {
     /// The next step. All shards must have made the one before.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
         self.replace_stand_in();
+        if self.required_at.take_if(|at| *at <= self.now).is_some() {
+            for key in std::mem::take(&mut self.required) {
+                self.require(&key);
+            }
+        }
         for key in self.loaded.due(self.now) {
             self.loaded.renew(&key);
             self.load(&key, None);

@@ -204,6 +204,8 @@ pub struct Requests {
     pub checks: Vec<(ConnectionId, Check)>,
     /// Accounts that have one client more or less.
     pub account_changes: Vec<Change>,
+    /// In operator mode: accounts to load, because a stream of theirs is placed on this server.
+    pub wanted_accounts: Vec<String>,
     /// Work on the files of streams.
     pub files: Vec<FileWork>,
     /// What the membership of the cluster must know of links.

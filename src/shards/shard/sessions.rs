@@ -484,6 +484,8 @@ impl Sessions {
         }
         let changes = self.requests.account_changes.drain(..);
         self.effects.extend(changes.map(Effect::AccountChanged));
+        let wanted = self.requests.wanted_accounts.drain(..);
+        self.effects.extend(wanted.map(Effect::AccountWanted));
         self.members.homes.files_out += self.requests.files.len();
         let files = self.requests.files.drain(..);
         self.effects.extend(files.map(Effect::File));
@@ -501,12 +503,14 @@ impl Sessions {
         let Requests {
             checks,
             account_changes,
+            wanted_accounts,
             files,
             links,
             compressions,
             ..
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
+        let has_requests = has_requests || !wanted_accounts.is_empty();
         has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
     }
 }
