@@ -1,15 +1,14 @@
 //! The errors of the JetStream API: codes and texts. *Control path.*
 //!
 //! Clients compare the codes, and tools show the texts, so both are nats-server's
-//! (`server/errors.json`). Its errors about clusters, mirrors, batches and schedules are added with
-//! these features.
+//! (`server/errors.json`).
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
 
 /// The `error` of an answer or of a publish acknowledgement.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
     /// Like a status of HTTP.
     pub code: u16,
@@ -50,6 +49,8 @@ macro_rules! errors {
 errors! {
     ACCOUNT_RESOURCES_EXCEEDED: 10002, 400, "resource limits exceeded for account";
     BAD_REQUEST: 10003, 400, "bad request";
+    CLUSTER_NO_PEERS: 10005, 400, "no suitable peers for placement{err}";
+    CLUSTER_NOT_AVAILABLE: 10008, 503, "JetStream system temporarily unavailable";
     CLUSTER_REQUIRED: 10010, 503, "JetStream clustering support required";
     CONSUMER_CREATE: 10012, 500, "{err}";
     CONSUMER_NAME_IN_USE: 10013, 400, "consumer name already in use";
@@ -68,7 +69,9 @@ errors! {
     NO_MESSAGE_FOUND: 10037, 404, "no message found";
     NOT_EMPTY_REQUEST: 10038, 400, "expected an empty request payload";
     NOT_ENABLED_FOR_ACCOUNT: 10039, 503, "JetStream not enabled for account";
+    CLUSTER_PEER_NOT_MEMBER: 10040, 400, "peer not a member";
     SEQUENCE_NOT_FOUND: 10043, 400, "sequence {seq} not found";
+    CLUSTER_SERVER_NOT_MEMBER: 10044, 400, "server is not a member of the cluster";
     STORAGE_RESOURCES_EXCEEDED: 10047, 500, "insufficient storage resources available";
     STREAM_CREATE: 10049, 500, "{err}";
     STREAM_DELETE: 10050, 500, "{err}";
@@ -88,6 +91,7 @@ errors! {
     STREAM_WRONG_LAST_MSG_ID: 10070, 400, "wrong last msg ID: {id}";
     STREAM_WRONG_LAST_SEQUENCE: 10071, 400, "wrong last sequence: {seq}";
     STREAM_REPLICAS_NOT_SUPPORTED: 10074, 500, "replicas > 1 not supported in non-clustered mode";
+    PEER_REMAP: 10075, 503, "peer remap failed";
     NOT_ENABLED: 10076, 503, "JetStream not enabled";
     STREAM_STORE_FAILED: 10077, 503, "{err}";
     CONSUMER_CONFIG_REQUIRED: 10078, 400, "consumer config required";
@@ -128,13 +132,18 @@ errors! {
     CONSUMER_MAX_REQUEST_EXPIRES_TOO_SMALL: 10115, 400, "consumer max request expires needs to be >= 1ms";
     CONSUMER_MAX_DELIVER_BACKOFF: 10116, 400, "max deliver is required to be > length of backoff values";
     STREAM_INFO_MAX_SUBJECTS: 10117, 500, "subject details would exceed maximum allowed";
+    STREAM_IS_OFFLINE: 10118, 500, "stream is offline";
+    CONSUMER_IS_OFFLINE: 10119, 500, "consumer is offline";
     NO_LIMITS: 10120, 400, "no JetStream default or applicable tiered limit present";
     CONSUMER_MAX_PENDING_ACK_EXCESS: 10121, 400, "consumer max ack pending exceeds system limit of {limit}";
     STREAM_MAX_STREAM_BYTES_EXCEEDED: 10122, 400, "stream max bytes exceeds account limit max stream bytes";
+    STREAM_MOVE_AND_SCALE: 10123, 400, "can not move and scale a stream in a single update";
+    STREAM_MOVE_IN_PROGRESS: 10124, 400, "stream move already in progress";
     CONSUMER_MAX_REQUEST_BATCH_EXCEEDED: 10125, 400, "consumer max request batch exceeds server limit of {limit}";
     CONSUMER_REPLICAS_EXCEEDS_STREAM: 10126, 400, "consumer config replica count exceeds parent stream";
     CONSUMER_NAME_CONTAINS_PATH_SEPARATORS: 10127, 400, "Consumer name can not contain path separators";
     STREAM_NAME_CONTAINS_PATH_SEPARATORS: 10128, 400, "Stream name can not contain path separators";
+    STREAM_MOVE_NOT_IN_PROGRESS: 10129, 400, "stream reconfiguration not in progress";
     CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH: 10131, 400, "Consumer create request did not match filtered subject from create subject";
     CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH: 10132, 400, "Consumer Durable and Name have to be equal if both are provided";
     REPLICAS_COUNT_CANNOT_BE_NEGATIVE: 10133, 400, "replicas count cannot be negative";
@@ -203,6 +212,7 @@ errors! {
     CONSUMER_ACK_FC_REQUIRES_NO_ACK_WAIT: 10221, 400, "flow control ack policy requires unset ack wait";
     CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER: 10222, 400, "flow control ack policy requires unset max deliver";
     MESSAGE_SCHEDULES_TIME_ZONE_INVALID: 10223, 400, "message schedules time zone is invalid";
+    CLUSTER_RESCUE: 10224, 400, "JetStream system rescue not applied: {err}";
     MESSAGE_SOURCE_HDR_NOT_ALLOWED: 10227, 400, "message stream source header is not allowed";
 }
 

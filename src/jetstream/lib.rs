@@ -7,6 +7,10 @@
 //! | `stream` | one stream: publishes, and requests about its messages |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `store` | the log of a stream |
+//! | `cluster` | the catalog of a cluster, and the coordinator of each server |
+//! | `replica` | keeps a log in step with those on other servers |
+//! | `consensus` | Raft groups |
+//! | `codec` | numbers and strings in entries and frames |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
@@ -30,12 +34,15 @@ mod buffers;
 pub mod capacity;
 pub mod catalog;
 pub mod cluster;
+mod codec;
 pub mod config;
+pub mod consensus;
 pub mod consumer;
 pub mod errors;
 pub mod home;
 pub mod json;
 mod patterns;
+pub mod replica;
 pub mod schedule;
 pub mod store;
 pub mod stream;

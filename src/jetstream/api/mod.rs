@@ -182,6 +182,16 @@ const CALLS: &[(&str, Kind, &str)] = &[
         "stream_cancel_move_response"
     ),
     call!(
+        "CONSUMER.PEER.REMOVE.*.*",
+        OfCluster,
+        "consumer_remove_peer_response"
+    ),
+    call!(
+        "CONSUMER.PEER.EVACUATE.*.*",
+        OfCluster,
+        "consumer_evacuate_peer_response"
+    ),
+    call!(
         "STREAM.LEADER.STEPDOWN.*",
         OfCluster,
         "stream_leader_stepdown_response"
@@ -239,6 +249,11 @@ impl<'a> Call<'a> {
     /// Whether the request counts, and is reported to those who listen.
     pub fn is_counted(&self) -> bool {
         !self.is_of_asset() && !matches!(self.kind, Kind::MessageGet | Kind::ConsumerReset)
+    }
+
+    /// Whether it asks the leader of a stream or consumer to step down.
+    pub fn is_stepdown(&self) -> bool {
+        self.answer.ends_with("leader_stepdown_response")
     }
 
     pub fn place(&self) -> Place {

@@ -241,7 +241,7 @@ pub struct AccountStats {
     pub domain: String,
     pub api: ApiCounts,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub tiers: BTreeMap<&'static str, Tier>,
+    pub tiers: BTreeMap<String, Tier>,
 }
 
 /// Use and limits of all streams of an account, or of those with the same number of replicas.
@@ -261,7 +261,7 @@ impl AccountStats {
     pub fn new(mut whole: Tier, domain: String, api: ApiCounts) -> AccountStats {
         let mut tiers = BTreeMap::new();
         if whole.limits.is_tier {
-            tiers.insert(AccountLimits::TIER, whole);
+            tiers.insert(AccountLimits::TIER.to_owned(), whole);
             whole.limits = AccountLimits::ZERO;
         }
         AccountStats {
@@ -273,7 +273,7 @@ impl AccountStats {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiCounts {
     pub level: u32,
     pub total: u64,

@@ -4,7 +4,7 @@ use crate::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
 use crate::patterns::{Comparison, Patterns};
 
 #[derive(Debug, Default)]
-pub(super) struct Claims(Patterns);
+pub(crate) struct Claims(Patterns);
 
 /// No search asks which stream has a subject.
 const OWNER: u32 = 0;
@@ -15,7 +15,7 @@ impl Claims {
     /// # Errors
     /// If one of them overlaps with another stream's, or at the limit of the comparison. Then none
     /// is claimed.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         subjects: &[String],
         comparison: Comparison<'_>,
@@ -33,13 +33,13 @@ impl Claims {
     }
 
     /// Claims subjects that a stream had before, without a comparison.
-    pub(super) fn put_back(&mut self, subjects: &[String]) {
+    pub(crate) fn put_back(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);
         }
     }
 
-    pub(super) fn remove(&mut self, subjects: &[String]) {
+    pub(crate) fn remove(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.remove(subject.as_bytes(), OWNER);
         }

@@ -20,7 +20,7 @@ use super::json::{self, Time};
 use super::patterns::Comparison;
 use super::store::SavedState;
 use super::stream::{Request, Resting};
-use claims::Claims;
+pub(crate) use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,9 +29,9 @@ use trunkline_configuration::base::budget::{Meter, price};
 pub(crate) use placement::{Placed, Placement};
 
 /// Names in one answer.
-const NAMES_SHOWN: usize = 1024;
+pub(crate) const NAMES_SHOWN: usize = 1024;
 /// Streams in one answer.
-const STREAMS_SHOWN: usize = 256;
+pub(crate) const STREAMS_SHOWN: usize = 256;
 
 /// The streams of one account.
 #[derive(Debug, Default)]
@@ -188,21 +188,7 @@ impl Catalog {
         server: &Server,
         now: u64,
     ) -> Result<Decision, ApiError> {
-        let config: StreamConfig = read(request.body, server)?;
-        let name = request.call.stream;
-        if config.name != name {
-            return Err(errors::STREAM_MISMATCH);
-        }
-        if name.contains(['/', '\\']) {
-            return Err(errors::STREAM_NAME_CONTAINS_PATH_SEPARATORS);
-        }
-        let refuse = |text: &str| Err(errors::STREAM_INVALID_CONFIG.with(text));
-        if config.sealed {
-            return refuse("stream configuration for create can not be sealed");
-        }
-        if config.mirror_direct && config.mirror.is_none() {
-            return refuse("stream has no mirror but does have mirror direct");
-        }
+        let (config, name) = (read_new(request, server)?, request.call.stream);
         let others = self.streams.len() - usize::from(self.streams.contains_key(name));
         let max = StreamConfig::limit(self.limits.max_streams).filter(|max| *max > 0);
         if max.is_some_and(|max| others as u64 >= max) {
@@ -245,6 +231,9 @@ impl Catalog {
             return Err(errors::STREAM_MISMATCH);
         }
         let old = self.streams.get(name).ok_or(errors::STREAM_NOT_FOUND)?;
+        if config.num_replicas > 1 {
+            return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
+        }
         let config = config::update(&old.config, config)?;
         let before = reservation(&old.config);
         let old_subjects = old.config.subjects.clone();
@@ -440,13 +429,33 @@ impl Catalog {
     }
 }
 
+/// The configuration in a request that creates a stream, after the checks that need no other one.
+pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
+    let config: StreamConfig = read(request.body, server)?;
+    let name = request.call.stream;
+    if config.name != name {
+        return Err(errors::STREAM_MISMATCH);
+    }
+    if name.contains(['/', '\\']) {
+        return Err(errors::STREAM_NAME_CONTAINS_PATH_SEPARATORS);
+    }
+    let refuse = |text: &str| Err(errors::STREAM_INVALID_CONFIG.with(text));
+    if config.sealed {
+        return refuse("stream configuration for create can not be sealed");
+    }
+    if config.mirror_direct && config.mirror.is_none() {
+        return refuse("stream has no mirror but does have mirror direct");
+    }
+    Ok(config)
+}
+
 /// The bytes of a configuration that clients choose.
-fn shown_bytes(config: &StreamConfig) -> usize {
+pub(crate) fn shown_bytes(config: &StreamConfig) -> usize {
     config.description.len() + api::listed_bytes(&config.subjects, &config.metadata)
 }
 
 /// The bytes that a stream reserves.
-fn reservation(config: &StreamConfig) -> u64 {
+pub(crate) fn reservation(config: &StreamConfig) -> u64 {
     StreamConfig::limit(config.max_bytes).unwrap_or(0)
 }
 
@@ -467,8 +476,8 @@ impl Reserved {
     }
 }
 
-const NOT_SUPPORTED: &str = "not supported by this server";
+pub(crate) const NOT_SUPPORTED: &str = "not supported by this server";
 
-fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
+pub(crate) fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
     json::read(body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
 }

@@ -1,7 +1,7 @@
 //! What may change later, and when two configurations are the same.
 
 use super::{Discard, Retention, StreamConfig, metadata};
-use crate::errors::{ApiError, STREAM_INVALID_CONFIG, STREAM_REPLICAS_NOT_SUPPORTED};
+use crate::errors::{ApiError, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 
 /// Whether a change from the first to the second configuration is forbidden, and what the client is
@@ -52,9 +52,6 @@ const RULES: &[Rule] = &[
 
 /// The configuration after an update from `old` to `new`, which is checked.
 pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig, ApiError> {
-    if new.num_replicas > 1 {
-        return Err(STREAM_REPLICAS_NOT_SUPPORTED);
-    }
     if let Some((_, text)) = RULES
         .iter()
         .find(|(is_forbidden, _)| is_forbidden(old, &new))

@@ -127,11 +127,22 @@ impl Consumer {
         match self.take_record() {
             None => return,
             // A restart ends the consumer.
-            Some(_) if self.config.mem_storage => {}
+            Some(_) if self.config.mem_storage && !log.is_replicated() => {}
             Some(Record::Whole(state)) => log.put_state(self.name.as_bytes(), &state),
             Some(Record::Change(change)) => log.change_state(self.name.as_bytes(), &change),
         }
         self.answer_acks(log.end(), outputs);
+    }
+
+    /// The same with its whole state, for a log that may have none of it.
+    pub fn note_whole(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
+        self.notes.begin(now);
+        self.note(log, outputs);
+    }
+
+    /// Whether its deliveries wait until other replicas have noted them.
+    pub fn replicates_deliveries(&self) -> bool {
+        self.awaits_acks() && self.config.num_replicas != 1
     }
 
     /// Answers all acks so far, as soon as the log is durable up to `rests_on`.

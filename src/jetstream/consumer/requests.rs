@@ -38,6 +38,16 @@ pub trait Interest {
         None
     }
 
+    /// [`Interest::exists`] in the system account.
+    fn exists_in_system(&mut self, _subject: &[u8]) -> bool {
+        false
+    }
+
+    /// [`Interest::has_receiver`] in the system account, without a group.
+    fn has_system_receiver(&mut self, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// Whether the publisher of that message is paused when its stream is behind.
     fn is_publisher_paced(&self) -> bool {
         false

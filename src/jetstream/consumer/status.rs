@@ -34,6 +34,7 @@ pub enum Status {
     MessageTooLarge(Unfilled),
     BatchCompleted(Unfilled),
     ConsumerDeleted,
+    LeadershipChange,
     ServerShutdown(Unfilled),
     RequiredApiLevel,
     /// The request has a pin that is no longer valid.
@@ -79,6 +80,7 @@ impl fmt::Display for Status {
             }
             Status::BatchCompleted(unfilled) => write!(f, "409 Batch Completed{unfilled}")?,
             Status::ConsumerDeleted => f.write_str("409 Consumer Deleted")?,
+            Status::LeadershipChange => f.write_str("409 Leadership Change")?,
             Status::ServerShutdown(unfilled) => write!(f, "409 Server Shutdown{unfilled}")?,
             Status::RequiredApiLevel => f.write_str("412 Required Api Level")?,
             Status::WrongPin(unfilled) => write!(f, "423 Nats-Wrong-Pin-Id{unfilled}")?,

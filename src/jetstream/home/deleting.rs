@@ -55,6 +55,14 @@ impl Remains {
         self.logs.is_empty() && self.consumers.is_empty()
     }
 
+    pub(super) fn add_log(&mut self, log: Log) {
+        self.logs.push(log);
+    }
+
+    pub(super) fn add_consumers(&mut self, consumers: Consumers) {
+        self.consumers.push(consumers);
+    }
+
     pub(super) fn free_some(&mut self) {
         self.logs.pop_if(Log::free_some);
         self.consumers.pop_if(Consumers::free_some);
@@ -65,9 +73,9 @@ impl Host {
     /// Ends a stream in any state. Its name and its subjects are free at once.
     pub(super) fn delete(&mut self, key: u32, farewell: Farewell) {
         self.stay(key);
+        self.forget_name(key);
         let slot = &mut self.streams[key];
-        self.by_name.remove(&slot.name);
-        self.damaged.remove(&slot.name);
+
         self.scheduler.set_wake(key, &mut slot.wake, Now::NEVER);
         let (log, answers) = match slot.take_state() {
             State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
@@ -77,7 +85,11 @@ impl Host {
             }
             State::Open(held) | State::Recovering(held) => {
                 self.usage.forget(key, &held);
-                let (log, consumers, answers, waiting) = held.stream.end();
+                let (log, consumers, mut answers, waiting) = held.stream.end();
+                if log.is_replicated() {
+                    // They may rest on changes that are never committed.
+                    answers = Default::default();
+                }
                 self.remains.consumers.push(consumers);
                 let status = Status::ConsumerDeleted.to_string();
                 for client in waiting {
@@ -93,6 +105,15 @@ impl Host {
         self.end_start_of(key);
         self.usage.settle();
         self.remove_log(key, log, answers, farewell);
+    }
+
+    /// The name of a stream is free. In a cluster, another stream may have it already.
+    pub(super) fn forget_name(&mut self, key: u32) {
+        let name = &self.streams[key].name;
+        if self.by_name.get(name) == Some(&key) {
+            self.by_name.remove(name);
+            self.damaged.remove(name);
+        }
     }
 
     /// Removes the files of a stream whose creation a crash has cut short.
@@ -171,6 +192,9 @@ impl Host {
         let slot = self.streams.remove(key).expect("it is removed once");
         self.by_id.remove(&slot.id);
         self.scheduler.forget(key, slot.wake);
+        if let Some(duty) = slot.duty {
+            self.duty_has_ended(&duty);
+        }
     }
 
     /// Goes on with the deletions so far, and says how far they are. It needs no [`Host::run`].

@@ -117,7 +117,7 @@ impl Closed {
     /// Whether a client's message should wait while the files are opened.
     pub(super) fn is_worth_waiting_for(&self, now: Now) -> bool {
         match &self.cause {
-            Cause::Unloaded(_) => true,
+            Cause::Unloaded(_) | Cause::RolledBack => true,
             Cause::Failed(failure) => {
                 self.bytes <= SMALL_BYTES && failure.failed_at.after(WAIT_MIN) <= now
             }

@@ -88,7 +88,7 @@ enum Waiting {
 }
 
 /// All requests but pulls and direct gets.
-const REQUESTS: [&str; 7] = [
+pub(super) const REQUESTS: [&str; 7] = [
     "*",
     "STREAM.>",
     "CONSUMER.*.*",

@@ -110,7 +110,12 @@ impl Host {
     /// Refuses a message for which there is no room.
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
-        let Some((key, role)) = self.interests.get(id) else {
+        // Frames are sent again. The clients of requests wait in vain.
+        let Some((key, role)) = self
+            .interests
+            .get(id)
+            .filter(|(_, role)| !role.is_of_cluster())
+        else {
             return;
         };
         self.note_backlog_refusals(key, 1);

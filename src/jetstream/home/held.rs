@@ -4,6 +4,7 @@
 use super::usage::Counted;
 use crate::consumer::{Interest, Moment};
 use crate::store::FileOp;
+use crate::stream::Role;
 use crate::stream::{Quota, Rest, Stream};
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -26,6 +27,7 @@ pub(super) struct Held {
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
+const REPLICA_FLUSH_AFTER: Duration = Duration::from_millis(500);
 /// When waves were held back for so long, consumers wait too. Otherwise their acks could begin such
 /// changes without a pause, and no publisher would get an answer.
 const HELD_BACK_MAX: Duration = Duration::from_millis(250);
@@ -83,7 +85,10 @@ impl Held {
             let span = Duration::from_nanos(wall.saturating_sub(time.wall));
             time.now.after(span)
         });
-        let consumers = self.stream.consumers().next_time();
+        let consumers = match self.stream.role() {
+            Role::Leading => self.stream.consumers().next_time(),
+            Role::Leaving | Role::Following => Now::NEVER,
+        };
         let log = self.flush_at.min(self.retry_at);
         let earliest = match self.stream.log().has_failed_reads() {
             true => time.now.after(LOOK_AFTER),
@@ -106,16 +111,21 @@ impl Held {
         }
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().has_empty_files();
-        let is_due = stream.awaits_log() || self.flush_at <= now || frees_full_disk;
+        // What a replica says waits for its Raft log, not for these files.
+        let (is_awaited, flush_after) = match stream.log().is_replicated() {
+            true => (stream.has_full_wave(), REPLICA_FLUSH_AFTER),
+            false => (stream.awaits_log(), FLUSH_AFTER),
+        };
+        let is_due = is_awaited || self.flush_at <= now || frees_full_disk;
         let is_amid_change = stream.is_amid_change();
         let log = self.stream.log_mut();
         log.hold_back_waves(is_amid_change);
-        let end = log.end();
-        if is_due && log.durable() < end {
+        let end = log.changed();
+        if is_due && log.written() < end {
             log.flush();
         }
         log.take_orders(orders);
-        if is_due && log.end() > end {
+        if is_due && log.changed() > end {
             // The removal of a file needs a further wave.
             log.flush();
             log.take_orders(orders);
@@ -123,10 +133,10 @@ impl Held {
         self.stream.take_checkpoint(orders);
         let log = self.stream.log_mut();
         let mut later = Now::NEVER;
-        if is_due || log.durable() == log.end() {
+        if is_due || log.written() == log.changed() {
             self.flush_at = Now::NEVER;
         } else if self.flush_at == Now::NEVER {
-            self.flush_at = now.after(FLUSH_AFTER);
+            self.flush_at = now.after(flush_after);
             later = self.flush_at;
         }
         if self.retry_at == Now::NEVER && log.wants_retry() {

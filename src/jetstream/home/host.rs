@@ -7,8 +7,9 @@
 
 use super::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use super::deleting::Remains;
+use super::duty::Clustered;
 use super::full::Refusals;
-use super::interests::{InterestId, Interests, Role, api_patterns};
+use super::interests::{InterestId, Interests, Place, Role, api_patterns};
 use super::letters::ToFront;
 use super::moving::Moves;
 use super::responder::Responder;
@@ -47,6 +48,8 @@ pub(super) struct Host {
     pub(super) scheduler: Scheduler,
     pub(super) start: Start,
     pub(super) moves: Moves,
+    /// `None` on a server alone.
+    pub(super) cluster: Option<Box<Clustered>>,
     /// The streams whose files are being removed.
     pub(super) deleting: BTreeSet<u32>,
     pub(super) remains: Remains,
@@ -100,6 +103,7 @@ impl Host {
             scheduler: Scheduler::default(),
             start: Start::default(),
             moves: Moves::default(),
+            cluster: None,
             deleting: BTreeSet::new(),
             remains: Remains::default(),
             damaged: BTreeSet::new(),
@@ -112,10 +116,14 @@ impl Host {
     pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.limits = limits;
         self.responder.server = Arc::clone(server);
-        self.usage.set_limits(&limits);
+        if self.cluster.is_none() {
+            self.usage.set_limits(&limits);
+        }
         for key in self.by_name.values() {
             if let Some(held) = self.streams[*key].held_mut() {
-                held.stream.set_limits(limits, Arc::clone(server));
+                let tier = limits.of_replicas(held.stream.config().num_replicas);
+                held.stream
+                    .set_limits(tier.unwrap_or(limits), Arc::clone(server));
             }
         }
     }
@@ -126,7 +134,9 @@ impl Host {
         let key = self.streams.insert(slot);
         let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
         assert_eq!(before, (None, None), "two streams have one name or number");
-        self.interests.set((key, Role::Messages), subjects);
+        if self.cluster.is_none() {
+            self.interests.set((key, Role::Messages), subjects);
+        }
         self.follow_state(key);
         key
     }
@@ -145,6 +155,10 @@ impl Host {
             }
             (None, Some(_)) => (true, true),
             (None, None) => (slot.config()).map_or((false, false), |of| (true, of.allow_direct)),
+        };
+        let (consumers, direct_gets) = match self.cluster {
+            Some(_) => (slot.is_serving, direct_gets && slot.serves_reads),
+            None => (consumers, direct_gets),
         };
         if (consumers, direct_gets) != (slot.serves_consumers, slot.serves_direct_gets) {
             self.serve(key, consumers, direct_gets);
@@ -170,7 +184,9 @@ impl Host {
             (Role::DirectGets, direct_gets, gets),
         ] {
             let patterns = if is_served { &patterns[..] } else { &[] };
-            self.interests.set((key, role), patterns);
+            let is_shared = role == Role::DirectGets && self.cluster.is_some();
+            let place = if is_shared { Place::Shared } else { Place::Own };
+            self.interests.set_in(place, (key, role), patterns);
         }
     }
 
@@ -183,8 +199,11 @@ impl Host {
         clients: &mut dyn Interest,
     ) {
         let Some((key, role)) = self.interests.get(id) else {
-            return self.take_late(message);
+            return self.take_late(id, message);
         };
+        if role.is_of_cluster() {
+            return self.take_in_cluster(key, role, message, clients);
+        }
         if self.streams[key].is_open() || !self.must_wait(key) {
             return self.handle(key, role, message, clients);
         }
@@ -203,7 +222,10 @@ impl Host {
     /// A message was on its way when its subscription ended. Others may want a published message,
     /// but none answers a pull, a direct get or an ack.
     #[cold]
-    fn take_late(&mut self, message: &Publication<'_>) {
+    fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
+        if self.take_retired(id, message) {
+            return;
+        }
         let subject = self.responder.without_domain(message.subject.as_bytes());
         if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
             self.responder.no_responders(message);
@@ -226,12 +248,16 @@ impl Host {
                 };
                 let mut room = self.usage.room(held, Some(message));
                 room.is_paced = clients.is_publisher_paced();
+                if let Some(cluster) = &self.cluster {
+                    room.account = cluster.room(&self.limits, held.stream.config());
+                }
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
             Role::Pulls | Role::DirectGets => self.request(key, message, None, clients),
             Role::Acks => self.ack(key, message, false, clients),
             Role::FlowControl => self.flow_control_answered(key, message, false),
+            Role::Frames | Role::Requests | Role::Front => unreachable!("these wait in no backlog"),
         }
     }
 
@@ -286,7 +312,7 @@ impl Host {
     }
 
     /// Takes note of the work that a stream has done.
-    fn count(&mut self, key: u32) {
+    pub(super) fn count(&mut self, key: u32) {
         self.scheduler.speaking.add(key);
         self.scheduler.changed.add(key);
         let slot = &mut self.streams[key];
@@ -313,6 +339,7 @@ impl Host {
         if !is_served {
             self.follow_state(key);
         }
+        self.count_duty(key);
     }
 
     /// Does one slice of the work that is left.
@@ -321,6 +348,7 @@ impl Host {
         self.scheduler.wake_due(now);
         self.load_for_start();
         self.run_moves(now);
+        self.run_cluster(clients);
         let slice = self.responder.meter.after(price::SLICE);
         for _ in 0..STREAMS_A_SLICE {
             let Some(key) = self.scheduler.busy.take() else {
@@ -348,6 +376,7 @@ impl Host {
             State::Failed(_) if self.streams[key].backlog.is_empty() => self.run_failed(key),
             State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
+        self.run_duty(key, clients);
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
             if slot.is_settled() {
@@ -366,7 +395,10 @@ impl Host {
         let is_recovering = matches!(slot.state, State::Recovering(_));
         let held = slot.held_mut().expect("only an open stream runs");
         self.usage.cache.update(key, held);
-        let room = self.usage.room(held, None);
+        let mut room = self.usage.room(held, None);
+        if let Some(cluster) = &self.cluster {
+            room.account = cluster.room(&self.limits, held.stream.config());
+        }
         held.stream.allow_memory(self.usage.assets.allowance());
         if held.run(&room, time, clients) {
             self.scheduler.busy.add(key);
@@ -397,7 +429,17 @@ impl Host {
     fn next_own_time(&self) -> Now {
         match self.can_load_for_start() || !self.remains.is_empty() {
             true => Now::ZERO,
-            false => self.usage.cache.next_time().min(self.moves.next_time()),
+            false => {
+                let of_cluster = self
+                    .cluster
+                    .as_ref()
+                    .map_or(Now::NEVER, |it| it.next_time());
+                self.usage
+                    .cache
+                    .next_time()
+                    .min(self.moves.next_time())
+                    .min(of_cluster)
+            }
         }
     }
 
@@ -452,6 +494,13 @@ impl Host {
         while self.scheduler.orders.is_empty() {
             let key = self.scheduler.changed.take()?;
             let slot = &mut self.streams[key];
+            let mut has_raft_log = false;
+            if let Some(duty) = &mut slot.duty {
+                duty.take_orders(now, &mut orders);
+                let orders = orders.drain(..).map(|order| (StreamId(!slot.id.0), order));
+                self.scheduler.orders.extend(orders);
+                has_raft_log = duty.has_raft_log();
+            }
             match &mut slot.state {
                 State::Open(_) if slot.is_leaving && !self.scheduler.is_stopping => {}
                 State::Open(held) | State::Recovering(held) => {
@@ -463,7 +512,7 @@ impl Host {
                         self.scheduler.set_wake(key, &mut slot.wake, wake);
                     }
                 }
-                State::Deleting(deleting) if slot.opening_orders == 0 => {
+                State::Deleting(deleting) if slot.opening_orders == 0 && !has_raft_log => {
                     deleting.take_orders(&mut orders);
                 }
                 _ => {}
@@ -478,6 +527,9 @@ impl Host {
     pub(super) fn file_done(&mut self, id: StreamId, ticket: Ticket, result: FileResult) {
         // A deleted log has not waited for its reads.
         let Some(key) = self.by_id.get(&id).copied() else {
+            if let Some(key) = self.by_id.get(&StreamId(!id.0)).copied() {
+                self.raft_file_done(key, ticket, result);
+            }
             return;
         };
         let slot = &mut self.streams[key];
@@ -510,6 +562,9 @@ impl Host {
                 held.stream.shut_down();
                 self.run_stream(key, clients);
             }
+        }
+        if self.cluster.is_some() {
+            self.hand_over_all(clients);
         }
     }
 

@@ -16,8 +16,31 @@ pub struct InterestId(pub u64);
 /// A subscription to begin or to end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InterestChange {
-    Add { id: InterestId, pattern: Box<str> },
-    Remove { id: InterestId },
+    Add {
+        id: InterestId,
+        pattern: Box<str>,
+    },
+    /// In a queue group with those of the other servers.
+    AddShared {
+        id: InterestId,
+        pattern: Box<str>,
+    },
+    /// In the system account.
+    AddInSystem {
+        id: InterestId,
+        pattern: Box<str>,
+    },
+    Remove {
+        id: InterestId,
+    },
+}
+
+/// Which kind of [`InterestChange`] begins a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    Own,
+    Shared,
+    System,
 }
 
 /// What a stream's subscription is for.
@@ -28,6 +51,19 @@ pub(super) enum Role {
     DirectGets,
     Acks,
     FlowControl,
+    /// In a cluster: the frames of its group, and the requests for its leader.
+    Frames,
+    Requests,
+    /// In a cluster: the requests of the account's clients. It belongs to no stream.
+    Front,
+}
+
+impl Role {
+    /// Whether only a host in a cluster has such a subscription.
+    #[inline]
+    pub(super) fn is_of_cluster(self) -> bool {
+        self >= Role::Frames
+    }
 }
 
 /// Subscriptions, each with what it is for.
@@ -70,6 +106,10 @@ impl<T: Copy + Ord> Interests<T> {
 
     /// Replaces the patterns for one purpose.
     pub(super) fn set(&mut self, purpose: T, patterns: &[String]) {
+        self.set_in(Place::Own, purpose, patterns);
+    }
+
+    pub(super) fn set_in(&mut self, kind: Place, purpose: T, patterns: &[String]) {
         let known = self.ids.range((purpose, Box::default())..);
         let known = known.take_while(|((other, _), _)| *other == purpose);
         let known: Vec<_> = known.map(|(place, id)| (place.clone(), *id)).collect();
@@ -87,7 +127,11 @@ impl<T: Copy + Ord> Interests<T> {
                 self.next.0 += 1;
                 self.wanted.insert(id, purpose);
                 self.ids.insert(place, id);
-                self.changes.push_back(InterestChange::Add { id, pattern });
+                self.changes.push_back(match kind {
+                    Place::Own => InterestChange::Add { id, pattern },
+                    Place::Shared => InterestChange::AddShared { id, pattern },
+                    Place::System => InterestChange::AddInSystem { id, pattern },
+                });
             }
         }
     }

@@ -9,6 +9,7 @@ use super::moving::MoveStep;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
+use crate::cluster::messages::Order;
 use crate::config::StreamConfig;
 use crate::stream::Publication;
 use std::sync::Arc;
@@ -43,6 +44,8 @@ pub(super) enum ToHost {
     Rename(StreamId, Box<Entry>),
     /// Answered with [`ToFront::Surveyed`].
     Survey { number: u64, streams: Vec<StreamId> },
+    /// From the coordinator of a server in a cluster.
+    Order(Order),
     /// From another host.
     Move(StreamId, MoveStep),
 }
@@ -116,6 +119,10 @@ pub(super) struct Figures {
 }
 
 impl Letter {
+    pub(crate) fn of_coordinator(order: Order) -> Letter {
+        Letter(Content::ToHost(ToHost::Order(order)))
+    }
+
     /// For the home itself: all shards have passed the [`Gate`] of a stream.
     ///
     /// [`Gate`]: super::Gate

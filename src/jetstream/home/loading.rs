@@ -48,7 +48,7 @@ impl Host {
                         self.start.loading += usize::from(slot.is_starting);
                         unloaded.opening(directory, seed)
                     }
-                    Cause::Failed(_) => Opening::listing(directory, seed),
+                    Cause::Failed(_) | Cause::RolledBack => Opening::listing(directory, seed),
                 };
                 self.scheduler.busy.add(key);
                 State::Loading(closed, Box::new(opening))
@@ -141,12 +141,15 @@ impl Host {
             let what = format!("misses its file {}", file.name());
             self.responder.report(&name, &what);
         }
-        if report != Report::default() {
+        // A replica is repaired from the others.
+        if report != Report::default() && !stream.log().is_replicated() {
             let what = "has damaged files: stop the server and check them";
             self.responder.report(&name, what);
         }
-        let subjects = &stream.config().subjects;
-        self.interests.set((key, Role::Messages), subjects);
+        if self.cluster.is_none() {
+            let subjects = &stream.config().subjects;
+            self.interests.set((key, Role::Messages), subjects);
+        }
         let slot = &mut self.streams[key];
         let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
         self.usage.storage_changes(counted, 0);

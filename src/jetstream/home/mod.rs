@@ -5,6 +5,9 @@
 //! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
 //! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
 //!
+//! In a cluster the catalog is the coordinator's (`cluster`). The front then only passes requests on,
+//! and a host has a duty for each stream (`duty`).
+//!
 //! The parts share nothing but counts of bytes (`capacity`). They send each other letters.
 //!
 //! A home is pure. Messages of the account, letters, the time, and results of file work come in as
@@ -35,6 +38,7 @@ mod backlog;
 mod cache;
 mod clients;
 mod deleting;
+mod duty;
 mod failed;
 mod front;
 mod full;
@@ -57,6 +61,7 @@ mod usage;
 
 use super::api::Server;
 use super::catalog::Claimed;
+use super::cluster::ToCoordinator;
 use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
 use super::store::{Checkpoint, FileOp, FileResult, Opened, Ticket};
@@ -69,7 +74,7 @@ use restore::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::base::ids::{AccountId, ShardId};
 use trunkline_configuration::base::rng::Rng;
 
 pub use failed::{Outage, Unopened};
@@ -163,6 +168,44 @@ impl Home {
         }
     }
 
+    /// The same on a server in a cluster. Its streams come in letters of the coordinator.
+    pub fn in_cluster(
+        account: &str,
+        server: Arc<Server>,
+        limits: AccountLimits,
+        location: Location,
+        seed: u64,
+    ) -> Home {
+        let mut host = Host::new(account, server, limits, seed);
+        host.usage.set_limits(&AccountLimits::default());
+        host.cluster = Some(Box::new(duty::Clustered::new()));
+        if location.shard == location.front {
+            host.become_front();
+        }
+        Home {
+            location,
+            front: None,
+            host,
+            letters: VecDeque::new(),
+        }
+    }
+
+    /// The next letter for the coordinator of the server. `account` is the home's.
+    pub fn next_news(&mut self, account: AccountId) -> Option<ToCoordinator> {
+        let news = self.host.cluster.as_mut()?.news.pop_front()?;
+        Some(ToCoordinator {
+            account,
+            shard: self.location.shard,
+            news,
+        })
+    }
+
+    /// The next message for the system account: its subject and its payload.
+    #[inline]
+    pub fn next_system_message(&mut self) -> Option<(String, Vec<u8>)> {
+        self.host.cluster.as_mut()?.messages.pop_front()
+    }
+
     /// Takes in its part of a stream that was there before a restart.
     ///
     /// # Errors
@@ -250,7 +293,11 @@ impl Home {
 
     /// Whether a subscription is for the messages of a stream, and not for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
-        matches!(self.host.interests.get(id), Some((_, Role::Messages)))
+        let role = self.host.interests.get(id).map(|(_, role)| role);
+        matches!(
+            role.or_else(|| self.host.retired_role(id)),
+            Some(Role::Messages)
+        )
     }
 
     /// Refuses what a subscription has got, because there was no room for it.
@@ -288,6 +335,10 @@ impl Home {
     fn pass_letters(&mut self, clients: &mut dyn Interest) {
         let (here, host) = (self.location.shard, &mut self.host);
         let Some(front) = &mut self.front else {
+            if host.cluster.is_some() {
+                // The catalog of a cluster needs none of them.
+                host.letters.clear();
+            }
             for letter in host.letters.drain(..) {
                 let letter = Letter(Content::ToFront(here, letter));
                 self.letters.push_back((self.location.front, letter));

@@ -40,6 +40,7 @@ impl Host {
                 let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
                 self.letters.extend(confirmation);
             }
+            ToHost::Order(order) => self.take_order(order, clients),
             ToHost::Move(id, step) => self.take_move_step(id, step),
             ToHost::Ask(id, question, request) => {
                 self.take_question(id, question, request, clients)
@@ -171,7 +172,7 @@ impl Host {
     }
 
     /// Answers with the present state of a stream.
-    fn show(&mut self, key: u32, request: &Forwarded) {
+    pub(super) fn show(&mut self, key: u32, request: &Forwarded) {
         let slot = &mut self.streams[key];
         let Some(held) = slot.held_mut() else {
             let error = error_of(slot);
@@ -215,7 +216,7 @@ impl Host {
         }
     }
 
-    fn create(&mut self, id: StreamId, entry: Entry) -> Result<u32, ApiError> {
+    pub(super) fn create(&mut self, id: StreamId, entry: Entry) -> Result<u32, ApiError> {
         let Entry { config, created } = entry;
         if !self.usage.has_disk_for(config.storage) {
             return Err(INSUFFICIENT_RESOURCES);

@@ -2,7 +2,7 @@
 //! *Control path.*
 
 use super::audit::{self, Audits};
-use crate::advisory::{Advisory, Origin};
+use crate::advisory::{Advisory, ClusterEvent, Origin};
 use crate::answers::{Answer, Answers};
 use crate::api::{ApiCounts, Call, Kind, Server};
 use crate::consumer::{Interest, Moment};
@@ -113,6 +113,20 @@ impl Responder {
             domain: &self.server.domain,
         });
         self.answer(advisory.subject().as_bytes(), b"", &payload);
+    }
+
+    /// The payload of an advisory about a leader. That for the system account names the account.
+    pub(super) fn cluster_advisory(
+        &mut self,
+        event: &ClusterEvent<'_>,
+        is_for_system: bool,
+    ) -> Vec<u8> {
+        let origin = Origin {
+            id: &self.names.name(),
+            time: Time::since_epoch(self.time.wall),
+            domain: &self.server.domain,
+        };
+        event.payload(&origin, "", if is_for_system { &self.account } else { "" })
     }
 
     /// Tells the operator something about a stream.

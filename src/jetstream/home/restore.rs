@@ -232,7 +232,7 @@ impl Host {
                 (self.start.waiting).extend(unloaded.loads_at_once().then_some(id));
                 State::Unloaded(closed)
             }
-            Cause::Failed(_) => State::Failed(closed),
+            Cause::Failed(_) | Cause::RolledBack => State::Failed(closed),
         };
         self.usage.storage_changes(0, bytes);
         self.usage.settle();

@@ -12,6 +12,7 @@
 
 use super::backlog::{Backlog, QueuedMessage};
 use super::deleting::Deleting;
+use super::duty::Duty;
 use super::failed::Failure;
 use super::held::Held;
 use super::letters::{Forwarded, Question};
@@ -47,6 +48,11 @@ pub(super) struct StreamSlot {
     /// Whether it subscribes to pulls and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
+    /// In a cluster: its part there, whether it subscribes to its subjects, and whether it may answer
+    /// direct gets.
+    pub(super) duty: Option<Box<Duty>>,
+    pub(super) is_serving: bool,
+    pub(super) serves_reads: bool,
 }
 
 #[derive(Debug)]
@@ -83,6 +89,8 @@ pub(super) struct Closed {
 pub(super) enum Cause {
     Unloaded(Unloaded),
     Failed(Failure),
+    /// It was a leader with changes that may never be committed.
+    RolledBack,
 }
 
 /// What waits for a stream.
@@ -109,6 +117,9 @@ impl StreamSlot {
             is_announced: false,
             serves_consumers: false,
             serves_direct_gets: false,
+            duty: None,
+            is_serving: false,
+            serves_reads: false,
         }
     }
 
@@ -151,14 +162,14 @@ impl StreamSlot {
     pub(super) fn unloaded(&self) -> Option<&Unloaded> {
         match &self.closed()?.cause {
             Cause::Unloaded(unloaded) => Some(unloaded),
-            Cause::Failed(_) => None,
+            Cause::Failed(_) | Cause::RolledBack => None,
         }
     }
 
     /// Why the stream is offline, if it is.
     pub(super) fn failure(&self) -> Option<&Failure> {
         match &self.closed()?.cause {
-            Cause::Unloaded(_) => None,
+            Cause::Unloaded(_) | Cause::RolledBack => None,
             Cause::Failed(failure) => Some(failure),
         }
     }
@@ -184,7 +195,7 @@ impl StreamSlot {
 
     pub(super) fn consumers(&self) -> usize {
         match (self.held(), self.unloaded()) {
-            (Some(held), _) => held.stream.consumers().len(),
+            (Some(held), _) => held.stream.consumer_count(),
             (None, unloaded) => unloaded.map_or(0, Unloaded::consumers),
         }
     }

@@ -10,6 +10,7 @@ use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
 use crate::json::Time;
+use crate::stream::Role;
 use std::iter::Sum;
 use std::ops::Bound;
 use trunkline_configuration::base::budget::price;
@@ -39,6 +40,11 @@ pub struct StreamTotals {
     /// Streams that have come from another shard, and that have left for one, since the start.
     pub moved_here: u64,
     pub moved_away: u64,
+    /// In a cluster: streams with several replicas, streams that are led here, and their consumers.
+    pub replicated: u64,
+    pub led: u64,
+    pub replicated_consumers: u64,
+    pub led_consumers: u64,
     /// Refusals since the start, in the order of [`Limit::ALL`].
     pub refused_at_limit: [u64; Limit::ALL.len()],
 }
@@ -60,6 +66,10 @@ impl StreamTotals {
         self.streams += other.streams;
         self.moved_here += other.moved_here;
         self.moved_away += other.moved_away;
+        self.replicated += other.replicated;
+        self.led += other.led;
+        self.replicated_consumers += other.replicated_consumers;
+        self.led_consumers += other.led_consumers;
         for (sum, count) in self.refused_at_limit.iter_mut().zip(other.refused_at_limit) {
             *sum += count;
         }
@@ -112,11 +122,11 @@ impl Host {
         if survey.ready < survey.streams.len() || survey.streams.is_empty() && self.is_restoring() {
             return self.surveys.push(survey);
         }
-        let now = self.responder.time.wall;
+        let time = self.responder.time;
         let slots = survey.streams.iter().filter_map(slot_of);
         let [memory, storage] = self.usage.bytes();
         let figures = Figures {
-            streams: slots.filter_map(|slot| self.info(slot, now)).collect(),
+            streams: slots.filter_map(|slot| self.info(slot, time)).collect(),
             used: Used {
                 memory,
                 storage,
@@ -130,9 +140,16 @@ impl Host {
     }
 
     /// A stream as lists show it. `None` if it is offline or deleted, or its figures are not known.
-    fn info(&self, slot: &StreamSlot, now: u64) -> Option<StreamInfo> {
+    pub(super) fn info(&self, slot: &StreamSlot, time: Moment) -> Option<StreamInfo> {
+        let cluster = slot
+            .duty
+            .as_ref()
+            .map(|duty| self.describe_at(duty, time.now));
         if let Some(held) = slot.held() {
-            return Some(held.stream.info(now));
+            return Some(StreamInfo {
+                cluster,
+                ..held.stream.info(time.wall)
+            });
         }
         let known = slot.unloaded().filter(|known| !known.loads_at_once());
         let state = known?.state();
@@ -142,23 +159,24 @@ impl Host {
             created,
             state,
             domain: self.responder.server.domain.clone(),
-            cluster: None,
-            time: Time::since_epoch(now),
+            cluster,
+            time: Time::since_epoch(time.wall),
             did_create: false,
         })
     }
 }
 
 impl Home {
-    /// Its part of the account's sums. This costs the same for any number of streams.
+    /// Its part of the account's sums. On a server alone, this costs the same for any number of
+    /// streams.
     pub fn totals(&self) -> StreamTotals {
         let (usage, requests) = (&self.host.usage, self.requests());
         let [memory, storage] = usage.bytes();
         let catalog = self.front.as_ref().map(|front| &front.catalog);
         let reserved = catalog.map(|catalog| catalog.reserved());
         let reserved = reserved.unwrap_or_default();
-        StreamTotals {
-            accounts: usize::from(catalog.is_some()),
+        let mut totals = StreamTotals {
+            accounts: usize::from(self.location.shard == self.location.front),
             memory,
             storage,
             reserved_memory: reserved.memory,
@@ -174,7 +192,10 @@ impl Home {
             moved_here: self.host.moves.came,
             moved_away: self.host.moves.left,
             refused_at_limit: self.host.refusals.counts,
-        }
+            ..StreamTotals::default()
+        };
+        self.host.add_replicas(&mut totals);
+        totals
     }
 
     /// Its part of the account's requests to the API since the start.
@@ -199,17 +220,19 @@ impl Home {
     pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());
-        offline.chain(host.damaged.iter().filter_map(|name| {
-            let held = host.streams[*host.by_name.get(name)?].held()?;
-            Some((&**name, held.stream.open_damage()?))
-        }))
+        offline
+            .chain(host.uncurrent_streams())
+            .chain(host.damaged.iter().filter_map(|name| {
+                let held = host.streams[*host.by_name.get(name)?].held()?;
+                Some((&**name, held.stream.open_damage()?))
+            }))
     }
 
     /// The next streams here by name, after the one called `after`.
     pub fn streams_after(&self, after: &str, max: usize, time: Moment) -> Vec<StreamInfo> {
         let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
         let keys = host.by_name.range::<str, _>(next).map(|(_, key)| *key);
-        let infos = keys.filter_map(|key| host.info(&host.streams[key], time.wall));
+        let infos = keys.filter_map(|key| host.info(&host.streams[key], time));
         infos.take(max).collect()
     }
 
@@ -225,7 +248,10 @@ impl Home {
         let Some(slot) = host.by_name.get(stream).map(|key| &host.streams[*key]) else {
             return Vec::new();
         };
-        match (slot.held(), slot.unloaded()) {
+        let mut all = match (slot.held(), slot.unloaded()) {
+            (Some(held), _) if held.stream.role() == Role::Following => {
+                held.stream.saved_consumers_after(after, max, time)
+            }
             (Some(held), _) => {
                 let names = held.stream.consumers().names_after(after).take(max);
                 let infos = names.filter_map(|name| held.stream.consumer_info_at(name, time));
@@ -233,6 +259,15 @@ impl Home {
             }
             (None, Some(known)) => known.consumers_after(after, max, &host.responder.server, time),
             (None, None) => Vec::new(),
+        };
+        if let Some(cluster) = slot
+            .duty
+            .as_ref()
+            .map(|duty| host.describe_at(duty, time.now))
+        {
+            all.iter_mut()
+                .for_each(|info| info.cluster = Some(cluster.clone()));
         }
+        all
     }
 }

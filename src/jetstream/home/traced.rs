@@ -37,6 +37,9 @@ impl Home {
         {
             let mut room = host.usage.room(held, Some(&message));
             room.is_paced = clients.is_publisher_paced();
+            if let Some(cluster) = &host.cluster {
+                room.account = cluster.room(&host.limits, held.stream.config());
+            }
             let step = held.stream.publish_traced(&message, is_only, &room, time);
             host.touch(key);
             return Some(step);

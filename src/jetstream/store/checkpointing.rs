@@ -27,8 +27,10 @@ use trunkline_configuration::base::budget::price;
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     /// The states, as the records so far have them, and their memory.
-    values: BTreeMap<Box<[u8]>, SavedState>,
+    pub(super) values: BTreeMap<Box<[u8]>, SavedState>,
     values_bytes: usize,
+    /// The owner takes no checkpoints, and has the states itself.
+    keeps_no_values: bool,
     /// States with so many changes that a new value would be shorter.
     overgrown: Vec<Box<[u8]>>,
     draft: Option<Box<Draft>>,
@@ -143,6 +145,9 @@ impl Checkpoints {
 
     /// Follows a record of a state.
     pub(super) fn note_state(&mut self, record: &Record<'_>) {
+        if self.keeps_no_values {
+            return;
+        }
         let replaced = match *record {
             Record::PutState { name, value } => {
                 let (value, changes) = (value.to_vec(), Vec::new());
@@ -221,7 +226,18 @@ impl Log {
 
     /// A state that its owner should put anew, because the log keeps all its changes in memory.
     pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
-        self.files.as_mut()?.checkpoints.overgrown.pop()
+        match &mut self.files {
+            Some(files) => files.checkpoints.overgrown.pop(),
+            None => self.replication.as_mut()?.states.overgrown.pop(),
+        }
+    }
+
+    /// For an owner that takes no checkpoints: the log keeps no copy of the states.
+    pub fn forget_state_values(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.checkpoints.set_values(&BTreeMap::new());
+            files.checkpoints.keeps_no_values = true;
+        }
     }
 
     /// The memory of the states, which the log keeps for checkpoints.

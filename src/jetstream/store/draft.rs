@@ -102,7 +102,7 @@ impl Draft {
 
     /// Adds the last part, if all that the others say is durable. Returns whether it is.
     pub(super) fn finish(&mut self, log: &Log) -> bool {
-        if log.durable().0 < self.changes {
+        if log.written().0 < self.changes {
             return false;
         }
         if self.has_body {

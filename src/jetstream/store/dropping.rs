@@ -3,6 +3,7 @@
 //! The work grows with the subjects of the segment. Nothing is written for its messages: the next
 //! commit record names the first sequence that is left.
 
+use super::changes::Change;
 use super::search::VISITS_A_STEP;
 use super::segment::Segment;
 use super::segments::Segments;
@@ -74,14 +75,29 @@ impl Log {
     /// Removes the messages of [`Log::leading_segment`]. `each` gets their subjects, each with its
     /// number of messages. Returns `false`, and does nothing, if the subjects are too many.
     pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
-        let leading = self.leading_index();
-        let is_dropped = leading.is_some_and(|index| self.forget_segment(index, each));
+        assert!(
+            !self.needs_single_removals(),
+            "a rollback could not bring them back"
+        );
+        let Some(index) = self.leading_index() else {
+            return false;
+        };
+        let last = self.segments[index + 1].base - 1;
+        let is_dropped = self.forget_segment(index, each);
+        if is_dropped {
+            self.record(&Change::Remove(0, last));
+        }
         self.changes += u64::from(is_dropped);
         is_dropped
     }
 
     /// Removes all messages, however many subjects they have. The numbers of the subjects are void.
     pub fn drop_all(&mut self) -> Dropped {
+        assert!(
+            !self.needs_single_removals(),
+            "a rollback could not bring them back"
+        );
+        self.record(&Change::Remove(0, self.next - 1));
         let segments = self.files.is_none().then(|| {
             let empty = Segments::new(Segment::new(self.next, None));
             std::mem::replace(&mut self.segments, empty)

@@ -194,6 +194,11 @@ impl Orders {
         orders.append(&mut self.due);
     }
 
+    /// Forgets the linked orders from this one on, which were never given out.
+    pub(super) fn cancel(&mut self, first: Ticket) {
+        self.jobs.retain(|job| *job.tickets.start() != first);
+    }
+
     /// What the work that is out is for.
     pub(super) fn purposes(&self) -> impl Iterator<Item = &Purpose> {
         self.jobs.iter().map(|job| &job.purpose)
@@ -238,9 +243,11 @@ impl Log {
             }
             self.order_index_work();
         }
+        let before = orders.len();
         if let Some(files) = &mut self.files {
             files.orders.take_due(orders);
         }
+        self.hold_uncommitted(orders, before);
     }
 
     /// An order is done. Those that were linked to a failed one must be reported too, as failed.
@@ -296,6 +303,7 @@ impl Log {
     /// Deletes the stream with all its files. The log can only be dropped after this, when
     /// [`Log::durable`] has reached [`Log::end`]: then no restart brings the stream back.
     pub fn delete(&mut self) {
+        self.end_replication();
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.is_deleted = true;
@@ -353,6 +361,16 @@ impl Log {
     /// The damage that was found when the log was opened or read, if any.
     pub fn damage(&self) -> Option<&Report> {
         self.files.as_ref()?.report.as_deref()
+    }
+
+    /// Whether the next start would find damage again.
+    pub fn has_lasting_damage(&self) -> bool {
+        self.damage().is_some_and(Report::is_lasting)
+    }
+
+    /// `None` in memory.
+    pub fn directory(&self) -> Option<Arc<StreamDirectory>> {
+        Some(Arc::clone(&self.files.as_ref()?.orders.directory))
     }
 
     /// The log is as its files have it, and these are durable.

@@ -3,9 +3,11 @@
 //! It has segments, ascending by sequence. The last one is open: new messages go there. In memory,
 //! a segment without a message is dropped. What files need is in [`super::files`].
 
+use super::changes::Change;
 use super::content::Need;
 use super::files::Files;
 use super::orders::{FileNumber, StreamDirectory};
+use super::replication::Replication;
 use super::search::{self, Matches, VISITS_A_STEP};
 use super::segment::{self, Entry, InFiles, Segment};
 use super::segments::Segments;
@@ -36,6 +38,8 @@ pub struct Log {
     segment_bytes_fitting: usize,
     /// `None` in memory.
     pub(super) files: Option<Box<Files>>,
+    /// `None` unless it is one of several replicas.
+    pub(super) replication: Option<Box<Replication>>,
     /// The work of searches. The stream adds its own.
     pub meter: Meter,
 }
@@ -83,6 +87,7 @@ impl Log {
             segment_bytes_max: segment::BYTES_MAX,
             segment_bytes_fitting: segment::BYTES_MAX,
             files,
+            replication: None,
             meter: Meter::default(),
         }
     }
@@ -176,6 +181,7 @@ impl Log {
     /// Stores a message.
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         let sequence = self.next;
+        self.record(&Change::Append(sequence, *message));
         let id = self.subjects.add(message.subject, sequence);
         self.meter.count(self.subjects.take_steps());
         let segment = self.open_segment(record::message_bytes(message));
@@ -198,12 +204,19 @@ impl Log {
 
     /// Lets the next message have the sequence `next`. Those before it are used up.
     pub fn skip_to(&mut self, next: Sequence) {
+        self.record(&Change::SkipTo(next, self.last_time));
         self.next = self.next.max(next);
         self.changes += 1;
     }
 
     /// Removes a message, which must be indexed. `None` if there is none with this sequence.
     pub fn remove(&mut self, sequence: Sequence, how: Removal) -> Option<Removed> {
+        if self.is_leading() && self.contains(sequence) {
+            self.record(&match how {
+                Removal::Erase => Change::Erase(sequence),
+                Removal::Plain => Change::Remove(sequence, sequence),
+            });
+        }
         let place = match how {
             Removal::Erase => self.segments.place_of(sequence),
             Removal::Plain => None,
@@ -395,6 +408,18 @@ impl Log {
         }
         let last = self.segments.len() - 1;
         &mut self.segments[last]
+    }
+
+    /// Lets further records go to a new file. Returns `false` while the open one is not written.
+    pub fn begin_segment(&mut self) -> bool {
+        let can_close = self
+            .segments
+            .back()
+            .is_some_and(|open| !open.must_stay_open());
+        if can_close {
+            self.close_segment();
+        }
+        can_close
     }
 
     /// Closes the open segment, and begins the next one.

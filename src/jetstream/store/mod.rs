@@ -20,6 +20,7 @@
 //!   [`Opening`] makes a log of the files that are there.
 //! - Work on files that has failed is tried again after [`Log::retry`]. The owner calls that once a
 //!   second while [`Log::wants_retry`].
+//! - A log may be one of several replicas: `replication.rs`.
 //! - Records of files stay in memory until [`Log::free_cache`] frees them.
 //!
 //! Choices that shape it
@@ -38,10 +39,12 @@
 mod audit;
 mod body;
 mod cache;
+mod changes;
 mod checkpoint;
 mod checkpointing;
 mod compaction;
 mod content;
+mod copying;
 mod doubts;
 mod draft;
 mod dropping;
@@ -61,6 +64,8 @@ mod orders;
 mod ranges;
 mod reading;
 mod record;
+mod replication;
+mod rollback;
 mod saving;
 mod scan;
 mod search;
@@ -73,8 +78,10 @@ mod tally;
 mod waves;
 
 pub use cache::Shortage;
+pub use changes::Change;
 pub use checkpoint::{Checkpoint, Fit};
 pub use checkpointing::{CONFIG_STATE, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
+pub use copying::Copied;
 pub use doubts::{Doubt, Place};
 pub use dropping::{Dropped, Forgotten, Leading};
 pub use filter::Filter;
@@ -82,6 +89,8 @@ pub use indexing::Pinned;
 pub use log::Log;
 pub use opening::{Opened, Opening, Report, SavedState, Step};
 pub use orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
+pub use replication::{Applied, MARK_STATE};
+pub use rollback::Rollback;
 pub use search::Count;
 pub use space::DiskSpace;
 pub use subjects::{SubjectId, SubjectState};

@@ -11,6 +11,7 @@
 
 use super::Log;
 use super::body::{add_field, next_field};
+use super::changes::Change;
 use super::files::Files;
 use super::orders::FileNumber;
 use super::record::{Record, u32_at, u64_at};
@@ -274,16 +275,19 @@ impl Log {
     /// Keeps `value` under `name`: the state of a consumer, or the stream's configuration. After a
     /// restart the log gives it back, with the changes since.
     pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
-        self.append_record(&Record::PutState { name, value });
+        self.record(&Change::PutState(name, value));
+        self.write_state(&Record::PutState { name, value });
     }
 
     /// Adds a change to a state. The log does not look into it.
     pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
-        self.append_record(&Record::ChangeState { name, change });
+        self.record(&Change::ChangeState(name, change));
+        self.write_state(&Record::ChangeState { name, change });
     }
 
     pub fn remove_state(&mut self, name: &[u8]) {
-        self.append_record(&Record::RemoveState { name });
+        self.record(&Change::RemoveState(name));
+        self.write_state(&Record::RemoveState { name });
         if let Some(files) = &mut self.files
             && let Some(state) = files.states.by_name.get_mut(name)
         {
@@ -303,9 +307,12 @@ impl Log {
         in_empty_file.or_else(|| files.state_in_outdated_copy(segments, self.segment_bytes_max))
     }
 
-    fn append_record(&mut self, record: &Record<'_>) {
+    pub(super) fn write_state(&mut self, record: &Record<'_>) {
         self.changes += 1;
         if self.files.is_none() {
+            if let Some(own) = &mut self.replication {
+                own.states.note_state(record);
+            }
             return;
         }
         let segment = self.open_segment(0);

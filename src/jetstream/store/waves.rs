@@ -110,18 +110,38 @@ impl Orders {
 /// Durability.
 impl Log {
     /// The position after all changes so far.
+    #[inline]
     pub fn end(&self) -> Position {
+        self.replication
+            .as_ref()
+            .map_or(Position(self.changes), |own| own.end())
+    }
+
+    /// The same for the files. Only a replica counts them apart.
+    pub fn changed(&self) -> Position {
         Position(self.changes)
     }
 
     /// A crash takes back nothing that happened before this position.
+    #[inline]
     pub fn durable(&self) -> Position {
+        self.replication
+            .as_ref()
+            .map_or_else(|| self.written(), |own| own.durable())
+    }
+
+    /// How much of [`Log::changed`] is in the files.
+    #[inline]
+    pub fn written(&self) -> Position {
         let files = self.files.as_ref();
         Position(files.map_or(self.changes, |files| files.waves.durable))
     }
 
     /// The position that makes a message durable. Until then it must not be shown.
     pub fn position_of(&self, sequence: Sequence) -> Position {
+        if let Some(own) = &self.replication {
+            return own.position_of(sequence);
+        }
         let Some(files) = &self.files else {
             return self.durable();
         };
@@ -135,6 +155,9 @@ impl Log {
     /// Bytes of changes that are not durable. The stream slows its publishers down if there are
     /// many.
     pub fn waiting_bytes(&self) -> u64 {
+        if let (Some(own), None) = (&self.replication, &self.files) {
+            return own.uncommitted_bytes();
+        }
         let durable = |file: &SegmentFile| file.durable.max(HEAD_BYTES);
         let waiting = |segment: &Segment| {
             let durable = segment.file.as_ref().map(durable)?;
@@ -176,6 +199,13 @@ impl Log {
 
     /// Begins a wave, if one is wanted and none is in flight.
     pub(super) fn submit(&mut self) {
+        if self
+            .replication
+            .as_ref()
+            .is_some_and(|own| own.has_open_changes())
+        {
+            return;
+        }
         let (first, changes) = (self.state().first, self.changes);
         let Some(files) = &mut self.files else {
             return;
@@ -191,7 +221,12 @@ impl Log {
             return;
         }
         assert!(waves.submitted < changes, "positions ascend");
-        waves.submitted = changes;
+        self.append_mark();
+        let (changes, files) = (
+            self.changes,
+            self.files.as_mut().expect("the log is in files"),
+        );
+        files.waves.submitted = changes;
         let removed = files.removed.take(first);
         self.audit();
         let is_done = |last: &Segment| {
@@ -267,6 +302,9 @@ impl Log {
     }
 
     pub(super) fn wave_is_durable(&mut self, wave: Wave) {
+        if let Some(own) = &mut self.replication {
+            own.wave_is_durable();
+        }
         if let Some(files) = &mut self.files {
             files.erasures.wave_is_durable(wave.file, wave.start);
             files.states.mark_durable(wave.changes);

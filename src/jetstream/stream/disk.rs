@@ -37,9 +37,12 @@ impl Stream {
     /// Whether a wave is due: something that it wants to say waits until the log is durable, or
     /// much waits to be written.
     pub fn awaits_log(&self) -> bool {
-        self.replies.bytes() > 0
-            || self.consumers.await_log()
-            || self.log.waiting_bytes() > WAVE_DUE_BYTES
+        self.replies.bytes() > 0 || self.consumers.await_log() || self.has_full_wave()
+    }
+
+    /// Whether so much waits that it is written even if no client waits for it.
+    pub fn has_full_wave(&self) -> bool {
+        self.log.waiting_bytes() > WAVE_DUE_BYTES
     }
 
     /// Whether so much waits to be written that nothing more is taken.

@@ -32,7 +32,7 @@ impl Rest {
     }
 
     /// The more urgent of two.
-    pub(super) fn or(self, other: Rest) -> Rest {
+    pub fn or(self, other: Rest) -> Rest {
         match (self, other) {
             (Rest::More, _) | (_, Rest::More) => Rest::More,
             (Rest::Reading, _) | (_, Rest::Reading) => Rest::Reading,

@@ -15,6 +15,7 @@
 //! - The [`Log`] has the messages, and `retention` removes them.
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
+//! - `following` makes it one of several replicas.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
 //! Invariants
@@ -26,6 +27,7 @@ mod admission;
 mod consumers;
 mod damage;
 mod disk;
+mod following;
 mod ids;
 mod job;
 mod memo;
@@ -44,7 +46,7 @@ mod traced;
 mod update;
 
 use super::answers::Answers;
-use super::api::Server;
+use super::api::{Cluster, Server};
 use super::capacity::{Shortage, Shortages};
 use super::config::{AccountLimits, StreamConfig, memory_of};
 use super::consumer::{Moment, ReplySubject};
@@ -58,7 +60,7 @@ use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
 use std::sync::Arc;
-use timers::Timers;
+use timers::{Schedules, Timers};
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::secrets::Secrets;
@@ -66,11 +68,12 @@ use trunkline_configuration::subject::Subject;
 
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
+pub use following::Role;
 pub use job::Rest;
 pub use outgoing::Outgoing;
 pub use request::{Request, refusal};
 pub use resting::Resting;
-pub use saved::{has_open_damage, is_readable};
+pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +99,11 @@ pub struct Stream {
     /// What it and its consumers may take in addition.
     allowance: u64,
     created: Time,
+    role: Role,
+    /// See [`Stream::revision`].
+    revision: u64,
+    /// In a cluster: what answers show of its servers.
+    cluster: Option<Box<Cluster>>,
     damage: Damage,
     admission: Admission,
     log: Log,
@@ -145,6 +153,9 @@ impl Stream {
             config,
             created,
             log,
+            role: Role::Leading,
+            revision: 0,
+            cluster: None,
             ageing: Ageing::default(),
             timers: Timers::default(),
             replies: Replies::default(),
@@ -278,6 +289,11 @@ impl Stream {
             // Which messages never end, and when others are due, is not known yet.
             return changes.or(self.run_jobs());
         }
+        if self.role != Role::Leading {
+            // A takeover reads the schedules again.
+            self.timers.schedules = Schedules::default();
+            return changes.or(self.run_jobs());
+        }
         let trimmed = self.trim();
         // Schedules may never be done, and each of their messages may add a job.
         let mut rest = changes.or(trimmed).or(self.publish_scheduled(quota));
@@ -295,6 +311,9 @@ impl Stream {
     pub fn next_time(&self) -> Option<u64> {
         if !self.is_ready() {
             return None;
+        }
+        if self.role != Role::Leading {
+            return self.admission.next_time(&self.config);
         }
         let times = [
             self.next_end(),

@@ -155,9 +155,12 @@ impl Stream {
                 let write = |bytes: &mut Vec<u8>| acks.write(accepted, bytes);
                 self.replies.write(self.log.end(), reply, b"", write);
             }
-            Err(error) => self
-                .replies
-                .inform(&self.log, reply, b"", &acks.refusal(error)),
+            Err(error) => {
+                // A deposed leader would compare with an old state.
+                self.log.confirm_lead();
+                self.replies
+                    .inform(&self.log, reply, b"", &acks.refusal(error));
+            }
         }
     }
 

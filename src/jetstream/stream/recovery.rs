@@ -8,7 +8,7 @@ use super::Stream;
 use super::admission::{Name, PublishHeaders};
 use super::job::Rest;
 use super::memo::MemoReader;
-use super::timers::Lifetime;
+use super::timers::{Lifetime, Timers};
 use crate::store::{Filter, Found, Lookup, Sequence};
 use trunkline_configuration::base::budget::price;
 
@@ -42,6 +42,18 @@ impl Recovery {
             place: None,
             consumers: consumers.map(|consumer| consumer.name().into()).collect(),
             counting_slices: 0,
+        }
+    }
+
+    /// For a follower that begins to lead. It knows the ids and the lifetimes.
+    pub(super) fn of_takeover(stream: &mut Stream) -> Recovery {
+        let mut next = Sequence::MAX;
+        if stream.config.allow_msg_schedules {
+            (stream.timers, next) = (Timers::default(), stream.state().first);
+        }
+        Recovery {
+            place: Some((next, Sequence::MAX)),
+            ..Recovery::new(stream)
         }
     }
 

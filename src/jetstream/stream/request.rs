@@ -34,6 +34,9 @@ impl Stream {
         let is_too_busy = self
             .jobs
             .is_too_busy_for(request.reply.len() + request.body.len());
+        if !request.call.is_of_asset() {
+            self.log.confirm_lead();
+        }
         let result = match kind {
             Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
                 return self.inform(request.reply, TOO_MANY_REQUESTS, b"");

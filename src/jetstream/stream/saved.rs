@@ -7,19 +7,19 @@
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
-//! No name of a consumer has a dot.
+//! No name of a consumer has a dot. The log of a replica has a state of its own, `.mark`.
 
 use super::damage::{Damage, safe_progress};
 use super::job::Job;
 use super::recovery::Recovery;
 use super::retention::TrimSubjects;
-use super::{Moment, Stream, memo};
-use crate::api::Server;
+use super::{Moment, Role, Stream, memo};
+use crate::api::{ConsumerInfo, Server};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
-use crate::store::{CONFIG_STATE, Doubt, FileOp, Log, SavedState};
+use crate::store::{Applied, CONFIG_STATE, Doubt, FileOp, Log, MARK_STATE, SavedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +35,9 @@ pub(super) struct Created<T> {
     /// Only of a stream.
     #[serde(skip_serializing_if = "Damage::is_none")]
     pub(super) damage: Damage,
+    /// Only of a stream in a cluster.
+    #[serde(skip_serializing_if = "json::is_default")]
+    pub(super) revision: u64,
 }
 
 /// The name of the stream's configuration.
@@ -45,40 +48,104 @@ impl Stream {
     /// that can be read. Messages must wait until [`Stream::is_ready`].
     pub fn restored(
         server: Arc<Server>,
-        log: Log,
+        mut log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
         seed: u64,
         time: Moment,
     ) -> Option<Stream> {
         let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
+        if let Some(mark) = Applied::among(states).filter(|_| !log.is_replicated()) {
+            log.replicate(mark, Some(mark));
+        }
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.time = time;
-        stream.damage = own.damage;
+        (stream.damage, stream.revision) = (own.damage, own.revision);
+        if stream.log.is_replicated() {
+            stream.role = Role::Following;
+        }
         let mut doubts = BTreeMap::new();
         if let Some(report) = stream.log.damage() {
             stream.damage.add(report, stream.config.retention);
             doubts.clone_from(&report.doubts);
         }
-        let names = states.keys().chain(doubts.keys());
-        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
-        for name in names {
-            if restore_consumer(&mut stream, name, states, &doubts).is_none() {
-                stream.damage.offline_consumers.insert(name.to_owned());
-                for state in [&config_of(name)[..], name.as_bytes()] {
-                    let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
-                    stream.damage.remains.extend(saved);
-                }
-            }
+        let is_leading = stream.role == Role::Leading;
+        if is_leading {
+            stream.restore_consumers(states, &doubts);
         }
         let recovery = Recovery::new(&mut stream);
         stream.jobs.push(Job::Recover(recovery));
         stream.is_recovering = true;
         // The server may have ended while it applied this limit. But damage may have brought
         // messages back, and that must not cost other messages.
-        if stream.config.max_msgs_per_subject > 0 && stream.log.damage().is_none() {
+        if is_leading && stream.config.max_msgs_per_subject > 0 && stream.log.damage().is_none() {
             stream.jobs.push(Job::TrimSubjects(TrimSubjects::default()));
         }
         Some(stream)
+    }
+
+    pub(super) fn restore_consumers(
+        &mut self,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+        doubts: &BTreeMap<Box<[u8]>, Doubt>,
+    ) {
+        let names = states.keys().chain(doubts.keys());
+        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
+        for name in names {
+            if restore_consumer(self, name, states, doubts).is_none() {
+                self.damage.offline_consumers.insert(name.to_owned());
+                for state in [&config_of(name)[..], name.as_bytes()] {
+                    let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
+                    self.damage.remains.extend(saved);
+                }
+            }
+        }
+    }
+
+    /// The number of its consumers, also of those that another replica runs.
+    pub fn consumer_count(&self) -> usize {
+        match self.role {
+            Role::Following => self.saved_consumers("").count(),
+            Role::Leading | Role::Leaving => self.consumers.len(),
+        }
+    }
+
+    fn saved_consumers<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
+        let configs = self.log.states().keys().filter(|name| name.ends_with(b"."));
+        configs
+            .filter_map(|name| consumer_of(name))
+            .filter(move |name| *name > after)
+    }
+
+    /// The next consumers of a follower by name, as their states have them.
+    pub fn saved_consumers_after(
+        &self,
+        after: &str,
+        max: usize,
+        time: Moment,
+    ) -> Vec<ConsumerInfo> {
+        let (states, parent) = (self.log.states(), self.parent());
+        let mut names: Vec<&str> = self.saved_consumers(after).collect();
+        names.sort_unstable();
+        let infos = names.into_iter().take(max).filter_map(|name| {
+            let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;
+            let mut consumer = match states.get(name.as_bytes()) {
+                Some(saved) => Consumer::restored(
+                    name,
+                    own.config,
+                    &parent,
+                    &progress(saved)?,
+                    &self.log,
+                    time,
+                ),
+                None => Consumer::new(name, own.config, &parent, &self.log, time),
+            };
+            // One slice of its count, which is all that most consumers need.
+            consumer.prepare(&self.log);
+            let mut info = ConsumerInfo::new(&self.config.name, &consumer, own.created, time);
+            info.cluster = self.cluster.as_deref().cloned();
+            Some(info)
+        });
+        infos.collect()
     }
 
     /// Whether it knows its ids, lifetimes and schedules again.
@@ -106,12 +173,19 @@ impl Stream {
     /// removed: it would keep all later files on the disk. Returns whether there was such a state.
     pub fn renew_outdated_state(&mut self) -> bool {
         if let Some(name) = self.log.take_overgrown_state() {
-            self.save(&name);
+            // A follower gets the new value from its leader.
+            if self.role != Role::Following {
+                self.save(&name);
+            }
             return true;
         }
         let Some(name) = self.log.outdated_state() else {
             return false;
         };
+        if self.role != Role::Leading || *name == *MARK_STATE {
+            self.log.rewrite_state(&name);
+            return true;
+        }
         if self.damage.needs_user() && *name != *STREAM {
             // The file that tells of the damage may go next.
             self.save(STREAM);
@@ -140,11 +214,12 @@ impl Stream {
                 config: &self.config,
                 created: self.created,
                 damage: self.damage.clone(),
+                revision: self.revision,
             }));
         }
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
         let kept = self.consumers.get_mut(consumer)?;
-        if kept.config().mem_storage {
+        if kept.config().mem_storage && !self.log.is_replicated() {
             return None;
         }
         if !name.ends_with(b".") {
@@ -155,6 +230,7 @@ impl Stream {
             config: &info.config,
             created: info.created,
             damage: Damage::default(),
+            revision: 0,
         }))
     }
 }
@@ -164,7 +240,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
-        None => progress(saved).is_some(),
+        None => name == MARK_STATE || progress(saved).is_some(),
     }
 }
 
@@ -176,7 +252,8 @@ pub(super) fn config_of(consumer: &str) -> Vec<u8> {
 /// The consumer whose configuration or progress a state is.
 fn consumer_of(state: &[u8]) -> Option<&str> {
     let name = std::str::from_utf8(state.strip_suffix(b".").unwrap_or(state));
-    name.ok().filter(|name| !name.is_empty())
+    name.ok()
+        .filter(|name| !name.is_empty() && !name.starts_with('.'))
 }
 
 /// `None` if damage has taken a record that the consumer cannot do without.
@@ -214,6 +291,12 @@ fn restore_consumer(
         stream.save(name.as_bytes());
     }
     Some(())
+}
+
+/// Whether the catalog of a cluster has had the stream with these states.
+pub fn has_been_in_cluster(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
+    let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
+    states.contains_key(MARK_STATE) || own.is_some_and(|own| own.revision > 0)
 }
 
 /// What the configuration of a stream says is left for a user to decide after damage.

@@ -98,7 +98,12 @@ pub(super) fn spawn(
         .unzip();
     let streams: Vec<Recovered> = streams.unwrap_or_default();
     let streams = streams.into_iter().map(|one| (one.directory, one.restored));
-    let mut streams = place(streams.collect(), usize::from(count));
+    // In a cluster, the catalog decides which of them run.
+    let (mut for_coordinator, streams) = match options.is_replicated() {
+        true => (Some(streams.collect()), Vec::new()),
+        false => (None, streams.collect()),
+    };
+    let mut streams = place(streams, usize::from(count));
     let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
     let (to_membership, link_news) = unbounded_channel();
     let figures = store.as_ref().map(StoreWorkers::figures).cloned();
@@ -139,12 +144,15 @@ pub(super) fn spawn(
     {
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
         let (id, events) = (lanes.shard(), events.clone());
-        let streams = std::mem::take(&mut streams[index]);
+        let (streams, found) = (std::mem::take(&mut streams[index]), for_coordinator.take());
         let begin = move || {
             let mut shard = Shard::new(settings, lanes, secrets);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
             shard.number_events(events);
+            if let Some(found) = found {
+                shard.coordinate(found);
+            }
             for inherited in streams {
                 shard.inherit_or_warn(inherited);
                 progress::advance();

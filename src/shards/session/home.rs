@@ -21,6 +21,7 @@ use super::intake::Intake;
 use super::port::{Arrival, Port, Receiver, is_reserved};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
+use crate::shard::COORDINATOR_SHARD;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -43,8 +44,8 @@ use trunkline_routing::services::Services;
 pub(crate) use switch::Switch;
 
 /// No connection from outside has this number.
-const NUMBER: ClientNumber = ClientNumber(0);
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(super) const NUMBER: ClientNumber = ClientNumber(0);
+pub(super) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The streams of one account.
 #[derive(Debug)]
@@ -136,6 +137,16 @@ impl Interest for Clients<'_> {
         self.router.is_wanted(self.account, subject)
     }
 
+    fn exists_in_system(&mut self, subject: &[u8]) -> bool {
+        let system = self.router.interest().accounts().system();
+        self.router.is_wanted(system, subject)
+    }
+
+    fn has_system_receiver(&mut self, subject: &[u8]) -> bool {
+        let system = self.router.interest().accounts().system();
+        self.router.has_subscription(system, subject, true)
+    }
+
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
         !is_reserved(subject)
@@ -211,6 +222,10 @@ impl AccountHome {
             context.router.charge(price::OPERATION);
             let lanes = &mut context.router.lanes;
             lanes.send_letter(to, self.account, Box::new(letter));
+        }
+        while let Some(news) = self.home.next_news(self.account) {
+            context.router.charge(price::OPERATION);
+            context.send_letter(COORDINATOR_SHARD, self.account, Box::new(news));
         }
     }
 
@@ -314,6 +329,9 @@ impl AccountHome {
             self.port.change_interest(&change, context);
         }
         self.send_letters(context);
+        while let Some((subject, payload)) = self.home.next_system_message() {
+            self.port.publish_in_system(&subject, &payload, context);
+        }
         while let Some(outgoing) = self.home.next_message() {
             if !self.port.publish(&outgoing, context) {
                 self.home.undelivered();
@@ -417,11 +435,11 @@ impl Role for AccountHome {
     }
 
     fn subscription_count(&self) -> usize {
-        self.port.subscriptions.len()
+        self.port.subscription_count()
     }
 
     fn subscription_ids(&self) -> Vec<SubscriptionId> {
-        self.port.subscriptions.ids().collect()
+        self.port.subscription_ids()
     }
 
     fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
@@ -429,12 +447,12 @@ impl Role for AccountHome {
     }
 
     fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
-        self.port.subscriptions.end_some(None, context)
+        self.port.end_some(context)
     }
 }
 
 /// The present, for streams.
-fn moment(context: &Context<'_>) -> Moment {
+pub(crate) fn moment(context: &Context<'_>) -> Moment {
     let wall = context.status.wall.at(context.now);
     Moment {
         now: context.now,

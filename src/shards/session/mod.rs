@@ -10,6 +10,7 @@
 //! | `client` | a NATS client |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
+//! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server of the cluster |
 //!
 //! | parts that roles are made of | |
@@ -35,6 +36,7 @@ mod client;
 mod client_event;
 pub mod close;
 mod connected_user;
+mod coordinator;
 pub mod description;
 pub mod endpoint;
 pub(crate) mod home;
@@ -56,6 +58,7 @@ mod subscriptions;
 
 use client::Client;
 use close::CloseReason;
+use coordinator::ClusterCoordinator;
 use home::AccountHome;
 use internal_client::InternalClient;
 use role::{Context, Role};
@@ -64,6 +67,7 @@ use std::ops::{Deref, DerefMut};
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
+use trunkline_jetstream::cluster::Coordinator;
 use trunkline_jetstream::home::Home;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::cluster::LinkFacts;
@@ -74,6 +78,7 @@ pub enum Session {
     Client(Box<Client>),
     Internal(Box<InternalClient>),
     Home(Box<AccountHome>),
+    Coordinator(Box<ClusterCoordinator>),
     Route(Box<Route>),
 }
 
@@ -123,6 +128,21 @@ impl Session {
         Session::Home(Box::new(AccountHome::new(id, account, home, context)))
     }
 
+    /// The coordinator of a server in a JetStream cluster, in the system account.
+    pub fn coordinator(
+        id: ConnectionId,
+        system: AccountId,
+        coordinator: Coordinator,
+        context: &mut Context<'_>,
+    ) -> Session {
+        Session::Coordinator(Box::new(ClusterCoordinator::new(
+            id,
+            system,
+            coordinator,
+            context,
+        )))
+    }
+
     /// A link to another server.
     pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
         Session::Route(Box::new(Route::new(id, facts, context)))
@@ -131,14 +151,20 @@ impl Session {
     pub fn as_route(&self) -> Option<&Route> {
         match self {
             Session::Route(route) => Some(route),
-            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+            Session::Client(_)
+            | Session::Internal(_)
+            | Session::Coordinator(_)
+            | Session::Home(_) => None,
         }
     }
 
     pub fn as_route_mut(&mut self) -> Option<&mut Route> {
         match self {
             Session::Route(route) => Some(route),
-            Session::Client(_) | Session::Internal(_) | Session::Home(_) => None,
+            Session::Client(_)
+            | Session::Internal(_)
+            | Session::Coordinator(_)
+            | Session::Home(_) => None,
         }
     }
 
@@ -146,7 +172,10 @@ impl Session {
     pub fn streams(&self) -> Option<&Home> {
         match self {
             Session::Home(home) => Some(home.streams()),
-            Session::Client(_) | Session::Internal(_) | Session::Route(_) => None,
+            Session::Client(_)
+            | Session::Internal(_)
+            | Session::Coordinator(_)
+            | Session::Route(_) => None,
         }
     }
 
@@ -154,7 +183,10 @@ impl Session {
     pub fn into_movable(self) -> Option<MovableSession> {
         match self {
             Session::Client(client) => Some(MovableSession(client)),
-            Session::Internal(_) | Session::Home(_) | Session::Route(_) => None,
+            Session::Internal(_)
+            | Session::Coordinator(_)
+            | Session::Home(_)
+            | Session::Route(_) => None,
         }
     }
 
@@ -173,6 +205,7 @@ impl Session {
             Session::Client(client) => client.receive(bytes, context),
             Session::Internal(client) => client.receive(bytes, context),
             Session::Home(home) => home.receive(bytes, context),
+            Session::Coordinator(session) => session.receive(bytes, context),
             Session::Route(route) => route.receive(bytes, context),
         }
     }
@@ -186,6 +219,7 @@ impl Deref for Session {
             Session::Client(client) => &**client,
             Session::Internal(client) => &**client,
             Session::Home(home) => &**home,
+            Session::Coordinator(session) => &**session,
             Session::Route(route) => &**route,
         }
     }
@@ -197,6 +231,7 @@ impl DerefMut for Session {
             Session::Client(client) => &mut **client,
             Session::Internal(client) => &mut **client,
             Session::Home(home) => &mut **home,
+            Session::Coordinator(session) => &mut **session,
             Session::Route(route) => &mut **route,
         }
     }

@@ -15,6 +15,7 @@ mod holds;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use holds::{Burst, Holds};
+use std::collections::BTreeSet;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
@@ -23,7 +24,7 @@ use trunkline_configuration::subject::Subject;
 use trunkline_jetstream::home::{InterestChange, InterestId};
 use trunkline_jetstream::stream::{Outgoing, Publication};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};
 use trunkline_routing::router::{
     Origin, Published, Publisher, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
@@ -34,7 +35,11 @@ use trunkline_routing::services::is_for_jetstream;
 pub(super) struct Port {
     id: ConnectionId,
     account: AccountId,
-    pub(super) subscriptions: Subscriptions,
+    subscriptions: Subscriptions,
+    /// In a cluster: those in the system account.
+    in_system: Subscriptions,
+    /// The identifiers of those that are in the queue group of all servers.
+    shared: BTreeSet<Box<[u8]>>,
     /// While the port rests: the subscriptions that it had.
     resting: Option<Vec<Ended>>,
     /// A batch that is not read to its end, and the index of its next message.
@@ -48,11 +53,20 @@ pub(super) struct Port {
     tail: Vec<u8>,
 }
 
+/// The kinds of [`InterestChange`] that begin a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Own,
+    Shared,
+    InSystem,
+}
+
 /// A subscription that begins again when the port goes on.
 #[derive(Debug)]
 struct Ended {
     sid: Box<[u8]>,
     pattern: Box<[u8]>,
+    is_shared: bool,
 }
 
 /// A message that a subscription of a port has got.
@@ -88,6 +102,8 @@ impl Port {
             id,
             account,
             subscriptions: Subscriptions::new(),
+            in_system: Subscriptions::new(),
+            shared: BTreeSet::new(),
             resting: None,
             reading: None,
             read: 0,
@@ -183,17 +199,48 @@ impl Port {
         }
     }
 
+    /// Publishes a message in the system account: a frame, or what a coordinator says. No link
+    /// holds the port up, so it is the server that publishes.
+    pub(super) fn publish_in_system(
+        &mut self,
+        subject: &str,
+        payload: &[u8],
+        context: &mut Context<'_>,
+    ) {
+        let (router, system) = (&mut *context.router, context.settings.accounts.system());
+        if is_reserved(subject.as_bytes()) {
+            return;
+        }
+        self.tail.clear();
+        let message = Message::write(subject.as_bytes(), b"", b"", payload, &mut self.tail);
+        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        let sender = Sender::server(router.lanes.shard());
+        context
+            .services
+            .publish_shown(router, system, sender, &message, None);
+    }
+
     /// Begins or ends a subscription.
     pub(super) fn change_interest(&mut self, change: &InterestChange, context: &mut Context<'_>) {
         match change {
             InterestChange::Add { id, pattern } => {
                 let sid = id.0.to_string();
-                self.subscribe(sid.as_bytes(), pattern.as_bytes(), context);
+                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Own, context);
+            }
+            InterestChange::AddShared { id, pattern } => {
+                let sid = id.0.to_string();
+                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Shared, context);
+            }
+            InterestChange::AddInSystem { id, pattern } => {
+                let sid = id.0.to_string();
+                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::InSystem, context);
             }
             InterestChange::Remove { id } => {
                 let sid = id.0.to_string();
-                self.subscriptions
-                    .end_after(sid.as_bytes(), None, None, context);
+                for all in [&mut self.subscriptions, &mut self.in_system] {
+                    all.end_after(sid.as_bytes(), None, None, context);
+                }
+                self.shared.remove(sid.as_bytes());
             }
         }
     }
@@ -211,6 +258,9 @@ impl Port {
         let known = self.subscriptions.ids().map(|id| Ended {
             sid: interest.subscription(id).sid.as_slice().into(),
             pattern: interest.wish_of(id).1.into(),
+            is_shared: self
+                .shared
+                .contains(interest.subscription(id).sid.as_slice()),
         });
         self.resting = Some(known.collect());
         while !self.subscriptions.end_some(None, context) {}
@@ -218,20 +268,52 @@ impl Port {
 
     /// Begins the subscriptions again that [`Port::rest`] has ended.
     pub(super) fn go_on(&mut self, context: &mut Context<'_>) {
-        for Ended { sid, pattern } in self.resting.take().unwrap_or_default() {
-            self.subscribe(&sid, &pattern, context);
+        for Ended {
+            sid,
+            pattern,
+            is_shared,
+        } in self.resting.take().unwrap_or_default()
+        {
+            self.subscribe(
+                &sid,
+                &pattern,
+                if is_shared { Kind::Shared } else { Kind::Own },
+                context,
+            );
         }
     }
 
-    fn subscribe(&mut self, sid: &[u8], pattern: &[u8], context: &mut Context<'_>) {
-        let subscribe = Subscribe {
+    pub(super) fn subscription_count(&self) -> usize {
+        self.subscriptions.len() + self.in_system.len()
+    }
+
+    pub(super) fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.subscriptions
+            .ids()
+            .chain(self.in_system.ids())
+            .collect()
+    }
+
+    /// Ends subscriptions, as many as the budget allows. Returns whether all have ended.
+    pub(super) fn end_some(&mut self, context: &mut Context<'_>) -> bool {
+        self.subscriptions.end_some(None, context) && self.in_system.end_some(None, context)
+    }
+
+    fn subscribe(&mut self, sid: &[u8], pattern: &[u8], kind: Kind, context: &mut Context<'_>) {
+        let mut subscribe = Subscribe {
             subject: pattern,
             queue: b"",
             sid,
         };
-        let added = self
-            .subscriptions
-            .add(self.account, self.id.slot, subscribe, context.router);
+        if kind == Kind::Shared {
+            subscribe.queue = SYSTEM_QUEUE;
+            self.shared.insert(sid.into());
+        }
+        let (all, account) = match kind {
+            Kind::InSystem => (&mut self.in_system, context.settings.accounts.system()),
+            Kind::Own | Kind::Shared => (&mut self.subscriptions, self.account),
+        };
+        let added = all.add(account, self.id.slot, subscribe, context.router);
         if let Err(error) = added {
             let account = context.settings.accounts.name(self.account);
             let pattern = String::from_utf8_lossy(pattern);

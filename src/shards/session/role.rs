@@ -11,10 +11,13 @@ use super::moving::Immovable;
 use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
+use std::any::Any;
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ShardId;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_configuration::base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
@@ -197,6 +200,16 @@ pub struct Context<'a> {
     pub now: Now,
 }
 
+impl Context<'_> {
+    /// Sends a letter to a shard, which may be this one.
+    pub fn send_letter(&mut self, to: ShardId, account: AccountId, letter: Box<dyn Any + Send>) {
+        match to == self.router.lanes.shard() {
+            true => self.requests.letters.push_back((account, letter)),
+            false => self.router.lanes.send_letter(to, account, letter),
+        }
+    }
+}
+
 /// What sessions want from their shard. The shard sees to it when the session has returned.
 #[derive(Debug, Default)]
 pub struct Requests {
@@ -206,6 +219,8 @@ pub struct Requests {
     pub account_changes: Vec<Change>,
     /// In operator mode: accounts to load, because a stream of theirs is placed on this server.
     pub wanted_accounts: Vec<String>,
+    /// Letters for a home or the coordinator on this shard, each with the account of the home.
+    pub letters: VecDeque<(AccountId, Box<dyn Any + Send>)>,
     /// Work on the files of streams.
     pub files: Vec<FileWork>,
     /// What the membership of the cluster must know of links.

@@ -4,6 +4,7 @@
 //! asking. There, the account has a session (`session::home`). On another shard it gets one with
 //! its first stream there.
 
+mod cluster;
 mod moving;
 
 use super::Shard;
@@ -29,6 +30,7 @@ use trunkline_jetstream::home::{
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::store::{Log, StreamDirectory};
 
+pub(crate) use cluster::COORDINATOR_SHARD;
 pub use moving::HostedStream;
 
 /// The homes on this shard.
@@ -49,6 +51,8 @@ pub(super) struct Homes {
     active: BTreeSet<Slot>,
     /// The server is about to stop.
     is_closing: bool,
+    /// On the first shard of a server in a cluster.
+    coordinator: Option<ConnectionId>,
     secrets: Secrets,
 }
 
@@ -72,6 +76,7 @@ impl Homes {
             files_out: 0,
             active: BTreeSet::new(),
             is_closing: false,
+            coordinator: None,
             secrets,
         }
     }
@@ -196,7 +201,8 @@ impl Shard {
 
     /// The server stops: homes write what would wait for more to write with it.
     pub(super) fn stop_homes(&mut self) {
-        let homes = self.sessions.members.homes.by_account.values();
+        let all = &self.sessions.members.homes;
+        let homes = all.by_account.values().chain(&all.coordinator);
         for home in homes.copied().collect::<Vec<_>>() {
             self.sessions.step(home, |session, context| {
                 session.stop(context);
@@ -257,10 +263,11 @@ impl Sessions {
     pub(super) fn take_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
         match letter.downcast() {
             Ok(letter) => self.give_letter(account, *letter),
-            Err(other) => {
-                let switch = other.downcast().expect("only homes send letters");
-                self.take_switch(account, *switch);
-            }
+            Err(other) => match other.downcast() {
+                Ok(switch) => self.take_switch(account, *switch),
+                Err(other) => self
+                    .give_to_coordinator(*other.downcast().expect("no letter is of another type")),
+            },
         }
     }
 
@@ -299,6 +306,7 @@ impl Sessions {
     /// Begins the homes that the settings want here, and lets the others rest. Looks at these
     /// accounts only, or at all.
     pub(super) fn update_homes(&mut self, changed: Option<&BTreeSet<AccountId>>) {
+        self.update_coordinator();
         let accounts = &self.settings.accounts;
         let server = server_of(&self.settings).map(Arc::new);
         let all = || accounts.iter().map(|(id, _)| id).collect();
@@ -334,7 +342,10 @@ impl Sessions {
         let (limits, server) = (known.jetstream?, Arc::new(server_of(&self.settings)?));
         let (name, location) = (known.name.to_string(), self.location_of(&known.name));
         let seed = self.members.homes.secrets.next_u64();
-        let home = Home::new(&name, server, limits, location, seed);
+        let home = match self.settings.options.is_replicated() {
+            true => Home::in_cluster(&name, server, limits, location, seed),
+            false => Home::new(&name, server, limits, location, seed),
+        };
         let id = self.add(|id, context| Session::home(id, account, home, context));
         self.members.homes.by_account.insert(account, id);
         self.router.watch_account(account, true);
@@ -361,7 +372,11 @@ impl Sessions {
     /// Tells homes that clients of their accounts have begun or ended subscriptions.
     pub(super) fn tell_homes_of_clients(&mut self) {
         while let Some(account) = self.router.next_changed_account() {
-            if let Some(id) = self.members.homes.by_account.get(&account).copied() {
+            let homes = &self.members.homes;
+            let coordinator = homes
+                .coordinator
+                .filter(|_| self.settings.system == Some(account));
+            if let Some(id) = coordinator.or_else(|| homes.by_account.get(&account).copied()) {
                 self.step(id, |session, _| {
                     session.clients_changed();
                     Ok(())
@@ -374,7 +389,9 @@ impl Sessions {
     /// Lets a session without a socket read its sink.
     pub(super) fn hand_in(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
-        self.members.homes.active.insert(slot);
+        if self.members.homes.coordinator != Some(id) {
+            self.members.homes.active.insert(slot);
+        }
         self.step(id, |session, context| session.take_in(context));
         self.enqueue(id);
     }

@@ -70,6 +70,7 @@ use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
+pub(crate) use homes::COORDINATOR_SHARD;
 use homes::Homes;
 pub use homes::{HostedStream, home_of, place};
 use lame_duck::LameDuck;
@@ -548,6 +549,7 @@ impl Shard {
         }
         let sessions = &mut self.sessions;
         sessions.status.is_lame_duck = true;
+        sessions.update_coordinator();
         let clients = u32::try_from(sessions.client_count()).unwrap_or(u32::MAX);
         let options = &sessions.settings.options;
         self.chores.lame_duck = Some(LameDuck::new(

@@ -229,6 +229,7 @@ impl Sessions {
             || self.router.has_observed()
             || self.router.has_spent()
             || !self.requests.changed.is_empty()
+            || !self.requests.letters.is_empty()
             || outboxes.has_overflowed()
             || outboxes.has_pauses()
             || outboxes.has_resumes()
@@ -246,6 +247,9 @@ impl Sessions {
             && let Some(id) = self.router.next_spent()
         {
             self.end_spent(id);
+        }
+        while let Some((account, letter)) = self.requests.letters.pop_front() {
+            self.take_letter(account, letter);
         }
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);

@@ -135,6 +135,11 @@ impl Admission {
         }
     }
 
+    /// Drops the batches and the messages that wait.
+    pub(super) fn forget_clients(&mut self) {
+        (self.atomic, self.fast, self.backlog) = Default::default();
+    }
+
     /// Follows a configuration that has replaced `old`.
     pub(super) fn update(&mut self, old: &StreamConfig, new: &StreamConfig) {
         self.rewrites = Rewrites::new(new);

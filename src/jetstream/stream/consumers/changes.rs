@@ -4,10 +4,12 @@
 use super::Consumers;
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
+use crate::consumer::Status;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ClientAck, Consumer, Event, Interest, Moment, Output, ParentStream, Terms};
 use crate::json::Time;
 use crate::store::{Filter, Log, Sequence};
+use crate::stream::Role;
 use crate::stream::Stream;
 use crate::stream::job::{Job, Rest};
 use crate::stream::retention::Release;
@@ -54,17 +56,19 @@ impl Stream {
         let created = self.consumers.created(name)?;
         let consumer = self.consumers.get(name)?;
         let stream = &self.config.name;
-        Some(ConsumerInfo::new(stream, consumer, created, time))
+        let mut info = ConsumerInfo::new(stream, consumer, created, time);
+        info.cluster = self.cluster.as_deref().cloned();
+        Some(info)
     }
 
     /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
     pub fn shut_down(&mut self) {
-        self.consumers.shut_down(&self.log);
+        self.consumers.shut_down(Status::ServerShutdown, &self.log);
     }
 
     /// Writes the progress of all consumers to the log.
     pub fn note_consumers(&mut self) {
-        self.consumers.note(&mut self.log);
+        self.consumers.note_all(&mut self.log);
     }
 
     /// Replaces the configuration of a consumer. The new one is complete and allowed.
@@ -131,6 +135,9 @@ impl Stream {
 
     /// Does one slice of the consumers' work.
     pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> Rest {
+        if self.role != Role::Leading {
+            return Rest::Idle;
+        }
         self.time = time;
         let terms = self.terms();
         let rest = self.consumers.run(&mut self.log, terms, time, interest);

@@ -162,7 +162,7 @@ impl Consumers {
     }
 
     /// The stream is deleted. Returns the reply subjects of the pull requests that wait.
-    pub(super) fn end(&mut self) -> Vec<ReplySubject> {
+    pub(in crate::stream) fn end(&mut self) -> Vec<ReplySubject> {
         let mut outputs = Vec::new();
         for key in self.names.values() {
             let consumer = &mut self.entries[*key].consumer;

@@ -27,8 +27,10 @@ pub(in crate::stream) struct Outputs {
     was_last: bool,
     /// The end of the log, if the next message has just been found in memory.
     prepared_at: Option<Position>,
-    /// What waits until the log is durable; positions ascend.
+    /// What waits until the log is durable, in order.
     held: VecDeque<FromConsumer>,
+    /// Whether `held` has had deliveries since it was empty.
+    holds_deliveries: bool,
     /// Whether `ready` has had deliveries since it was empty.
     has_deliveries: bool,
     /// A delivery has had to be read again, because the cache has freed it. The consumers wait
@@ -52,7 +54,10 @@ impl Outputs {
                 }
             }
         }
-        match new.output.rests_on <= durable {
+        // Nothing overtakes a delivery that waits for its commit.
+        self.holds_deliveries |=
+            new.output.rests_on > durable && matches!(new.output.action, Action::Deliver(_));
+        match new.output.rests_on <= durable && !self.holds_deliveries {
             true => self.ready.push_back(new),
             false => self.held.push_back(new),
         }
@@ -60,6 +65,10 @@ impl Outputs {
 
     pub(super) fn await_log(&self) -> bool {
         !self.held.is_empty()
+    }
+
+    pub(in crate::stream) fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.ready.is_empty()
     }
 
     pub(super) fn is_behind(&self) -> bool {
@@ -83,6 +92,7 @@ impl Outputs {
         {
             self.ready.extend(self.held.pop_front());
         }
+        self.holds_deliveries &= !self.held.is_empty();
         while let Some(next) = self.ready.front() {
             let numbers = match &next.output.action {
                 Action::Deliver(delivery) if delivery.copy.is_none() => {
@@ -201,7 +211,7 @@ impl Outputs {
     /// If all deliveries have left: the messages that no ack will release, and whether the
     /// consumers have waited for this.
     pub(in crate::stream) fn catch_up(&mut self) -> Option<(SequenceSet, bool)> {
-        self.ready.is_empty().then(|| {
+        (self.ready.is_empty() && !self.holds_deliveries).then(|| {
             let leaving = std::mem::take(&mut self.leaving);
             (leaving, std::mem::take(&mut self.is_behind))
         })

@@ -130,7 +130,11 @@ impl Stream {
     /// Clients may have come or gone just now. Returns how many pull requests were looked at.
     fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
         let (time, mut requests) = (self.time, 0);
-        self.tell_consumer(name, time, |consumer, _, _| {
+        self.tell_consumer(name, time, |consumer, log, outputs| {
+            // What an answer shows holds after a failover.
+            if log.is_replicated() && consumer.note_due().is_some() {
+                consumer.note(log, outputs);
+            }
             requests = consumer.counts(time).waiting;
             consumer.look_for_clients(time, interest);
         });
@@ -160,7 +164,7 @@ impl Stream {
         let mut wanted: ConsumerRequest = self.read(request.body)?;
         check_level(request)?;
         set_name(request, &mut wanted)?;
-        if wanted.config.num_replicas > 1 {
+        if wanted.config.num_replicas > 1 && self.cluster.is_none() {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         let mut config = wanted.config;

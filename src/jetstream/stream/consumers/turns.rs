@@ -3,6 +3,7 @@
 
 use super::Consumers;
 use super::outputs::FromConsumer;
+use crate::consumer::Unfilled;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, Interest, LOOK_EVERY_MIN, Moment, Output, Status, Terms,
@@ -124,8 +125,20 @@ impl Consumers {
         if rest == consumer::Rest::More && !self.said.iter().any(is_delivery) {
             log.meter.count(price::SLICE / 2);
         }
-        if consumer.note_due().is_some_and(|due| due <= time.now) {
+        // A new leader must know a delivery, or it would make it again at once.
+        let must_wait = log.is_replicated()
+            && consumer.replicates_deliveries()
+            && self.said.iter().any(is_delivery);
+        if consumer
+            .note_due()
+            .is_some_and(|due| must_wait || due <= time.now)
+        {
             consumer.note(log, &mut self.said);
+        }
+        if must_wait {
+            self.said
+                .iter_mut()
+                .for_each(|output| output.rests_on = log.end());
         }
         let wake = consumer.next_time().min(look_at);
         if wake != entry.wake {
@@ -180,21 +193,20 @@ impl Consumers {
         }
     }
 
-    /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
-    pub(super) fn shut_down(&mut self, log: &Log) {
+    /// Tells the clients of waiting pull requests to ask elsewhere.
+    pub(in crate::stream) fn shut_down(&mut self, why: fn(Unfilled) -> Status, log: &Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             let consumer = &mut self.entries[key].consumer;
-            consumer.end(Status::ServerShutdown, &mut self.said);
+            consumer.end(why, &mut self.said);
             self.take_said(key, log);
         }
     }
 
     /// Writes the progress of all of them to the log.
-    pub(super) fn note(&mut self, log: &mut Log) {
-        // The server stops, so no client waits for answers.
-        let mut answers = Vec::new();
-        for key in self.names.values() {
-            self.entries[*key].consumer.note(log, &mut answers);
+    pub(in crate::stream) fn note_all(&mut self, log: &mut Log) {
+        for key in self.names.values().copied().collect::<Vec<_>>() {
+            self.entries[key].consumer.note(log, &mut self.said);
+            self.take_said(key, log);
         }
     }
 }

@@ -111,7 +111,7 @@ impl Show {
     fn info(&mut self, stream: &Stream) -> Info {
         let mut info = stream.info(stream.time.wall);
         add_server(&mut info.config.metadata, &stream.server.version);
-        info.cluster = Some(Cluster {
+        info.cluster.get_or_insert_with(|| Cluster {
             leader: stream.server.name.clone(),
             ..Cluster::default()
         });
@@ -207,10 +207,10 @@ impl Stream {
             created: self.created,
             state: StreamState {
                 lost: self.log.damage().map(Lost::new),
-                ..StreamState::new(&self.state(), self.consumers.len())
+                ..StreamState::new(&self.state(), self.consumer_count())
             },
             domain: self.server.domain.clone(),
-            cluster: None,
+            cluster: self.cluster.as_deref().cloned(),
             time: Time::since_epoch(now),
             did_create: false,
         }

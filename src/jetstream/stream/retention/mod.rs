@@ -104,6 +104,7 @@ impl Stream {
         let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
         meter.count(timed.len());
         let is_allowed = timed.len() <= max
+            && !self.log.needs_single_removals()
             && self
                 .consumers
                 .allow_drop(oldest, why, self.time, max, meter);

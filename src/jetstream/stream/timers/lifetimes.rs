@@ -107,6 +107,17 @@ impl Lifetimes {
         self.ends.up_to(last).chain(endless)
     }
 
+    /// The same from `first` on.
+    pub(in crate::stream) fn between(
+        &self,
+        first: Sequence,
+        last: Sequence,
+    ) -> impl Iterator<Item = Sequence> {
+        self.ends
+            .between(first, last)
+            .chain(self.endless.range(first..=last).copied())
+    }
+
     /// A message is gone.
     #[inline]
     pub(in crate::stream) fn removed(&mut self, sequence: Sequence) {

@@ -46,6 +46,16 @@ impl Timetable {
             .map(|(sequence, _)| *sequence)
     }
 
+    pub(super) fn between(
+        &self,
+        first: Sequence,
+        last: Sequence,
+    ) -> impl Iterator<Item = Sequence> {
+        self.by_sequence
+            .range(first..=last)
+            .map(|(sequence, _)| *sequence)
+    }
+
     /// The messages from `first` on with their times, ascending.
     pub(super) fn from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u64)> {
         let times = self.by_sequence.range(first..);

@@ -374,6 +374,7 @@ impl<'a> AccountDetail<'a> {
                     created: stream.created,
                     cluster: Cluster {
                         leader: context.server_state.info.server_name.clone(),
+                        ..Cluster::default()
                     },
                     config: wanted.config.then_some(stream.config),
                     state: stream.state,

@@ -4,6 +4,10 @@
 //! the subject has one. Subjects, names and order of the fields are nats-server's
 //! (`jetstream_events.go`).
 
+mod cluster;
+
+pub use cluster::ClusterEvent;
+
 use super::consumer::Event;
 use super::json::{self, Time, is_default};
 use serde::Serialize;

@@ -1,0 +1,152 @@
+//! What the catalog says about one stream, and how the report of its leader changes that.
+//!
+//! Invariants
+//! - `wanted` is part of `active`, and that of `holders`.
+//! - A server leaves `active` only when the stream's leader has said that it has no member there.
+
+use super::messages::Report;
+use crate::catalog::Entry;
+use crate::config::{Storage, StreamConfig};
+use crate::consensus::Peer;
+use crate::json::Time;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Assignment {
+    pub(crate) account: String,
+    /// Names its directory on each server.
+    pub(crate) number: u64,
+    pub(crate) config: StreamConfig,
+    pub(crate) created: Time,
+    pub(crate) phase: Phase,
+    /// Counts the changes of `config` and of `wanted`.
+    pub(crate) revision: u64,
+    /// The configuration before an update that the stream's leader has not confirmed.
+    pub(crate) previous: Option<StreamConfig>,
+    pub(crate) wanted: Vec<Peer>,
+    /// The servers that run a replica.
+    pub(crate) active: Vec<Peer>,
+    /// The servers that may have files of it.
+    pub(crate) holders: Vec<Peer>,
+    /// As its leader has last reported them.
+    pub(crate) voters: Vec<Peer>,
+    /// The number of its Raft group. 0: it has always had one replica.
+    pub(crate) group: u64,
+    /// The server that begins the stream or its group, and the only start of it that may.
+    pub(crate) founder: Option<(Peer, u64)>,
+    /// Where it was before a move or a scaling that is not over, and its configuration then.
+    pub(crate) origin: Option<(Vec<Peer>, StreamConfig)>,
+    /// An operator has given up a replica while the stream had no leader.
+    pub(crate) is_forced: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Phase {
+    /// No client has heard of it.
+    #[default]
+    Creating,
+    /// A new group gets its members.
+    Restarting,
+    Ready,
+    /// It stays in the catalog until no server has files of it.
+    Deleted,
+}
+
+impl Assignment {
+    pub(crate) fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    pub(crate) fn entry(&self) -> Entry {
+        Entry {
+            config: self.config.clone(),
+            created: self.created,
+        }
+    }
+
+    pub(crate) fn replicas(&self) -> usize {
+        usize::try_from(self.config.num_replicas)
+            .unwrap_or(1)
+            .clamp(1, 5)
+    }
+
+    /// The name of its group, in nats-server's form.
+    pub(crate) fn group_name(&self) -> String {
+        let storage = if self.config.storage == Storage::File {
+            'F'
+        } else {
+            'M'
+        };
+        format!("S-R{}{storage}-{}", self.replicas(), Peer(self.number))
+    }
+
+    /// Whether a server must run a replica.
+    pub(crate) fn is_active_on(&self, server: Peer) -> bool {
+        self.phase != Phase::Deleted && self.active.contains(&server)
+    }
+
+    /// Whether its replicas are where they should be.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.active.len() == self.wanted.len() && self.origin.is_none()
+    }
+
+    /// Changes the wanted servers. `boot_of` names the present start of a server.
+    pub(crate) fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
+        let is_same =
+            wanted.len() == self.wanted.len() && wanted.iter().all(|it| self.wanted.contains(it));
+        if is_same {
+            return;
+        }
+        if let (0, Some(only)) = (self.group, self.active.first().copied()) {
+            (self.group, self.founder) = (1, Some((only, boot_of(only))));
+        }
+        self.origin
+            .get_or_insert_with(|| (self.wanted.clone(), self.config.clone()));
+        for list in [&mut self.active, &mut self.holders] {
+            let new: Vec<Peer> = wanted
+                .iter()
+                .copied()
+                .filter(|it| !list.contains(it))
+                .collect();
+            list.extend(new);
+        }
+        self.wanted = wanted;
+        self.revision += 1;
+    }
+
+    /// The assignment after a report. `None` if that changes nothing.
+    pub(crate) fn after(&self, report: &Report) -> Option<Assignment> {
+        let is_current = (report.group, report.revision) == (self.group, self.revision);
+        if !is_current || self.phase == Phase::Deleted {
+            return None;
+        }
+        let mut new = self.clone();
+        if report.refusal.is_some() {
+            match (self.phase, new.previous.take()) {
+                (Phase::Creating, _) => new.phase = Phase::Deleted,
+                (_, Some(previous)) => {
+                    // A scaling in the same update goes back with it.
+                    let origin = self
+                        .origin
+                        .as_ref()
+                        .filter(|(_, config)| *config == previous);
+                    new.wanted = origin.map_or(new.wanted, |(wanted, _)| wanted.clone());
+                    (new.config, new.revision) = (previous, self.revision + 1);
+                }
+                (_, None) => return None,
+            }
+            return Some(new);
+        }
+        if self.phase != Phase::Ready && !report.is_established {
+            return None;
+        }
+        (new.phase, new.previous, new.founder, new.is_forced) = (Phase::Ready, None, None, false);
+        new.voters.clone_from(&report.voters);
+        if report.is_done {
+            (new.active, new.origin) = (new.wanted.clone(), None);
+        }
+        (new != *self).then_some(new)
+    }
+}

@@ -1,0 +1,246 @@
+//! The committed states of a cluster's catalog, and what is derived from them. *Control path.*
+//!
+//! | name of the state | what it is |
+//! |---|---|
+//! | `s` and a number in hexadecimal | the [`Assignment`] of a stream, as JSON |
+//! | `n` and the number of a peer | a [`ServerRecord`], as JSON |
+
+use super::messages;
+use super::{Assignment, Phase};
+use crate::catalog::{Claims, reservation};
+use crate::config::Storage;
+use crate::consensus::Peer;
+use crate::replica::Machine;
+use crate::store::{Change, Forgotten, Log};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Catalog {
+    pub(super) log: Log,
+    pub(super) streams: BTreeMap<u64, Arc<Assignment>>,
+    pub(super) servers: BTreeMap<Peer, ServerRecord>,
+    /// Without deleted streams.
+    pub(super) accounts: BTreeMap<String, Account>,
+    pub(super) loads: BTreeMap<Peer, Load>,
+    /// The streams that wait for a founder.
+    pub(super) unfounded: BTreeSet<u64>,
+    /// The streams that have changed, until the coordinator has looked at them.
+    pub(super) changed: BTreeSet<u64>,
+    pub(super) have_servers_changed: bool,
+    /// States that this version cannot read.
+    pub(super) unreadable: BTreeSet<Box<[u8]>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Account {
+    pub(super) names: BTreeMap<String, u64>,
+    /// During an update, a stream has its old subjects too.
+    pub(super) claims: Claims,
+}
+
+/// A server that has joined the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ServerRecord {
+    pub(super) name: String,
+    /// An operator has removed or evacuated it, during this start of it.
+    pub(super) dismissed: Option<u64>,
+    pub(super) is_removed: bool,
+}
+
+/// What is placed on a server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub(super) streams: u64,
+    pub(super) replicated: u64,
+    /// The streams that it was meant to lead first.
+    pub(super) first: u64,
+    /// In memory, and in files.
+    pub(super) reserved: [u64; 2],
+}
+
+/// Changes of the catalog that are committed together.
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    pub(super) streams: BTreeMap<u64, Assignment>,
+    pub(super) servers: BTreeMap<Peer, ServerRecord>,
+}
+
+/// The place of a kind of storage in a pair.
+pub(crate) fn place_of(storage: Storage) -> usize {
+    usize::from(storage == Storage::File)
+}
+
+impl Draft {
+    pub(super) fn is_empty(&self) -> bool {
+        self.streams.is_empty() && self.servers.is_empty()
+    }
+
+    pub(super) fn put(&mut self, stream: Assignment) {
+        self.streams.insert(stream.number, stream);
+    }
+
+    pub(super) fn to_changes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (peer, record) in &self.servers {
+            Change::PutState(
+                format!("n{:x}", peer.0).as_bytes(),
+                &messages::write(record),
+            )
+            .write(&mut out);
+        }
+        for (number, stream) in &self.streams {
+            let name = format!("s{number:x}");
+            match stream.phase == Phase::Deleted && stream.holders.is_empty() {
+                true => Change::RemoveState(name.as_bytes()).write(&mut out),
+                false => {
+                    Change::PutState(name.as_bytes(), &messages::write(stream)).write(&mut out)
+                }
+            }
+        }
+        out
+    }
+}
+
+impl Machine for Catalog {
+    fn log(&mut self) -> &mut Log {
+        &mut self.log
+    }
+
+    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+        match *change {
+            Change::PutState(name, value) => self.set(name, Some(value)),
+            Change::RemoveState(name) => self.set(name, None),
+            _ => return Forgotten::All,
+        }
+        self.log.apply(change)
+    }
+}
+
+impl Catalog {
+    pub(super) fn new(log: Log) -> Catalog {
+        let states = log.states().clone();
+        let mut catalog = Catalog {
+            log,
+            streams: BTreeMap::new(),
+            servers: BTreeMap::new(),
+            accounts: BTreeMap::new(),
+            loads: BTreeMap::new(),
+            unfounded: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            have_servers_changed: false,
+            unreadable: BTreeSet::new(),
+        };
+        for (name, state) in &states {
+            catalog.set(name, Some(&state.value));
+        }
+        catalog
+    }
+
+    /// The stream of this name, unless it is deleted.
+    pub(super) fn named(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
+        self.streams
+            .get(self.accounts.get(account)?.names.get(name)?)
+    }
+
+    /// The streams of an account, by name.
+    pub(super) fn of_account(
+        &self,
+        account: &str,
+    ) -> impl Iterator<Item = &Arc<Assignment>> + Clone {
+        let numbers = self
+            .accounts
+            .get(account)
+            .into_iter()
+            .flat_map(|own| own.names.values());
+        numbers.filter_map(|number| self.streams.get(number))
+    }
+
+    fn set(&mut self, name: &[u8], value: Option<&[u8]>) {
+        let number = std::str::from_utf8(name.get(1..).unwrap_or_default()).ok();
+        let Some(number) = number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
+            return;
+        };
+        self.unreadable.remove(name);
+        let is_read = match name[0] {
+            b's' => match value.map(messages::read::<Assignment>) {
+                Some(None) => false,
+                new => {
+                    self.set_stream(number, new.flatten().filter(|new| new.number == number));
+                    true
+                }
+            },
+            b'n' => value.and_then(messages::read).is_some_and(|record| {
+                self.servers.insert(Peer(number), record);
+                self.have_servers_changed = true;
+                true
+            }),
+            _ => true,
+        };
+        if !is_read {
+            self.unreadable.insert(name.into());
+        }
+    }
+
+    fn set_stream(&mut self, number: u64, new: Option<Assignment>) {
+        if let Some(old) = self.streams.remove(&number) {
+            self.count(&old, false);
+        }
+        if let Some(new) = new {
+            self.count(&new, true);
+            self.streams.insert(number, Arc::new(new));
+        }
+        self.changed.insert(number);
+    }
+
+    /// Adds a stream to what is derived, or takes it out.
+    fn count(&mut self, stream: &Assignment, is_added: bool) {
+        if stream.phase == Phase::Deleted {
+            return;
+        }
+        let account = self.accounts.entry(stream.account.clone()).or_default();
+        let subjects = stream.subjects();
+        if is_added {
+            account
+                .names
+                .insert(stream.name().to_owned(), stream.number);
+            account.claims.put_back(&subjects);
+            self.unfounded.extend(stream.founder.map(|_| stream.number));
+        } else {
+            // A copy may bring a new stream before the deletion of an old one of its name.
+            if account.names.get(stream.name()) == Some(&stream.number) {
+                account.names.remove(stream.name());
+            }
+            account.claims.remove(&subjects);
+            self.unfounded.remove(&stream.number);
+        }
+        let change = |sum: &mut u64, by: u64| match is_added {
+            true => *sum = sum.saturating_add(by),
+            false => *sum = sum.saturating_sub(by),
+        };
+        for (place, peer) in stream.wanted.iter().enumerate() {
+            let load = self.loads.entry(*peer).or_default();
+            change(&mut load.streams, 1);
+            change(&mut load.replicated, u64::from(stream.replicas() > 1));
+            change(&mut load.first, u64::from(place == 0));
+            change(
+                &mut load.reserved[place_of(stream.config.storage)],
+                reservation(&stream.config),
+            );
+        }
+    }
+}
+
+impl Assignment {
+    /// The subjects that it claims.
+    pub(super) fn subjects(&self) -> Vec<String> {
+        let all = self
+            .previous
+            .iter()
+            .chain([&self.config])
+            .flat_map(|config| &config.subjects);
+        all.cloned().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+}

@@ -1,0 +1,225 @@
+//! What coordinators and hosts say to each other. *Control path.*
+//!
+//! Between servers it is JSON, whose unknown fields are ignored. Its first byte tells it from a
+//! frame of a group. Within a server it is letters.
+
+use super::Assignment;
+use crate::api::ApiCounts;
+use crate::capacity::AccountCapacity;
+use crate::consensus::{Members, Peer, Roster};
+use crate::errors::ApiError;
+use crate::home::Restored;
+use crate::store::StreamDirectory;
+use crate::stream::Publication;
+use serde::de::{DeserializeOwned, Error};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::sync::Arc;
+use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::events::client_info::ClientInfo;
+
+/// Any bytes, as Base64.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Blob(pub(crate) Vec<u8>);
+
+/// A client's request on its way through the cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Asked {
+    pub(crate) account: String,
+    /// The client's server.
+    pub(crate) origin: Peer,
+    /// Without the domain.
+    pub(crate) subject: String,
+    pub(crate) reply: Blob,
+    pub(crate) headers: Blob,
+    pub(crate) body: Blob,
+    /// Who asks, if the request is reported with its answer.
+    pub(crate) audited: Option<Box<ClientInfo>>,
+    /// Those of the account. The catalog's leader may not have loaded it.
+    pub(crate) limits: Vec<i64>,
+    pub(crate) counts: ApiCounts,
+    /// The catalog has decided it. The stream answers when it has this revision.
+    pub(crate) revision: u64,
+    /// That decision has changed something, so there is an advisory.
+    pub(crate) is_change: bool,
+    /// Its stream has no leader, so a follower may show it.
+    pub(crate) is_for_any_replica: bool,
+    /// How often a server has passed it on.
+    pub(crate) hops: u8,
+}
+
+/// A message for a coordinator.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Control {
+    /// For the catalog's leader.
+    Request(Box<Asked>),
+    /// For the client's server. `true` for a refusal.
+    Answer(Box<Asked>, Blob, bool),
+    /// For the catalog's leader.
+    Notes(Peer, Vec<Note>),
+    /// With the number of the survey, and the stream as lists show it.
+    Surveyed(u64, Figures, Option<serde_json::Value>),
+}
+
+/// A message for a replica.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ToReplica {
+    Request(Box<Asked>),
+    /// Answered with [`Control::Surveyed`].
+    Survey {
+        number: u64,
+        from: Peer,
+        with_info: bool,
+    },
+}
+
+/// What a server tells the catalog. It is repeated until the catalog shows it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Note {
+    Report(Report),
+    Standing(Standing),
+    /// The server has no files of the stream with this number.
+    Gone(u64),
+    /// The server has brought a stream from its time alone.
+    Adopt(Box<Assignment>),
+}
+
+/// What the leader of a stream has done about a revision of its assignment.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) number: u64,
+    pub(crate) group: u64,
+    pub(crate) revision: u64,
+    pub(crate) voters: Vec<Peer>,
+    /// Enough of the wanted servers vote for it to serve.
+    pub(crate) is_established: bool,
+    /// All of them vote, and there is no other member.
+    pub(crate) is_done: bool,
+    /// Why it cannot take the configuration.
+    pub(crate) refusal: Option<ApiError>,
+}
+
+/// What a replica without a leader has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Standing {
+    pub(crate) number: u64,
+    /// The revision and the group of the assignment that it knows.
+    pub(crate) knows: (u64, u64),
+    /// The group of its data, and the entries that its stream has. 0 entries: it has no data.
+    pub(crate) group: u64,
+    pub(crate) applied: u64,
+    /// Its id in that group, and the term and the index of its last entry, unless they are lost.
+    pub(crate) log: Option<(u64, (u64, u64))>,
+    pub(crate) members: Members,
+    /// Its files have no damage, and it votes under that id.
+    pub(crate) is_whole: bool,
+    /// Its stream is open.
+    pub(crate) can_found: bool,
+}
+
+/// What one replica of a stream holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Figures {
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    pub(crate) consumers: usize,
+}
+
+/// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
+pub(crate) type Tally = [[u64; 2]; 6];
+
+/// A letter from a home for the coordinator of its server.
+#[derive(Debug)]
+pub struct ToCoordinator {
+    pub account: AccountId,
+    pub shard: ShardId,
+    pub(crate) news: News,
+}
+
+#[derive(Debug)]
+pub(crate) enum News {
+    /// No stream's leader has taken it.
+    Request(Box<Asked>),
+    Note(Note),
+    /// Of a stream that the host leads.
+    Figures(Figures),
+    /// The host does not lead this stream any more.
+    Resigned(u64),
+    /// The files of this stream are gone.
+    Removed(u64),
+}
+
+/// A letter from the coordinator for a home.
+#[derive(Debug)]
+pub(crate) enum Order {
+    Roster(Arc<Roster>),
+    /// With what the start has found of it, the first time.
+    Assign(Arc<Assignment>, Arc<AccountCapacity>, Option<Box<Found>>),
+    /// `true`: the stream is deleted. Otherwise it has moved.
+    Remove(u64, bool),
+    /// The catalog does not know the stream here. It ends, and its files stay.
+    Abandon(u64),
+    /// The host hands the lead of a stream to this server, if it can.
+    HandOver(u64, Peer),
+    /// What the account's streams hold that this host does not lead.
+    Elsewhere(Box<Tally>),
+    /// For the front. `true` for a refusal.
+    Answer(Box<Asked>, Vec<u8>, bool),
+}
+
+/// The files of a stream at a start.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) directory: Arc<StreamDirectory>,
+    pub(crate) restored: Restored,
+    pub(crate) raft_log: Option<(Arc<StreamDirectory>, Restored)>,
+}
+
+impl Asked {
+    /// `None` if it has no valid subject.
+    pub(crate) fn message(&self) -> Option<Publication<'_>> {
+        Some(Publication {
+            subject: Subject::new(self.subject.as_bytes())?,
+            reply: &self.reply.0,
+            headers: &self.headers.0,
+            payload: &self.body.0,
+        })
+    }
+
+    /// About its memory.
+    pub(crate) fn bytes(&self) -> usize {
+        1000 + self.subject.len() + self.reply.0.len() + self.headers.0.len() + self.body.0.len()
+    }
+}
+
+pub(crate) fn write(message: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(message).expect("all keys are texts")
+}
+
+pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(bytes).ok()
+}
+
+/// Whether a message is JSON, and no frame of a group.
+pub(crate) fn is_control(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"{")
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        crate::json::base64(&self.0, to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Blob, D::Error> {
+        let text = String::deserialize(from)?;
+        data_encoding::BASE64
+            .decode(text.as_bytes())
+            .map(Blob)
+            .map_err(D::Error::custom)
+    }
+}

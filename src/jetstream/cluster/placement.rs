@@ -1,0 +1,133 @@
+//! Chooses the servers of a stream. *Control path.* Pure.
+
+use super::catalog::{Load, place_of};
+use crate::catalog::reservation;
+use crate::config::StreamConfig;
+use crate::consensus::{Peer, Presence};
+use crate::errors::{ApiError, CLUSTER_NO_PEERS};
+use std::collections::BTreeSet;
+
+/// A server that could get a replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) peer: Peer,
+    pub(super) presence: &'a Presence,
+    pub(super) load: Load,
+    /// What its streams may reserve: in memory, and in files.
+    pub(super) capacity: [u64; 2],
+}
+
+/// What the configuration of the cluster says.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules<'a> {
+    pub(super) cluster_name: &'a str,
+    /// The replicas of a stream differ in their tags with this prefix. Empty: none.
+    pub(super) unique_tag: &'a str,
+    /// Replicated streams on one server. 0: any number.
+    pub(super) replicated_max: u64,
+}
+
+/// A server with this tag gets no stream.
+const EXCLUDED: &str = "!jetstream";
+
+impl Candidate<'_> {
+    /// The tags of a placement that it lacks.
+    pub(super) fn lacks<'t>(&self, config: &'t StreamConfig) -> impl Iterator<Item = &'t String> {
+        let tags = config
+            .placement
+            .iter()
+            .flat_map(|placement| &placement.tags);
+        tags.filter(|tag| !self.presence.has_tag(tag))
+    }
+
+    fn free(&self, config: &StreamConfig) -> u64 {
+        let kind = place_of(config.storage);
+        self.capacity[kind].saturating_sub(self.load.reserved[kind])
+    }
+
+    fn unique_tag(&self, prefix: &str) -> Option<&str> {
+        self.presence
+            .tags
+            .iter()
+            .map(String::as_str)
+            .find(|tag| tag.starts_with(prefix))
+    }
+}
+
+/// Adds servers to those that are `kept`, until there are `count`. Without kept ones, the first
+/// one is meant to lead.
+///
+/// # Errors
+/// If too few servers suit, with nats-server's reasons.
+pub(super) fn choose(
+    config: &StreamConfig,
+    count: usize,
+    kept: &[Peer],
+    candidates: &[Candidate<'_>],
+    rules: &Rules<'_>,
+) -> Result<Vec<Peer>, ApiError> {
+    let placement = config.placement.clone().unwrap_or_default();
+    if !placement.cluster.is_empty() && placement.cluster != rules.cluster_name {
+        return Err(CLUSTER_NO_PEERS.with(""));
+    }
+    // A placement that names such a tag asks for its servers.
+    let is_named = placement
+        .tags
+        .iter()
+        .any(|tag| tag.to_lowercase().starts_with(rules.unique_tag));
+    let prefix = Some(rules.unique_tag).filter(|prefix| !prefix.is_empty() && !is_named);
+    let (old, mut new): (Vec<_>, Vec<_>) =
+        candidates.iter().partition(|it| kept.contains(&it.peer));
+    let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
+    let mut taken: BTreeSet<String> = old.iter().filter_map(tag_of).collect();
+    new.sort_by_key(|it: &&Candidate<'_>| {
+        let replicated = if count > 1 { it.load.replicated } else { 0 };
+        (
+            it.presence.is_leaving,
+            replicated,
+            it.load.streams,
+            std::cmp::Reverse(it.free(config)),
+        )
+    });
+    let (mut chosen, mut reasons, mut lacked) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    for it in new {
+        let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
+        let reason = if kept.len() + chosen.len() >= count {
+            break;
+        } else if !it.presence.is_up {
+            (0, "peer offline")
+        } else if it.presence.has_tag(EXCLUDED) {
+            (1, "exclude tag set")
+        } else if it.lacks(config).next().is_some() {
+            lacked.extend(it.lacks(config).take(1));
+            continue;
+        } else if it.free(config) < reservation(config).max(1) {
+            (2, "insufficient storage")
+        } else if is_crowded {
+            (4, "miscellaneous issue")
+        } else if prefix.is_some() && !tag_of(&it).is_some_and(|tag| taken.insert(tag)) {
+            (3, "server tag not unique")
+        } else {
+            chosen.push(it);
+            continue;
+        };
+        reasons.insert(reason);
+    }
+    if kept.len() + chosen.len() < count {
+        let mut text: String = reasons
+            .iter()
+            .flat_map(|(_, reason)| [", ", reason])
+            .collect();
+        if !lacked.is_empty() {
+            let tags: Vec<String> = lacked.iter().map(|tag| format!("'{tag}'")).collect();
+            text += &format!(", tags not matched [{}]", tags.join(", "));
+        }
+        return Err(CLUSTER_NO_PEERS.with(text));
+    }
+    chosen.sort_by_key(|it| (it.presence.is_leaving, it.load.first));
+    Ok(kept
+        .iter()
+        .copied()
+        .chain(chosen.iter().map(|it| it.peer))
+        .collect())
+}

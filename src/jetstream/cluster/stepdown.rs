@@ -1,0 +1,76 @@
+//! Whom a leader hands over to when it is asked to step down. *Control path.*
+
+use crate::api::Server;
+use crate::catalog::read;
+use crate::config::Placement;
+use crate::consensus::{Group, Peer, Roster};
+use crate::errors::{ApiError, CLUSTER_NO_PEERS};
+use crate::json;
+use serde::Deserialize;
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiLeaderStepdownRequest")]
+struct StepdownRequest {
+    placement: Option<Placement>,
+}
+
+/// The member that the request in `body` asks for. `None` if it asks for no certain one, and no
+/// other member can lead.
+///
+/// # Errors
+/// nats-server's, if the request cannot be read or no member suits it.
+pub(crate) fn successor(
+    group: &Group,
+    body: &[u8],
+    roster: &Roster,
+    server: &Server,
+    now: Now,
+) -> Result<Option<u64>, ApiError> {
+    let mut request = StepdownRequest::default();
+    if json::has_options(body) {
+        request = read(body, server)?;
+    }
+    let Some(Placement {
+        cluster,
+        tags,
+        preferred,
+    }) = request.placement
+    else {
+        return Ok(group
+            .successor(roster, now, |_| true)
+            .map(|member| member.id));
+    };
+    let refuse = |why: String| ApiError {
+        description: why.into(),
+        ..CLUSTER_NO_PEERS
+    };
+    let mut wanted = None;
+    if !preferred.is_empty() {
+        let is_member = |peer: &Peer| group.members().voters().any(|voter| voter.peer == *peer);
+        wanted = roster.find(&preferred).filter(is_member);
+        match wanted {
+            None => return Err(refuse(format!("preferred server {preferred:?} not known"))),
+            Some(peer) if peer == roster.me => {
+                return Err(refuse(format!(
+                    "preferred server {preferred:?} is already leader"
+                )));
+            }
+            Some(_) => {}
+        }
+    }
+    let suits = |peer: Peer| match wanted {
+        Some(wanted) => peer == wanted,
+        None => {
+            let has_tags = roster
+                .servers
+                .get(&peer)
+                .is_some_and(|it| tags.iter().all(|tag| it.has_tag(tag)));
+            has_tags && (cluster.is_empty() || cluster == roster.cluster_name)
+        }
+    };
+    let member = group.successor(roster, now, suits);
+    member
+        .map(|member| Some(member.id))
+        .ok_or_else(|| refuse("no replacement peer connected".to_owned()))
+}

@@ -1,0 +1,150 @@
+//! The steps by which a leader makes the wanted servers the members of its group. *Control path.*
+//!
+//! A new member joins as a learner, and votes when it has caught up. Creation, scaling, moves and
+//! the repair of a replica are all made of these steps.
+//!
+//! Invariants
+//! - One member changes at a time, and only when the change before is committed.
+//! - No step leaves fewer voters than a majority of the wanted servers, or no majority that is up.
+
+use super::window::MEMBERS;
+use super::{Body, Group, Member, Members, Peer, Roster, majority};
+use raft::eraftpb::{Entry, EntryType};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+/// How far a leader is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reshaped {
+    /// Each wanted server has a voter, and there is no other member.
+    Done,
+    /// Only the leader itself is left to go.
+    MustHandOver,
+    UnderWay,
+}
+
+/// A learner that lacks so many committed entries at most becomes a voter.
+const LAG_MAX: u64 = 16;
+/// A member that was heard so recently may take the lead.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+impl Group {
+    /// Takes the next step, if one is possible.
+    pub fn reshape(&mut self, wanted: &[Peer], roster: &Roster, now: Now) -> Reshaped {
+        if !self.can_propose() || self.node.raft.has_pending_conf() {
+            return Reshaped::UnderWay;
+        }
+        let is_whole = self.members().0.len() == wanted.len() && self.has_voters_on(wanted);
+        if is_whole && self.joining.is_empty() {
+            return Reshaped::Done;
+        }
+        if let Some(members) = self.next_members(wanted, roster, now) {
+            let mut data = vec![MEMBERS];
+            members.write(&mut data);
+            let entry_type = EntryType::EntryConfChangeV2;
+            let entry = Entry {
+                entry_type,
+                data: data.into(),
+                ..Entry::default()
+            };
+            self.node.raft.pending_conf_index = self.append(vec![entry], now);
+            return Reshaped::UnderWay;
+        }
+        match self.has_voters_on(wanted) && !wanted.contains(&self.me) {
+            true => Reshaped::MustHandOver,
+            false => Reshaped::UnderWay,
+        }
+    }
+
+    /// Asks the servers without a member whether they have one that wants to join.
+    pub fn invite(&mut self, wanted: &[Peer]) {
+        for peer in wanted {
+            if !self.members().0.iter().any(|member| member.peer == *peer) {
+                self.send_to(*peer, 0, Body::Invite);
+            }
+        }
+    }
+
+    fn has_voters_on(&self, servers: &[Peer]) -> bool {
+        let has_voter = |peer: &Peer| self.members().voters().any(|voter| voter.peer == *peer);
+        servers.iter().all(has_voter)
+    }
+
+    fn next_members(&mut self, wanted: &[Peer], roster: &Roster, now: Now) -> Option<Members> {
+        let (own, members) = (self.identity().member, self.members().clone());
+        let without =
+            |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
+        let may_go = |member: &Member| {
+            let left = members.voters().filter(|voter| voter.id != member.id);
+            let (count, up) = (
+                left.clone().count(),
+                left.filter(|it| roster.is_up(it.peer)).count(),
+            );
+            let is_safe = count >= majority(wanted.len()) && up >= majority(count);
+            member.id != own && (!member.is_voter || is_safe)
+        };
+        let me = self.me;
+        self.joining.retain(|(peer, id)| {
+            *peer != me && wanted.contains(peer) && members.get(*id).is_none()
+        });
+        if let Some((peer, id)) = self.joining.first().copied() {
+            // A server has one replica, so its earlier member is gone for good.
+            if let Some(old) = members.0.iter().find(|it| it.peer == peer && may_go(it)) {
+                return Some(without(old.id));
+            }
+            let new = Member {
+                id,
+                peer,
+                is_voter: false,
+            };
+            return Some(Members([&members.0[..], &[new]].concat()));
+        }
+        let has_all = self.has_voters_on(wanted);
+        for (place, member) in members.0.iter().enumerate() {
+            let is_wanted = wanted.contains(&member.peer);
+            let matched = self.progress(member.id, now).matched;
+            if is_wanted && !member.is_voter && matched > 0 && matched + LAG_MAX >= self.committed()
+            {
+                let mut promoted = members.clone();
+                promoted.0[place].is_voter = true;
+                return Some(promoted);
+            }
+            let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
+            let is_replaced = members
+                .voters()
+                .any(|other| other.peer == member.peer && silence(&other) < silence(member));
+            let is_unwanted =
+                !is_wanted && (has_all || !member.is_voter || !roster.is_up(member.peer));
+            if (is_replaced || is_unwanted) && may_go(member) {
+                return Some(without(member.id));
+            }
+        }
+        None
+    }
+
+    /// The voter that could take the lead soonest, among those on servers that `suits`.
+    pub fn successor(
+        &self,
+        roster: &Roster,
+        now: Now,
+        suits: impl Fn(Peer) -> bool,
+    ) -> Option<Member> {
+        let is_alive = |voter: &Member| {
+            let silence = self.progress(voter.id, now).silence;
+            silence.is_some_and(|silence| {
+                silence < SILENCE_MAX
+                    || self.is_resting()
+                    || self.progress(voter.id, now).matched == self.last().0
+            })
+        };
+        let others = self
+            .members()
+            .voters()
+            .filter(|voter| voter.peer != self.me);
+        let able = others.filter(|voter| roster.can_lead(voter.peer) && suits(voter.peer));
+        // Among equals the choice changes with the term.
+        let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
+        able.filter(is_alive)
+            .max_by_key(|voter| (self.progress(voter.id, now).matched, order(voter)))
+    }
+}

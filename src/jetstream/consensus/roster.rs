@@ -1,0 +1,80 @@
+//! The servers of a cluster, as one of them hears them. *Read-only:* each change makes a new value.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use trunkline_configuration::base::fnv::fnv_1a_64;
+
+/// Stands for the name of a server. A new machine under an old name is the same peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Peer(pub u64);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The random id that the cluster has got when it was founded.
+    pub cluster: u64,
+    pub cluster_name: String,
+    pub system_account: String,
+    pub me: Peer,
+    /// This server too.
+    pub servers: BTreeMap<Peer, Presence>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Presence {
+    pub name: String,
+    pub tags: Vec<String>,
+    /// Another number after each start.
+    pub boot: u64,
+    /// It and this server hear each other.
+    pub is_up: bool,
+    /// It is in lame duck mode, or its disk is full.
+    pub is_leaving: bool,
+}
+
+impl Peer {
+    pub fn named(name: &str) -> Peer {
+        Peer(fnv_1a_64(name.as_bytes()))
+    }
+}
+
+/// Eight characters, as nats-server's peer ids have.
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&data_encoding::BASE32_NOPAD.encode(&self.0.to_le_bytes()[..5]))
+    }
+}
+
+impl Roster {
+    pub fn is_up(&self, peer: Peer) -> bool {
+        peer == self.me || self.servers.get(&peer).is_some_and(|server| server.is_up)
+    }
+
+    /// Whether a server is up, and stays.
+    pub fn can_lead(&self, peer: Peer) -> bool {
+        self.is_up(peer)
+            && !self
+                .servers
+                .get(&peer)
+                .is_some_and(|server| server.is_leaving)
+    }
+
+    pub fn name(&self, peer: Peer) -> String {
+        let known = self.servers.get(&peer);
+        known.map_or_else(|| peer.to_string(), |server| server.name.clone())
+    }
+
+    /// The server with this name or peer id.
+    pub fn find(&self, text: &str) -> Option<Peer> {
+        let mut all = self.servers.iter();
+        let found = all.find(|(peer, server)| server.name == text || peer.to_string() == text);
+        found.map(|(peer, _)| *peer)
+    }
+}
+
+impl Presence {
+    /// Case does not count.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
+    }
+}

@@ -1,0 +1,221 @@
+//! When a member ticks, campaigns and rests. *Control path.*
+//!
+//! A group in which all members that are up have all entries *rests*: it has no timer. The roster
+//! tells its members when the server of their leader is gone, and they campaign one after the
+//! other. A leader that is silent although its server is up is replaced after 1 to 2 s.
+//!
+//! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
+
+use super::group::ELECTION_TICKS;
+use super::{Body, Group, Peer, Roster, majority};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::rng::Rng;
+
+#[derive(Debug)]
+pub(super) struct Timing {
+    rng: Rng,
+    pub(super) is_resting: bool,
+    tick_at: Now,
+    /// Ticks of a leader since something has happened.
+    quiet_ticks: u32,
+    /// While it knows no leader: its next attempt, and how many it has made.
+    attempt: Option<(Now, u32)>,
+    pub(super) ever_had_leader: bool,
+}
+
+const TICK: Duration = Duration::from_millis(100);
+const QUIET_TICKS: u32 = 3;
+/// Between the campaigns of two members.
+const STAGGER: Duration = Duration::from_millis(40);
+/// After the first attempt. It doubles with each further one.
+const ATTEMPT_WAIT_MIN: Duration = Duration::from_millis(120);
+const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a member that has voted lets the candidate try.
+const VOTE_WAIT: Duration = Duration::from_millis(400);
+
+impl Timing {
+    pub(super) fn new(seed: u64) -> Timing {
+        Timing {
+            rng: Rng::from_seed(seed),
+            is_resting: false,
+            tick_at: Now::ZERO,
+            quiet_ticks: 0,
+            attempt: None,
+            ever_had_leader: false,
+        }
+    }
+
+    pub(super) fn put_off_campaign(&mut self, now: Now) {
+        let (at, count) = self.attempt.unwrap_or((now, 0));
+        self.attempt = Some((at.max(now.after(VOTE_WAIT)), count));
+    }
+}
+
+impl Group {
+    pub fn is_resting(&self) -> bool {
+        self.timing.is_resting
+    }
+
+    pub fn ever_had_leader(&self) -> bool {
+        self.timing.ever_had_leader
+    }
+
+    /// Something has happened, so the timers run.
+    pub fn wake(&mut self, now: Now) {
+        self.timing.quiet_ticks = 0;
+        if std::mem::take(&mut self.timing.is_resting) {
+            self.timing.tick_at = now.after(TICK);
+        }
+    }
+
+    /// A server has come or gone, or the wanted ones are others.
+    pub fn look_around(&mut self, now: Now) {
+        self.wake(now);
+        self.timing.attempt = None;
+        self.node.ping();
+    }
+
+    pub(super) fn rest_with_leader(&mut self, leader: u64, now: Now) {
+        match self.node.raft.leader_id == leader && !self.is_leader() {
+            true => self.timing.is_resting = true,
+            false => self.wake(now),
+        }
+    }
+
+    /// If this member follows `leader`, it does so no more, and may vote for another one.
+    pub(super) fn forget_leader(&mut self, leader: u64) {
+        let raft = &mut self.node.raft;
+        if raft.leader_id == leader && leader != raft.id {
+            raft.become_follower(raft.term, raft::INVALID_ID);
+        }
+    }
+
+    pub(super) fn hear_join(&mut self, peer: Peer, id: u64, now: Now) {
+        // The server of the leader has lost its replica, or the leader its lead.
+        if self.leader() == Some(peer) {
+            self.forget_leader(self.node.raft.leader_id);
+            self.wake(now);
+        }
+        if !self.is_leader() {
+            return;
+        }
+        self.wake(now);
+        if self.members().get(id).is_some() {
+            self.node.ping();
+        } else {
+            self.joining.retain(|(other, _)| *other != peer);
+            if self.joining.len() < self.members().0.len() + 64 {
+                self.joining.push((peer, id));
+            }
+        }
+    }
+
+    /// Does what is due. `others`: the servers that may have members. `is_fit`: this member could
+    /// serve as a leader. `is_busy`: the owner has work for which the group must not rest.
+    pub fn run_timers(
+        &mut self,
+        roster: &Roster,
+        others: &[Peer],
+        is_fit: bool,
+        is_busy: bool,
+        now: Now,
+    ) {
+        if self.leader().is_some_and(|leader| !roster.is_up(leader)) {
+            self.forget_leader(self.node.raft.leader_id);
+        }
+        if is_busy {
+            self.wake(now);
+        }
+        if self.leader().is_none() {
+            self.wake(now);
+            return self.seek_leader(roster, others, is_fit, now);
+        }
+        (self.timing.attempt, self.timing.ever_had_leader) = (None, true);
+        if self.timing.is_resting || self.timing.tick_at > now {
+            return;
+        }
+        self.timing.tick_at = now.after(TICK);
+        if !self.is_leader() {
+            // The library would draw its timeout from a generator that no seed controls.
+            let raft = &mut self.node.raft;
+            raft.election_elapsed += 1;
+            if raft.election_elapsed >= ELECTION_TICKS + self.timing.rng.below(10) as usize {
+                self.forget_leader(self.node.raft.leader_id);
+                self.seek_leader(roster, others, is_fit, now);
+            }
+        } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(roster) {
+            self.timing.is_resting = true;
+            self.node.ping();
+        } else {
+            self.timing.quiet_ticks += 1;
+            self.node.tick();
+        }
+    }
+
+    fn seek_leader(&mut self, roster: &Roster, others: &[Peer], is_fit: bool, now: Now) {
+        let own = self.identity().member;
+        let up = self
+            .members()
+            .voters()
+            .filter(|voter| roster.is_up(voter.peer));
+        let has_majority = up.clone().count() >= majority(self.members().voters().count());
+        let rank = up.filter(|voter| voter.id < own).count();
+        let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
+        let (at, count) = *self
+            .timing
+            .attempt
+            .get_or_insert_with(|| (now.after(wait), 0));
+        if at > now {
+            return;
+        }
+        let wait = (ATTEMPT_WAIT_MIN * (1 << count.min(5))).min(ATTEMPT_WAIT_MAX);
+        let wait = wait + wait / 200 * self.timing.rng.below(100);
+        self.timing.attempt = Some((now.after(wait), count.saturating_add(1)));
+        // One that is not fit lets the others try first. But it may be the only one that can win.
+        let is_ready = self.has_written_all() && self.unwritten_since().is_none();
+        if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
+            let _ = self.node.campaign();
+        }
+        if !self.is_voter() || count > 0 {
+            let me = self.me;
+            for peer in others
+                .iter()
+                .filter(|peer| **peer != me && roster.is_up(**peer))
+            {
+                self.send_to(*peer, 0, Body::Join);
+            }
+        }
+    }
+
+    fn can_rest(&self, roster: &Roster) -> bool {
+        let (last, raft) = (self.last().0, &self.node.raft);
+        let up = self
+            .members()
+            .0
+            .iter()
+            .filter(|member| roster.is_up(member.peer));
+        let has_all = |id| raft.prs().get(id).is_some_and(|own| own.matched == last);
+        self.can_propose()
+            && self.committed() == last
+            && !self.has_open_reads()
+            && up.clone().all(|member| has_all(member.id))
+            && up.filter(|member| member.is_voter).count()
+                >= majority(self.members().voters().count())
+    }
+
+    /// When [`Group::run_timers`] has something to do.
+    pub fn next_time(&self) -> Now {
+        let own = match (self.leader(), self.timing.attempt) {
+            (None, Some((at, _))) => at,
+            (None, None) => Now::ZERO,
+            (Some(_), _) if self.timing.is_resting => Now::NEVER,
+            (Some(_), _) => self.timing.tick_at,
+        };
+        own.min(
+            self.raft_log
+                .as_ref()
+                .map_or(Now::NEVER, super::RaftLog::next_time),
+        )
+    }
+}

@@ -1,0 +1,148 @@
+//! What the streams of an account hold in a cluster, and what is left of its limits. *Hot path.*
+//!
+//! A host counts the streams that it leads itself. The coordinator tells it of all others. A plain
+//! limit counts each replica, and a tier counts one replica of its own streams.
+
+use super::Duty;
+use crate::cluster::messages::{Figures, News, Tally};
+use crate::cluster::place_of;
+use crate::config::{AccountLimits, Storage, StreamConfig};
+use crate::home::StreamId;
+use crate::home::host::Host;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Accounts {
+    pub(super) elsewhere: Tally,
+    led: Tally,
+    /// The streams whose figures the coordinator does not know, and when it is told.
+    untold: BTreeSet<StreamId>,
+    tell_at: Option<Now>,
+}
+
+/// What a stream adds to the tally of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Counted {
+    tier: usize,
+    kind: usize,
+    bytes: u64,
+    consumers: usize,
+}
+
+const TELL_AFTER: Duration = Duration::from_millis(100);
+
+impl Accounts {
+    pub(super) fn next_time(&self) -> Now {
+        self.tell_at.unwrap_or(Now::NEVER)
+    }
+}
+
+fn tier_of(config: &StreamConfig) -> usize {
+    usize::try_from(config.num_replicas)
+        .unwrap_or(1)
+        .clamp(1, 5)
+}
+
+impl super::Clustered {
+    /// The bytes that the account's limits leave for one replica of a stream.
+    #[inline]
+    pub(in crate::home) fn room(&self, limits: &AccountLimits, config: &StreamConfig) -> u64 {
+        let max_of = |limits: &AccountLimits| match config.storage {
+            Storage::Memory => limits.max_memory,
+            Storage::File => limits.max_storage,
+        };
+        let max = match limits.is_tier {
+            true => limits
+                .of_replicas(config.num_replicas)
+                .map_or(0, |tier| max_of(&tier)),
+            false => max_of(limits),
+        };
+        let Some(max) = StreamConfig::limit(max) else {
+            return u64::MAX;
+        };
+        let (own, kind, accounts) = (tier_of(config), place_of(config.storage), &self.accounts);
+        let used =
+            |tier: usize| accounts.elsewhere[tier][kind].saturating_add(accounts.led[tier][kind]);
+        if limits.is_tier {
+            return max.saturating_sub(used(own));
+        }
+        let all = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
+        max.saturating_sub(all.fold(0, u64::saturating_add)) / own as u64
+    }
+}
+
+impl Host {
+    /// Counts what a stream holds, after it has worked.
+    #[inline]
+    pub(in crate::home) fn count_duty(&mut self, key: u32) {
+        if let Some(mut duty) = self.streams[key].duty.take() {
+            self.recount(key, &mut duty);
+            self.streams[key].duty = Some(duty);
+        }
+    }
+
+    pub(super) fn recount(&mut self, key: u32, duty: &mut Duty) {
+        let (slot, now) = (&self.streams[key], self.responder.time.now);
+        let counted = slot.held().filter(|_| slot.is_serving).map(|held| Counted {
+            tier: tier_of(held.stream.config()),
+            kind: place_of(held.stream.config().storage),
+            bytes: held.stream.log().bytes(),
+            consumers: held.stream.consumers().len(),
+        });
+        let before = std::mem::replace(&mut duty.counted, counted);
+        if before == counted {
+            return;
+        }
+        let (id, cluster) = (slot.id, self.clustered());
+        let accounts = &mut cluster.accounts;
+        before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
+        counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
+        if counted.is_none() {
+            duty.told = None;
+            cluster.news.push_back(News::Resigned(id.0));
+        } else if before.is_none() {
+            // Until the coordinator knows, it counts the stream as one of another host.
+            accounts.untold.insert(id);
+            accounts.tell_at = Some(now);
+        } else if duty.told.take().is_some() {
+            accounts.untold.insert(id);
+            accounts
+                .tell_at
+                .get_or_insert_with(|| now.after(TELL_AFTER));
+        }
+    }
+
+    pub(super) fn figures(&self, key: u32) -> Figures {
+        let slot = &self.streams[key];
+        let bytes = slot.held().map_or(0, |held| held.stream.log().bytes());
+        Figures {
+            number: slot.id.0,
+            bytes,
+            consumers: slot.consumers(),
+        }
+    }
+
+    pub(super) fn tell_figures(&mut self) {
+        let (now, accounts) = (self.responder.time.now, &mut self.clustered().accounts);
+        if accounts.tell_at.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        for id in std::mem::take(&mut accounts.untold) {
+            if let Some(key) = self
+                .by_id
+                .get(&id)
+                .copied()
+                .filter(|key| self.streams[*key].is_serving)
+            {
+                let figures = self.figures(key);
+                self.streams[key]
+                    .duty
+                    .iter_mut()
+                    .for_each(|duty| duty.told = Some(figures));
+                self.clustered().news.push_back(News::Figures(figures));
+            }
+        }
+    }
+}

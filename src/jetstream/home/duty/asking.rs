@@ -1,0 +1,304 @@
+//! Requests in a cluster: from the front of the client's server to the stream's leader, and at that
+//! leader. *Control path.*
+//!
+//! The leader answers in the client's account, behind the subscriptions that the request has
+//! caused. The request has come over another link, so the leader first waits a moment for the
+//! subscription of its reply subject.
+
+use crate::advisory::{Action, Advisory};
+use crate::api::{self, Call, Kind, Success};
+use crate::cluster::messages::{self, Asked, Blob, Control, News, ToReplica};
+use crate::cluster::{is_for_stream, stepdown, subjects};
+use crate::config::API_LEVEL;
+use crate::consumer::Interest;
+use crate::errors::{
+    ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
+};
+use crate::home::StreamId;
+use crate::home::front::REQUESTS;
+use crate::home::host::Host;
+use crate::home::interests::{InterestId, Place, Role, api_patterns};
+use crate::home::letters::Forwarded;
+use crate::home::requests::REQUEST_BYTES_MAX;
+use crate::stream::{Publication, refusal};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+
+/// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    /// Each with the time at which it came.
+    waiting: VecDeque<(StreamId, Box<Asked>, Now)>,
+    bytes: usize,
+    look_at: Option<Now>,
+}
+
+/// The key of the front's subscriptions, which belong to no stream.
+const FRONT: u32 = u32::MAX;
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
+const REVISION_WAIT_MAX: Duration = Duration::from_secs(2);
+const PENDING_BYTES_MAX: usize = 8 << 20;
+
+impl Pending {
+    pub(super) fn next_time(&self) -> Now {
+        self.look_at.unwrap_or(Now::NEVER)
+    }
+}
+
+impl Host {
+    /// Takes the requests of the account's clients on this server, and of servers without
+    /// JetStream.
+    pub(in crate::home) fn become_front(&mut self) {
+        let endings = [&REQUESTS[..], &["CONSUMER.PEER.*.*.*"]].concat();
+        let patterns = api_patterns(&self.responder.server.domain, &endings);
+        self.interests
+            .set_in(Place::Shared, (FRONT, Role::Front), &patterns);
+    }
+
+    /// Takes what a subscription has got that only a host in a cluster has.
+    pub(in crate::home) fn take_in_cluster(
+        &mut self,
+        key: u32,
+        role: Role,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let bytes = message.payload;
+        if role == Role::Front {
+            return self.relay(message, clients);
+        }
+        if !messages::is_control(bytes) {
+            return self.take_frame(key, bytes);
+        }
+        self.responder
+            .meter
+            .count(price::STREAM_REQUEST + bytes.len() * price::JSON_BYTE);
+        match messages::read(bytes) {
+            Some(ToReplica::Request(asked)) if *asked.account == *self.responder.account => {
+                let (id, now) = (self.streams[key].id, self.responder.time.now);
+                if let Some(asked) = self.try_asked(id, asked, now, clients) {
+                    self.put_off(id, asked, now);
+                }
+            }
+            Some(ToReplica::Survey {
+                number,
+                from,
+                with_info,
+            }) => {
+                let info = with_info.then(|| self.shown(key)).flatten();
+                let info = info.and_then(|info| serde_json::to_value(info).ok());
+                let answer = Control::Surveyed(number, self.figures(key), info);
+                let subject = subjects::coordinator(self.roster().cluster, from);
+                self.clustered()
+                    .messages
+                    .push_back((subject, messages::write(&answer)));
+            }
+            _ => {}
+        }
+    }
+
+    /// A message was on its way when its stream ceased to serve. Returns whether that was so.
+    pub(in crate::home) fn take_retired(
+        &mut self,
+        id: InterestId,
+        message: &Publication<'_>,
+    ) -> bool {
+        match self.retired_role(id) {
+            // No stream has looked at it, so its client can repeat it at once.
+            Some(Role::Messages) => self.responder.no_responders(message),
+            Some(_) => {
+                if let Some(ToReplica::Request(asked)) = messages::read(message.payload) {
+                    self.clustered().news.push_back(News::Request(asked));
+                }
+            }
+            None => return false,
+        }
+        true
+    }
+
+    pub(in crate::home) fn retired_role(&self, id: InterestId) -> Option<Role> {
+        let mut retired = self.cluster.as_ref()?.retired.iter().rev();
+        retired
+            .find(|(other, _)| *other == id)
+            .map(|(_, role)| *role)
+    }
+
+    /// Sends a client's request on: to the leader of its stream, or to the coordinator.
+    fn relay(&mut self, message: &Publication<'_>, clients: &mut dyn Interest) {
+        let subject = self.responder.without_domain(message.subject.as_bytes());
+        let (Some(call), Ok(text)) = (Call::of(&subject), std::str::from_utf8(&subject)) else {
+            return;
+        };
+        if message.payload.len() > REQUEST_BYTES_MAX {
+            let text =
+                format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
+            self.responder.requests.total += 1;
+            return self
+                .responder
+                .refuse(&call, message.reply, INVALID_JSON.with(text));
+        }
+        let mut asked = Box::new(Asked {
+            account: self.responder.account.to_string(),
+            origin: self.roster().me,
+            subject: text.to_owned(),
+            reply: Blob(message.reply.to_vec()),
+            headers: Blob(message.headers.to_vec()),
+            body: Blob(message.payload.to_vec()),
+            audited: self.responder.audited_client(&call, message, clients),
+            limits: self.limits.to_numbers(),
+            counts: api::ApiCounts {
+                level: API_LEVEL,
+                ..self.responder.requests
+            },
+            ..Asked::default()
+        });
+        self.responder.requests.total += u64::from(call.is_counted());
+        self.responder
+            .meter
+            .count(message.payload.len() * price::JSON_BYTE);
+        let cluster = self.clustered();
+        let leader = subjects::leader(cluster.roster.cluster, &asked.account, call.stream);
+        if is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes()) {
+            asked.hops = 1;
+            cluster
+                .messages
+                .push_back((leader, messages::write(&ToReplica::Request(asked))));
+        } else {
+            cluster.news.push_back(News::Request(asked));
+        }
+    }
+
+    /// Gives a client the answer of a coordinator.
+    pub(super) fn pass_answer(&mut self, asked: &Asked, payload: &[u8], is_refusal: bool) {
+        let Some(message) = asked.message() else {
+            return;
+        };
+        if let Some(call) = Call::of(asked.subject.as_bytes()).filter(|_| is_refusal) {
+            self.responder.count_refusals(&call, 1);
+        }
+        let to = self.responder.reply_to(&message, asked.audited.as_deref());
+        self.responder.answer(&to, b"", payload);
+    }
+
+    fn refuse_asked(&mut self, asked: &Asked, error: ApiError) {
+        if let Some(call) = Call::of(asked.subject.as_bytes()) {
+            self.pass_answer(asked, &refusal(&call, error), true);
+        }
+    }
+
+    fn put_off(&mut self, id: StreamId, asked: Box<Asked>, since: Now) {
+        let (now, pending) = (self.responder.time.now, &mut self.clustered().pending);
+        if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
+            return self.refuse_asked(&asked, STREAM_TOO_MANY_REQUESTS);
+        }
+        pending.bytes += asked.bytes();
+        pending.look_at.get_or_insert_with(|| now.after(LOOK_EVERY));
+        pending.waiting.push_back((id, asked, since));
+    }
+
+    pub(super) fn run_pending(&mut self, clients: &mut dyn Interest) {
+        let (now, pending) = (self.responder.time.now, &mut self.clustered().pending);
+        if pending.next_time() > now {
+            return;
+        }
+        for (id, asked, since) in std::mem::take(pending).waiting {
+            if let Some(asked) = self.try_asked(id, asked, since, clients) {
+                self.put_off(id, asked, since);
+            }
+        }
+    }
+
+    /// Gives a request to its stream. Returns it if it must wait.
+    fn try_asked(
+        &mut self,
+        id: StreamId,
+        asked: Box<Asked>,
+        since: Now,
+        clients: &mut dyn Interest,
+    ) -> Option<Box<Asked>> {
+        let waited = self.responder.time.now.since(since);
+        let (call, message) = (Call::of(asked.subject.as_bytes())?, asked.message()?);
+        let key = self.by_id.get(&id).copied().filter(|key| {
+            let slot = &self.streams[*key];
+            slot.is_serving
+                || asked.is_for_any_replica && call.kind == Kind::StreamInfo && slot.is_open()
+        });
+        let Some(key) = key else {
+            self.clustered().news.push_back(News::Request(asked));
+            return None;
+        };
+        let revised = self.streams[key]
+            .duty
+            .as_ref()
+            .map_or(0, |duty| duty.lead.revised.0);
+        let is_unheard =
+            !message.reply.is_empty() && waited < REPLY_WAIT_MAX && !clients.exists(message.reply);
+        if is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
+            return Some(asked);
+        }
+        let cluster = self.streams[key]
+            .duty
+            .as_deref()
+            .map(|duty| self.describe(duty));
+        if let Some((held, cluster)) = self.streams[key].held_mut().zip(cluster) {
+            held.stream.show_cluster(cluster);
+        }
+        if revised < asked.revision {
+            self.refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
+        } else if asked.revision > 0 {
+            self.show(key, &Forwarded::new(&message, asked.audited.clone()));
+            let action = if call.kind == Kind::StreamCreate {
+                Action::Create
+            } else {
+                Action::Update
+            };
+            if asked.is_change {
+                self.responder.tell(
+                    &Advisory::Stream {
+                        name: call.stream,
+                        action,
+                    },
+                    clients,
+                );
+            }
+        } else if call.is_stepdown() {
+            match self.step_down(key, &call, message.payload) {
+                Ok(()) => {
+                    self.pass_answer(&asked, &api::answer(call.answer, Ok(Success::DONE)), false)
+                }
+                Err(error) => self.refuse_asked(&asked, error),
+            }
+        } else if is_for_stream(&call) {
+            self.request(key, &message, asked.audited.as_deref(), clients);
+        }
+        None
+    }
+
+    /// A consumer has the leader of its stream, so that one steps down for both.
+    fn step_down(&mut self, key: u32, call: &Call<'_>, body: &[u8]) -> Result<(), ApiError> {
+        let (roster, now, slot) = (
+            Arc::clone(self.roster()),
+            self.responder.time.now,
+            &mut self.streams[key],
+        );
+        let stream = slot.open_stream().ok_or(CLUSTER_NOT_AVAILABLE)?;
+        if !call.consumer.is_empty() && stream.consumers().get(call.consumer).is_none() {
+            return Err(CONSUMER_NOT_FOUND);
+        }
+        let Some(replica) = slot.duty.as_ref().and_then(|duty| duty.replica.as_ref()) else {
+            return Ok(());
+        };
+        if let Some(next) =
+            stepdown::successor(&replica.group, body, &roster, &self.responder.server, now)?
+            && let Some(mut duty) = slot.duty.take()
+        {
+            self.begin_handover(key, &mut duty, next);
+            self.streams[key].duty = Some(duty);
+        }
+        Ok(())
+    }
+}

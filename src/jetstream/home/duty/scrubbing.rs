@@ -1,0 +1,83 @@
+//! Reads the messages of replicated streams in the background, so that damage is found while the
+//! other replicas are whole. *Control path.*
+//!
+//! A host reads one stream at a time, at some 2.5 MB a second.
+
+use crate::home::StreamId;
+use crate::home::host::Host;
+use crate::store::{Copied, Sequence, Storage};
+use std::ops::Bound;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Scrub {
+    step_at: Option<Now>,
+    /// The stream that it reads, its next message, and where this pass over it ends.
+    place: Option<(StreamId, Sequence, Sequence)>,
+}
+
+const FIRST_AFTER: Duration = Duration::from_secs(60);
+const PASS_EVERY: Duration = Duration::from_secs(6 * 3600);
+const STEP_EVERY: Duration = Duration::from_millis(100);
+const READ_WAIT: Duration = Duration::from_millis(20);
+const STEP_BYTES: usize = 256 << 10;
+
+impl Scrub {
+    pub(super) fn begin(&mut self, now: Now) {
+        self.step_at.get_or_insert_with(|| now.after(FIRST_AFTER));
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        self.step_at.unwrap_or(Now::NEVER)
+    }
+}
+
+impl Host {
+    pub(super) fn scrub(&mut self) {
+        let now = self.responder.time.now;
+        if self.clustered().scrub.next_time() > now {
+            return;
+        }
+        let place = self.clustered().scrub.place;
+        let place = place
+            .filter(|(_, from, end)| from < end)
+            .or_else(|| self.next_to_scrub(place.map(|it| it.0)));
+        let mut wait = if place.is_some() {
+            STEP_EVERY
+        } else {
+            PASS_EVERY
+        };
+        let place = place.map(|(id, mut from, end)| {
+            let key = self.by_id.get(&id).copied();
+            let stream = key.and_then(|key| self.streams[key].open_stream());
+            match stream.map(|it| {
+                it.log_mut()
+                    .copy_messages(&mut from, end, STEP_BYTES, &mut Vec::new())
+            }) {
+                Some(Copied::More) => {}
+                Some(Copied::Reading) => wait = READ_WAIT,
+                // The log has noted damage, and the duty sees to the repair.
+                Some(Copied::All | Copied::Damaged) | None => from = end,
+            }
+            key.inspect(|key| self.touch(*key));
+            (id, from, end)
+        });
+        self.clustered().scrub = Scrub {
+            step_at: Some(now.after(wait)),
+            place,
+        };
+    }
+
+    fn next_to_scrub(&self, after: Option<StreamId>) -> Option<(StreamId, Sequence, Sequence)> {
+        let later = self.by_id.range((
+            after.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        ));
+        later.into_iter().find_map(|(id, key)| {
+            let log = self.streams[*key].held()?.stream.log();
+            let is_due = log.is_replicated() && log.storage() == Storage::File && log.bytes() > 0;
+            is_due.then(|| (*id, 1, log.next_sequence()))
+        })
+    }
+}

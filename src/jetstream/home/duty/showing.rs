@@ -1,0 +1,183 @@
+//! What requests, advisories and the monitor show of replicas. *Control path.*
+
+use super::{Duty, Stage};
+use crate::advisory::ClusterEvent;
+use crate::api::{Cluster, StreamInfo};
+use crate::catalog::reservation;
+use crate::cluster::report::ReplicaReport;
+use crate::cluster::{Assignment, Phase};
+use crate::config::Storage;
+use crate::consumer::{Interest, Moment};
+use crate::home::host::Host;
+use crate::home::slot::StreamSlot;
+use crate::home::{Home, StreamTotals};
+use std::ops::Bound;
+use trunkline_configuration::base::clock::Now;
+
+impl Host {
+    pub(super) fn describe(&self, duty: &Duty) -> Cluster {
+        self.describe_at(duty, self.responder.time.now)
+    }
+
+    pub(in crate::home) fn describe_at(&self, duty: &Duty, now: Now) -> Cluster {
+        let (roster, stream) = (self.roster(), &duty.assignment);
+        let is_single = stream.active == [roster.me]
+            && duty.replica.as_ref().is_none_or(|it| it.group.is_leader());
+        let Some(replica) = duty.replica.as_ref().filter(|_| !is_single) else {
+            return Cluster {
+                name: roster.cluster_name.clone(),
+                leader: roster.name(roster.me),
+                ..Cluster::default()
+            };
+        };
+        // A server that is neither wanted nor a member has only its files left.
+        let is_member = |peer| replica.group.members().0.iter().any(|it| it.peer == peer);
+        let servers = stream
+            .active
+            .iter()
+            .copied()
+            .filter(|it| stream.wanted.contains(it) || is_member(*it));
+        let mut cluster = replica.describe(
+            stream.group_name(),
+            &servers.collect::<Vec<_>>(),
+            roster,
+            now,
+        );
+        cluster.leader_since = duty.lead.since.map(|(_, since)| since);
+        cluster
+    }
+
+    /// A stream as lists show it.
+    pub(super) fn shown(&self, key: u32) -> Option<StreamInfo> {
+        self.info(&self.streams[key], self.responder.time)
+    }
+
+    /// Publishes an advisory in the account, and in the system account.
+    pub(super) fn announce(&mut self, event: &ClusterEvent<'_>, clients: &mut dyn Interest) {
+        let subject = event.subject();
+        if clients.exists(subject.as_bytes()) {
+            let payload = self.responder.cluster_advisory(event, false);
+            self.responder.answer(subject.as_bytes(), b"", &payload);
+        }
+        if clients.exists_in_system(subject.as_bytes()) {
+            let payload = self.responder.cluster_advisory(event, true);
+            self.clustered().messages.push_back((subject, payload));
+        }
+    }
+
+    /// Why a replica is not current.
+    fn trouble(&self, slot: &StreamSlot, duty: &Duty) -> Option<&'static str> {
+        let log = slot
+            .held()
+            .filter(|_| slot.is_open())
+            .map(|held| held.stream.log());
+        match (&duty.stage, &duty.replica, log) {
+            _ if duty.is_abandoned => None,
+            (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
+            (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
+            (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
+            // No client has heard of it yet.
+            _ if duty.assignment.phase == Phase::Creating => None,
+            (_, Some(replica), Some(log)) if replica.has_fault(Some(log)) => {
+                Some("its disk takes nothing")
+            }
+            // One that is about to go holds up no upgrade.
+            (_, Some(_), _) if !duty.assignment.wanted.contains(&self.roster().me) => None,
+            (_, Some(replica), Some(log)) => replica.trouble(log.applied().index),
+            (_, None, _) => None,
+        }
+    }
+
+    fn missing(&self) -> impl Iterator<Item = (&Assignment, &str)> {
+        let all = self
+            .cluster
+            .iter()
+            .flat_map(|cluster| cluster.missing.values());
+        all.map(|(stream, error)| (&**stream, &*error.description))
+    }
+
+    /// The replicas that are not current, each with the rest of a sentence that says so.
+    pub(in crate::home) fn uncurrent_streams(&self) -> impl Iterator<Item = (&str, String)> {
+        let slots = self
+            .streams
+            .iter()
+            .map(|(_, slot)| slot)
+            .filter(|_| self.cluster.is_some());
+        let known = slots.filter_map(|slot| {
+            let duty = slot.duty.as_deref()?;
+            let why = match slot.config() {
+                Some(_) => self.trouble(slot, duty),
+                None => duty.rebirth.map(|_| "it waits for a copy from a leader"),
+            };
+            Some((&*slot.name, why?))
+        });
+        let missing = self.missing().map(|(stream, why)| (stream.name(), why));
+        known
+            .chain(missing)
+            .map(|(name, why)| (name, format!("is not current: {why}")))
+    }
+
+    /// Adds what only a host in a cluster knows.
+    pub(in crate::home) fn add_replicas(&self, totals: &mut StreamTotals) {
+        for slot in self
+            .by_name
+            .values()
+            .filter(|_| self.cluster.is_some())
+            .map(|key| &self.streams[*key])
+        {
+            let Some(duty) = &slot.duty else {
+                continue;
+            };
+            let (config, consumers) = (&duty.assignment.config, slot.consumers() as u64);
+            let reserved = match config.storage {
+                Storage::Memory => &mut totals.reserved_memory,
+                Storage::File => &mut totals.reserved_storage,
+            };
+            *reserved = reserved.saturating_add(reservation(config));
+            let (is_replicated, is_led) = (
+                u64::from(config.num_replicas > 1),
+                u64::from(slot.is_serving),
+            );
+            totals.replicated += is_replicated;
+            totals.replicated_consumers += is_replicated * consumers;
+            totals.led += is_led;
+            totals.led_consumers += is_led * consumers;
+            totals.offline += u64::from(slot.failure().is_some());
+        }
+        totals.offline += self.missing().count() as u64;
+    }
+}
+
+impl Home {
+    /// The next replicas here by name, after the one called `after`.
+    pub fn replicas_after(&self, after: &str, max: usize, time: Moment) -> Vec<ReplicaReport> {
+        let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
+        let slots = host
+            .by_name
+            .range::<str, _>(next)
+            .map(|(_, key)| &host.streams[*key]);
+        let reports = slots.filter_map(|slot| {
+            let duty = slot.duty.as_deref()?;
+            let applied = slot
+                .held()
+                .map_or(0, |held| held.stream.log().applied().index);
+            let (name, since) = (
+                duty.assignment.group_name(),
+                duty.lead.since.map(|(_, it)| it),
+            );
+            Some(ReplicaReport {
+                stream: slot.name.clone(),
+                replicas: duty.assignment.replicas(),
+                consumers: slot.consumers(),
+                is_leader: slot.is_serving,
+                cluster: host.describe_at(duty, time.now),
+                group: duty
+                    .replica
+                    .as_ref()
+                    .map(|it| it.report(name, applied, since, host.roster(), time.now)),
+                trouble: host.trouble(slot, duty).map(str::to_owned),
+            })
+        });
+        reports.take(max).collect()
+    }
+}

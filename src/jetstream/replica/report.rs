@@ -1,0 +1,146 @@
+//! A replica as requests and the monitor show it. *Control path.*
+
+use super::Replica;
+use crate::api::{Cluster, PeerInfo};
+use crate::cluster::report::{GroupReport, MemberReport};
+use crate::consensus::{Peer, Roster};
+use crate::json::{Nanos, Time};
+use trunkline_configuration::base::clock::Now;
+
+/// A follower that lacks so many committed entries is current. Under load, some are always on
+/// their way.
+pub(crate) const LAG_MAX: u64 = 8;
+
+impl Replica {
+    /// The `cluster` of a stream or of the catalog. `servers` have a replica, or are meant to.
+    pub fn describe(&self, name: String, servers: &[Peer], roster: &Roster, now: Now) -> Cluster {
+        let (group, leader) = (&self.group, self.group.leader());
+        let others = servers.iter().filter(|peer| Some(**peer) != leader);
+        let others =
+            others.filter(|peer| leader.is_none() || **peer != roster.me || !group.is_leader());
+        let mut replicas: Vec<_> = others
+            .map(|peer| self.describe_peer(*peer, roster, now))
+            .collect();
+        replicas.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        Cluster {
+            name: roster.cluster_name.clone(),
+            raft_group: name,
+            leader: leader.map(|leader| roster.name(leader)).unwrap_or_default(),
+            leader_since: None,
+            system_account: true,
+            traffic_account: roster.system_account.clone(),
+            replicas,
+        }
+    }
+
+    fn describe_peer(&self, peer: Peer, roster: &Roster, now: Now) -> PeerInfo {
+        let (group, is_up) = (&self.group, roster.is_up(peer));
+        let member = group.members().0.iter().rfind(|member| member.peer == peer);
+        let progress = member.map(|member| group.progress(member.id, now));
+        // Only the leader knows how far the others are.
+        let lag = match progress {
+            _ if !group.is_leader() => 0,
+            Some(progress) => group.committed().saturating_sub(progress.matched),
+            None => group.committed(),
+        };
+        let is_voter = member.is_some_and(|member| member.is_voter);
+        let is_joining = group.is_joining(peer);
+        // In a group that rests, the beats of a server stand for its members.
+        let silence = progress
+            .and_then(|progress| progress.silence)
+            .unwrap_or_default();
+        let silence = match is_up && (group.is_resting() || !group.is_leader()) {
+            true => silence.min(crate::cluster::BEAT_EVERY),
+            false => silence,
+        };
+        let has_answered =
+            !group.is_leader() || progress.is_some_and(|own| own.matched > 0 && own.is_replicating);
+        let current = is_up
+            && is_voter
+            && !is_joining
+            && has_answered
+            && lag <= LAG_MAX
+            && group.leader().is_some();
+        PeerInfo {
+            name: roster.name(peer),
+            current,
+            offline: !is_up,
+            active: Nanos(i64::try_from(silence.as_nanos()).unwrap_or(i64::MAX)),
+            lag: if current { 0 } else { lag },
+            peer: peer.to_string(),
+            pending: !is_voter,
+        }
+    }
+
+    /// Why a log with the entries up to `applied` is not current.
+    pub fn trouble(&self, applied: u64) -> Option<&'static str> {
+        let group = &self.group;
+        Some(if group.leader().is_none() {
+            "its group has no leader"
+        } else if !group.is_voter() || self.is_receiving() {
+            "it gets a copy from its leader"
+        } else if !group.has_caught_up()
+            || !group.is_leader() && applied + LAG_MAX < group.committed()
+        {
+            "it catches up with its leader"
+        } else {
+            return None;
+        })
+    }
+
+    pub fn report(
+        &self,
+        name: String,
+        applied: u64,
+        since: Option<Time>,
+        roster: &Roster,
+        now: Now,
+    ) -> GroupReport {
+        let group = &self.group;
+        let ((last_index, last_term), (base, bytes)) = (group.last(), group.window());
+        let shown = |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
+        let others = group
+            .members()
+            .0
+            .iter()
+            .filter(|member| member.id != group.identity().member);
+        let peers = others.map(|member| {
+            let progress = group.progress(member.id, now);
+            MemberReport {
+                name: roster.name(member.peer),
+                peer: member.peer.to_string(),
+                is_voter: member.is_voter,
+                last_replicated_index: progress.matched,
+                last_seen: progress.silence,
+            }
+        });
+        GroupReport {
+            name,
+            peer: roster.me.to_string(),
+            state: match (group.is_leader(), group.is_candidate()) {
+                (true, _) => "LEADER",
+                (_, true) => "CANDIDATE",
+                _ => "FOLLOWER",
+            },
+            voters: group.members().voters().count(),
+            committed: group.committed(),
+            applied: if group.is_leader() {
+                group.committed()
+            } else {
+                applied
+            },
+            is_catching_up: !group.is_voter() || self.is_receiving(),
+            is_resting: group.is_resting(),
+            leader: shown(group.leader()),
+            leader_since: since.filter(|_| group.is_leader()),
+            ever_had_leader: group.ever_had_leader(),
+            term: group.term(),
+            voted_for: shown(group.voted_for()),
+            last_term,
+            last_index,
+            first_index: base + 1,
+            bytes: bytes as u64,
+            peers: peers.collect(),
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The coordinator of a server in a JetStream cluster, as a session of the system account. *Control
+//! path.*
+//!
+//! Like a home, it has a port in place of a socket, and is no client. It lives on the first shard.
+
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::home::{NOWHERE, NUMBER, moment};
+use super::intake::Intake;
+use super::port::{Arrival, Port, Receiver};
+use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
+use super::settings::Settings;
+use crate::shard::home_of;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_jetstream::cluster::{Coordinator, Network};
+use trunkline_jetstream::home::InterestId;
+use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::router::Origin;
+
+#[derive(Debug)]
+pub struct ClusterCoordinator {
+    endpoint: Endpoint,
+    /// The system account.
+    account: AccountId,
+    coordinator: Coordinator,
+    port: Port,
+    intake: Intake,
+    /// The deadline that the shard knows.
+    wakes_at: Now,
+}
+
+impl Receiver for Coordinator {
+    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
+        let is_traced_only = arrival.trace.is_some_and(|ticket| ticket.is_only());
+        if !arrival.is_refused && !is_traced_only {
+            let is_from_client = arrival.sender.origin() == Origin::Client;
+            Coordinator::take(
+                self,
+                arrival.id,
+                &arrival.message,
+                is_from_client,
+                moment(context),
+            );
+            context
+                .router
+                .charge(arrival.message.payload.len() * price::JSON_BYTE);
+        }
+        if let Some(ticket) = arrival.trace {
+            context.traces.report_stream(ticket, None, context.router);
+        }
+    }
+
+    fn waiting_bytes(&self, _: InterestId) -> u64 {
+        0
+    }
+}
+
+/// The shard, as the coordinator asks it.
+struct Surroundings<'a, 'b> {
+    system: AccountId,
+    context: &'a mut Context<'b>,
+}
+
+impl Network for Surroundings<'_, '_> {
+    fn has_receiver(&mut self, subject: &str) -> bool {
+        self.context
+            .router
+            .has_subscription(self.system, subject.as_bytes(), true)
+    }
+
+    fn account(&mut self, name: &str) -> Option<AccountId> {
+        let accounts = &self.context.settings.accounts;
+        let id = accounts.named(name.as_bytes());
+        // Also one that is loaded, so that it stays.
+        self.context.requests.wanted_accounts.push(name.to_owned());
+        id.filter(|id| {
+            accounts
+                .get(*id)
+                .is_some_and(|account| account.jetstream.is_some())
+        })
+    }
+
+    fn has_foreign_jetstream(&mut self) -> bool {
+        self.context.router.foreign_jetstream()
+    }
+}
+
+impl ClusterCoordinator {
+    /// Its outbox is open. It begins with its first [`Role::resume`].
+    pub(super) fn new(
+        id: ConnectionId,
+        account: AccountId,
+        coordinator: Coordinator,
+        context: &mut Context<'_>,
+    ) -> ClusterCoordinator {
+        let mut intake = Intake::default();
+        intake.fall_behind();
+        ClusterCoordinator {
+            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
+            account,
+            coordinator,
+            port: Port::open(id, account, context),
+            intake,
+            wakes_at: Now::NEVER,
+        }
+    }
+
+    pub(crate) fn get(&self) -> &Coordinator {
+        &self.coordinator
+    }
+
+    /// For a change, after which it has work.
+    pub(crate) fn get_mut(&mut self) -> &mut Coordinator {
+        self.intake.fall_behind();
+        &mut self.coordinator
+    }
+
+    fn work(&mut self, context: &mut Context<'_>) {
+        let mut has_more = self.port.read(&mut self.coordinator, context);
+        context.router.charge(price::STREAM_REQUEST);
+        let time = moment(context);
+        self.coordinator.run(
+            time,
+            &mut Surroundings {
+                system: self.account,
+                context,
+            },
+        );
+        self.carry_out(context);
+        self.wakes_at = self.coordinator.next_time();
+        has_more |= self.wakes_at <= context.now;
+        if has_more {
+            self.wakes_at = Now::NEVER;
+            self.intake.fall_behind();
+        }
+        context.requests.changed.push(self.endpoint.id);
+    }
+
+    fn carry_out(&mut self, context: &mut Context<'_>) {
+        let wire = &mut self.coordinator.wire;
+        for (level, text) in wire.log.drain(..) {
+            context.log.add(level, text);
+        }
+        for change in wire.interests.drain(..) {
+            self.port.change_interest(&change, context);
+        }
+        let shards = context.router.lanes.peers().count() + 1;
+        for ((account, shard), letter) in wire.letters.drain(..) {
+            let shard =
+                shard.unwrap_or_else(|| home_of(context.settings.accounts.name(account), shards));
+            context.router.charge(price::OPERATION);
+            context.send_letter(shard, account, Box::new(letter));
+        }
+        for (subject, payload) in wire.messages.drain(..) {
+            self.port.publish_in_system(&subject, &payload, context);
+        }
+        let home = self.endpoint.id;
+        let works = wire.orders.drain(..).map(|(stream, order)| FileWork {
+            home,
+            stream,
+            order,
+        });
+        context.requests.files.extend(works);
+    }
+}
+
+impl Role for ClusterCoordinator {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    fn account(&self) -> AccountId {
+        self.account
+    }
+
+    /// It has no peer that could send bytes.
+    fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        Ok(bytes.len())
+    }
+
+    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
+        self.port.read(&mut self.coordinator, context);
+        self.intake.fall_behind();
+        Ok(())
+    }
+
+    fn clients_changed(&mut self) {
+        self.get_mut().interest_changed();
+    }
+
+    fn stop(&mut self, context: &mut Context<'_>) {
+        self.coordinator.stop();
+        self.carry_out(context);
+    }
+
+    fn file_done(&mut self, done: FileDone, context: &mut Context<'_>) -> Handled {
+        self.get_mut()
+            .file_done(done.stream, done.ticket, done.result, context.now);
+        Ok(())
+    }
+
+    fn deadline(&self) -> Now {
+        self.wakes_at
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        self.wakes_at = Now::NEVER;
+        if self.intake.is_open() {
+            self.work(context);
+        }
+        Ok(())
+    }
+
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
+    }
+
+    fn intake(&mut self) -> Option<&mut Intake> {
+        Some(&mut self.intake)
+    }
+
+    fn resume(&mut self, context: &mut Context<'_>) -> Handled {
+        if self.intake.resume() {
+            self.work(context);
+        }
+        Ok(())
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.port.subscription_count()
+    }
+
+    fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.port.subscription_ids()
+    }
+
+    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        self.end_subscriptions(context)
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        self.port.end_some(context)
+    }
+}
