@@ -111,6 +111,9 @@ impl Account {
             match change {
                 InterestChange::Add { id, pattern } => self.subscriptions.insert(id, pattern),
                 InterestChange::Remove { id } => self.subscriptions.remove(&id),
+                InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
+                    unreachable!("it is in no cluster")
+                }
             };
         }
     }

@@ -141,7 +141,8 @@ impl Group {
             raft_log,
             unwritten: VecDeque::new(),
             heard: Vec::new(),
-            restored: Members::default(), restoring: None,
+            restored: Members::default(),
+            restoring: None,
             reads: (0, 0),
             joining: Vec::new(),
             timing: Timing::new(seed),
@@ -371,7 +372,9 @@ impl Group {
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 self.has_written_all()
             }
-            MessageType::MsgTimeoutNow => self.members.voters().count() > 1 && self.restoring.is_none(),
+            MessageType::MsgTimeoutNow => {
+                self.members.voters().count() > 1 && self.restoring.is_none()
+            }
             _ => true,
         };
         if message.msg_type == MessageType::MsgAppend && is_current {
@@ -480,7 +483,9 @@ impl Group {
             {
                 self.send_all(messages);
                 self.node.on_persist_ready(number);
-if self.restoring.take_if(|own| *own == number).is_some() { self.node.advance_apply(); }
+                if self.restoring.take_if(|own| *own == number).is_some() {
+                    self.node.advance_apply();
+                }
             }
             if !self.node.has_ready() {
                 return;

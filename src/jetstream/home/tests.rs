@@ -211,6 +211,9 @@ impl World {
         match change {
             InterestChange::Add { id, pattern } => self.subscriptions.insert(id, pattern),
             InterestChange::Remove { id } => self.subscriptions.remove(&id),
+            InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
+                unreachable!("it is in no cluster")
+            }
         };
     }
 

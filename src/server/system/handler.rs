@@ -574,7 +574,9 @@ impl RequestHandler {
 
 fn services(context: &MonitorContext) -> Vec<(String, Service)> {
     let state = context.server_state();
-    let mut all = catalogue::all(&state.info.server_id, state.options.jetstream.is_some());
+    // In a cluster, the coordinator answers the system account's requests about JetStream.
+    let is_alone = state.options.jetstream.is_some() && !state.options.is_replicated();
+    let mut all = catalogue::all(&state.info.server_id, is_alone);
     let of_tokens = claims::services(&state.options.auth);
     all.extend(of_tokens.map(|(subject, service)| {
         let service = Service::Tokens(*service);

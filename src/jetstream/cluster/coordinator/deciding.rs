@@ -470,7 +470,12 @@ impl Coordinator {
         let is_counted = |it: &StreamConfig| {
             it.name != config.name && (!limits.is_tier || it.num_replicas == config.num_replicas)
         };
-        let others = || catalog.of_account(account).map(|stream| &stream.config).filter(|it| is_counted(it));
+        let others = || {
+            catalog
+                .of_account(account)
+                .map(|stream| &stream.config)
+                .filter(|it| is_counted(it))
+        };
         let max = StreamConfig::limit(limits.max_streams).filter(|max| *max > 0);
         if max.is_some_and(|max| others().count() as u64 >= max) {
             return Err(errors::MAXIMUM_STREAMS_LIMIT);
@@ -486,7 +491,9 @@ impl Coordinator {
             bytes < weigh(config) || replicas != config.num_replicas
         });
         if grows && (limits.max_memory >= 0 || limits.max_storage >= 0) {
-            let reserved = others().filter(|it| it.storage == config.storage).map(weigh);
+            let reserved = others()
+                .filter(|it| it.storage == config.storage)
+                .map(weigh);
             let reserved = reserved.fold(0, u64::saturating_add);
             let bytes = weigh(config).max(u64::from(before.is_none()));
             config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;

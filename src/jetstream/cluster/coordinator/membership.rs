@@ -348,12 +348,12 @@ impl Coordinator {
         {
             return self.begin_seat(cluster, 1, founders);
         }
-        let free = || self.servers
-            .up()
-            .filter(|(_, beat)| beat.cluster == 0 && beat.offer.0 != 0);
-        let mut all: Vec<(Peer, u64)> = free()
-            .map(|(peer, beat)| (peer, beat.offer.0))
-            .collect();
+        let free = || {
+            self.servers
+                .up()
+                .filter(|(_, beat)| beat.cluster == 0 && beat.offer.0 != 0)
+        };
+        let mut all: Vec<(Peer, u64)> = free().map(|(peer, beat)| (peer, beat.offer.0)).collect();
         all.push((self.roster.me, member));
         all.sort_unstable();
         let mut bytes = Vec::new();
@@ -394,9 +394,11 @@ impl Coordinator {
             self.membership.rescue = None;
         }
         let rescue = self.membership.rescue.filter(|(until, _)| *until > now);
-        let others = || self.servers
-            .up()
-            .filter(|(_, beat)| beat.cluster == self.roster.cluster);
+        let others = || {
+            self.servers
+                .up()
+                .filter(|(_, beat)| beat.cluster == self.roster.cluster)
+        };
         let is_best = |(peer, beat): (Peer, &super::servers::Beat)| {
             beat.is_rescuing && (beat.log, peer) < (seat.standing(), me)
         };
