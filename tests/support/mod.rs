@@ -9,6 +9,7 @@
 //! - [`Certificates`] are an authority and certificates for the servers and clients of a test.
 //!
 //! - [`jetstream`] has a server that keeps its store over restarts, and a client of its API.
+//! - [`cluster`] has several such servers with routes between them.
 //! - [`actors`] are clients that publish, subscribe and count on threads of their own.
 //! - [`peer`] plays another server of a cluster.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
@@ -25,6 +26,7 @@ mod macros;
 
 pub(crate) mod actors;
 mod client;
+pub(crate) mod cluster;
 mod delays;
 pub(crate) mod filter;
 pub(crate) mod http;

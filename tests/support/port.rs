@@ -19,6 +19,14 @@ impl ClosedPort {
         ClosedPort(socket)
     }
 
+    /// A port on which a server with `SO_REUSEADDR` may listen, again and again. The kernel gives
+    /// it to no other socket meanwhile.
+    pub(crate) fn reserve() -> ClosedPort {
+        let port = ClosedPort::take();
+        net::sockopt::set_socket_reuseaddr(&port.0, true).expect("the option is set");
+        port
+    }
+
     pub(crate) fn address(&self) -> SocketAddr {
         let address = net::getsockname(&self.0).expect("it is bound");
         address.try_into().expect("an IP address")

@@ -1,0 +1,71 @@
+//! JetStream in a cluster, with real processes on loopback.
+//!
+//! Most tests run on nats-server too, which shows that they expect the right thing. Its elections
+//! take many seconds, so those runs are ignored by default:
+//! `cargo test --test replication -- --ignored --test-threads 8`.
+//!
+//! `REPLICATION_SHARDS=4` gives each Trunkline so many shards instead of one.
+
+// The rules on clocks, sockets and threads are for the broker only.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+#[macro_use]
+mod support;
+
+/// Makes two tests of each function that takes a [`support::Launch`]. As in `on_both_servers!`,
+/// nats-server has three attempts, and Trunkline has one.
+macro_rules! on_both_brands {
+    ($($behaviour:ident),+ $(,)?) => {$(
+        mod $behaviour {
+            #[test]
+            fn on_trunkline() {
+                super::$behaviour(crate::trunkline());
+            }
+            #[test]
+            #[ignore = "nats-server's elections are slow: run it after a change of the test"]
+            fn on_nats_server() {
+                let attempt = || std::panic::catch_unwind(|| super::$behaviour(crate::nats_server()));
+                assert!((0..3).any(|_| attempt().is_ok()), "three attempts have failed");
+            }
+        }
+    )+};
+}
+
+#[path = "replication"]
+mod cases {
+    mod adoption;
+    mod advisories;
+    mod buckets;
+    #[allow(dead_code, reason = "the tests of a single server's disk use the rest")]
+    #[path = "../ordinary/disks/calls.rs"]
+    mod calls;
+    mod catch_up;
+    mod client;
+    mod consumers;
+    mod failover;
+    mod features;
+    mod files;
+    mod groups;
+    mod jepsen;
+    mod ledger;
+    mod limits;
+    mod mistakes;
+    mod no_quorum;
+    mod placement;
+    mod requests;
+    mod scaling;
+    mod servers;
+    mod shards;
+    mod stepdown;
+}
+
+use support::Launch;
+
+fn trunkline() -> Launch {
+    let shards = std::env::var("REPLICATION_SHARDS");
+    Launch::trunkline(shards.map_or(1, |text| text.parse().expect("a number of shards")))
+}
+
+fn nats_server() -> Launch {
+    Launch::nats_server().expect("nats-server is installed")
+}

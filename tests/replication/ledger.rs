@@ -1,0 +1,215 @@
+//! What a stream has acknowledged, and the check that each of its replicas has all of that.
+
+use super::client::{ATTEMPT, Client, code, header, payload};
+use crate::support::cluster::{Cluster, Member, eventually, require};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+/// Payloads by their sequences.
+type Messages = BTreeMap<u64, String>;
+
+/// The messages that a [`Load`] has in flight.
+const LOAD_WINDOW: usize = 8;
+/// How long it waits for a greeting or an acknowledgement.
+const LOAD_PATIENCE: Duration = Duration::from_millis(500);
+const SILENCE: &str = "no answer";
+
+/// Each message has a payload of its own, which is its `Nats-Msg-Id` too. A message without an
+/// acknowledgement is sent again, so the stream must have it exactly once.
+#[derive(Debug)]
+pub(super) struct Ledger {
+    stream: String,
+    sent: u64,
+    open: BTreeSet<String>,
+    acknowledged: Messages,
+}
+
+impl Ledger {
+    /// For a stream with direct gets that takes the subject `<stream>.ledger`.
+    pub(super) fn new(stream: &str) -> Self {
+        Self {
+            stream: stream.to_owned(),
+            sent: 0,
+            open: BTreeSet::new(),
+            acknowledged: Messages::new(),
+        }
+    }
+
+    /// Creates an R3 stream, and stores so many messages.
+    pub(super) fn begin(cluster: &Cluster, stream: &str, count: usize) -> Self {
+        cluster.client().add_stream(stream, json!({}));
+        cluster.settled(stream, 3);
+        let mut ledger = Self::new(stream);
+        ledger.store(cluster, count);
+        ledger
+    }
+
+    /// Stores so many further messages.
+    #[track_caller]
+    pub(super) fn store(&mut self, cluster: &Cluster, count: usize) {
+        let mut client = cluster.client();
+        self.open_up_to(self.open.len() + count);
+        eventually("all messages are acknowledged", || {
+            let refusal = self.send_open(&mut client, ATTEMPT);
+            require(self.open.is_empty(), refusal)
+        });
+    }
+
+    fn open_up_to(&mut self, count: usize) {
+        while self.open.len() < count {
+            self.sent += 1;
+            self.open.insert(format!("message-{:08}", self.sent));
+        }
+    }
+
+    /// Sends the open messages once. Returns the last answer that was no acknowledgement.
+    fn send_open(&mut self, client: &mut Client, within: Duration) -> String {
+        let subject = format!("{}.ledger", self.stream);
+        let send = |body: &String| {
+            let reply = client.begin(&subject, &[&format!("Nats-Msg-Id: {body}")], body);
+            (reply, body.clone())
+        };
+        let mut waiting: BTreeMap<String, String> = self.open.iter().map(send).collect();
+        let mut refusal = String::new();
+        while !waiting.is_empty() {
+            let Some(answer) = client.any_answer(within) else {
+                return SILENCE.to_owned();
+            };
+            let Some(body) = waiting.remove(&answer.subject) else {
+                continue;
+            };
+            if answer.status().is_some() || code(&answer.json()) != 0 {
+                refusal = String::from_utf8_lossy(&answer.body).into_owned();
+                continue;
+            }
+            let sequence = answer.json()["seq"].as_u64().expect("a sequence");
+            self.open.remove(&body);
+            let earlier = self.acknowledged.insert(sequence, body.clone());
+            assert_eq!(earlier, None, "{body} got sequence {sequence} too");
+        }
+        refusal
+    }
+
+    /// Runs `test` while a client publishes without a break. It goes to the next server when its
+    /// own is silent or gone.
+    pub(super) fn under_load(
+        &mut self,
+        cluster: &mut Cluster,
+        test: impl FnOnce(&mut Cluster, &Load),
+    ) {
+        let addresses: Vec<SocketAddr> = cluster.members.iter().map(Member::address).collect();
+        let load = Load::default();
+        thread::scope(|scope| {
+            scope.spawn(|| self.publish_until_stopped(&addresses, &load));
+            let _stops = StopOnDrop(&load);
+            load.await_progress();
+            test(cluster, &load);
+            load.await_progress();
+        });
+        self.store(cluster, 0);
+    }
+
+    fn publish_until_stopped(&mut self, addresses: &[SocketAddr], load: &Load) {
+        let goes_on = || !load.is_stopped.load(Ordering::Relaxed);
+        for address in addresses.iter().cycle().take_while(|_| goes_on()) {
+            let mut client = Client::connect(*address, json!({}), LOAD_PATIENCE).ok();
+            thread::sleep(Duration::from_millis(5));
+            while let Some(connected) = client.as_mut().filter(|_| goes_on()) {
+                self.open_up_to(LOAD_WINDOW);
+                let refusal = self.send_open(connected, LOAD_PATIENCE);
+                client.take_if(|_| refusal == SILENCE);
+                *load.progress.lock().expect("no panic") = (self.acknowledged.len(), refusal);
+                thread::sleep(Duration::from_millis(10));
+            }
+        }
+    }
+
+    /// Checks that the stream has so many replicas, and that each has exactly the acknowledged
+    /// messages. A server answers direct gets from its own replica.
+    #[track_caller]
+    pub(super) fn verify(&self, cluster: &Cluster, replicas: usize) {
+        self.verify_on(cluster, &cluster.settled(&self.stream, replicas));
+    }
+
+    /// [`Self::verify`] for these servers only.
+    #[track_caller]
+    pub(super) fn verify_on(&self, cluster: &Cluster, servers: &[usize]) {
+        assert!(!self.acknowledged.is_empty(), "nothing was acknowledged");
+        for member in servers.iter().map(|index| &cluster[*index]) {
+            let mut client = member.client();
+            eventually(
+                &format!("{} has what was acknowledged", member.name),
+                || {
+                    let (stored, wanted) = (read(&mut client, &self.stream)?, &self.acknowledged);
+                    let lost = wanted
+                        .iter()
+                        .find(|(at, body)| stored.get(at) != Some(body));
+                    let counts = (stored.len(), wanted.len());
+                    require(stored == *wanted, format!("has {counts:?}, lacks {lost:?}"))
+                },
+            );
+            member.await_replica(&self.stream, self.len());
+        }
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.acknowledged.len() as u64
+    }
+}
+
+/// The publisher of [`Ledger::under_load`].
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    /// The number of acknowledgements, and the last refusal.
+    progress: Mutex<(usize, String)>,
+    is_stopped: AtomicBool,
+}
+
+impl Load {
+    /// Waits until messages that are not sent yet have been acknowledged.
+    #[track_caller]
+    pub(super) fn await_progress(&self) {
+        let progress = || self.progress.lock().expect("no panic").clone();
+        let (before, _) = progress();
+        eventually("acknowledgements come", || {
+            let (now, refusal) = progress();
+            require(now > before + 2 * LOAD_WINDOW, refusal)
+        });
+    }
+}
+
+/// Ends the load also if the test panics.
+struct StopOnDrop<'a>(&'a Load);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+/// All messages of a stream, by direct gets.
+fn read(client: &mut Client, stream: &str) -> Result<Messages, String> {
+    let (subject, mut messages) = (format!("$JS.API.DIRECT.GET.{stream}"), Messages::new());
+    loop {
+        let next = messages.last_key_value().map_or(1, |(last, _)| last + 1);
+        let batch = json!({"seq": next, "batch": 1000, "next_by_subj": ">"});
+        let reply = client.begin(&subject, &[], &batch.to_string());
+        loop {
+            let answer = client.answer(&reply, ATTEMPT).ok_or("no answer")?;
+            match answer.status() {
+                None => {
+                    let sequence = header(&answer, "Nats-Sequence").expect("a sequence");
+                    messages.insert(sequence.parse().expect("a number"), payload(&answer));
+                }
+                Some(204) => break,
+                Some(404) => return Ok(messages),
+                Some(_) => return Err(answer.headers()),
+            }
+        }
+    }
+}

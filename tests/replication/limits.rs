@@ -1,0 +1,144 @@
+//! The limits of accounts count the replicas on all servers, also in operator mode.
+
+use super::client::{Client, EMPTY, code, stream_config};
+use crate::support::Launch;
+use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::tokens::{free, token, unlimited};
+use nkeys::KeyPair;
+use serde_json::{Value, json};
+
+on_both_brands!(
+    an_account_limit_counts_each_replica,
+    a_tier_counts_a_stream_once,
+    a_server_has_a_limit_of_replicated_streams,
+);
+
+/// Stores messages of 10,000 bytes until one is refused. Each waits until the account's `usage`
+/// has grown by `copies` of it. Returns how many were stored.
+fn fill(client: &mut Client, usage: &str, copies: u64) -> u64 {
+    let body = "x".repeat(10_000);
+    for stored in 0..10 {
+        client.until("INFO", EMPTY, |info| {
+            let bytes = info.pointer(usage).and_then(Value::as_u64);
+            bytes.is_some_and(|bytes| bytes / 10_000 == stored * copies)
+        });
+        let ack = client.publish("S.a", &[], &body);
+        if code(&ack) != 0 {
+            assert_eq!(code(&ack), 10002, "{ack}");
+            return stored;
+        }
+    }
+    panic!("no message was refused");
+}
+
+fn an_account_limit_counts_each_replica(launch: Launch) {
+    let cluster = Cluster::start_with(launch, 3, |_, member| {
+        member.accounts = r#"no_auth_user: a
+            accounts { A {
+              jetstream { max_file: 70000, max_streams: 2, max_consumers: 1 }
+              users: [ { user: a, password: p } ]
+            } }"#
+            .to_owned();
+    });
+    let mut client = cluster.client();
+    let reserving = |bytes: u64| stream_config("T", json!({"max_bytes": bytes}));
+    client.refused("STREAM.CREATE.T", reserving(30_000), 10047);
+    client.must("STREAM.CREATE.T", reserving(20_000));
+    client.until("INFO", EMPTY, |info| info["reserved_storage"] == 20_000);
+    client.must("STREAM.DELETE.T", EMPTY);
+
+    cluster[1].client().add_stream("S", json!({}));
+    cluster[2]
+        .client()
+        .add_stream("T", json!({"num_replicas": 1}));
+    client.refused("STREAM.CREATE.U", stream_config("U", json!({})), 10027);
+    client.add_consumer("S", "C", json!({}));
+    let second = super::client::consumer_request("S", "D", json!({}));
+    cluster[1]
+        .client()
+        .refused("CONSUMER.CREATE.S.D", second, 10026);
+    assert_eq!(fill(&mut client, "/storage", 3), 2);
+    client.must("STREAM.PURGE.S", EMPTY);
+    eventually("there is room again", || {
+        let ack = client.publish("S.a", &[], &"x".repeat(10_000));
+        require(code(&ack) == 0, ack)
+    });
+}
+
+/// In operator mode, across a failover. The other servers load the account without a client.
+fn a_tier_counts_a_stream_once(launch: Launch) {
+    let operator = KeyPair::new_operator();
+    let [system, account] = [(); 2].map(|()| KeyPair::new_account());
+    let mut limits = unlimited();
+    let of_system = token(
+        &operator,
+        &system,
+        "account",
+        json!({"limits": limits}),
+        json!({}),
+    );
+    let tier = |bytes: u64| json!({"disk_storage": bytes, "streams": 1, "consumer": -1});
+    limits["tiered_limits"] = json!({"R1": tier(100_000), "R3": tier(25_000)});
+    let of_account = token(
+        &operator,
+        &account,
+        "account",
+        json!({"limits": limits}),
+        json!({}),
+    );
+    let root = token(&operator, &operator, "operator", json!({}), json!({}));
+    let (system_key, account_key) = (system.public_key(), account.public_key());
+    let mut cluster = Cluster::start_with(launch, 3, |_, member| {
+        member.accounts = format!(
+            "operator: {root}\nsystem_account: {system_key}\nresolver: MEMORY\n\
+             resolver_preload {{\n{system_key}: {of_system}\n{account_key}: {of_account}\n}}"
+        );
+    });
+    let mut claims = free();
+    claims["bearer_token"] = json!(true);
+    let login = json!({"jwt": token(&account, &KeyPair::new_user(), "user", claims, json!({}))});
+    let mut client = cluster[0].login(login.clone());
+
+    client.add_stream("S", json!({}));
+    client.refused("STREAM.CREATE.T", stream_config("T", json!({})), 10027);
+    client.refused(
+        "STREAM.CREATE.T",
+        stream_config("T", json!({"num_replicas": 2})),
+        10120,
+    );
+    client.add_stream("T", json!({"num_replicas": 1}));
+    assert_eq!(fill(&mut client, "/tiers/R3/storage", 3), 2);
+    let tiers = client.must("INFO", EMPTY)["tiers"].take();
+    assert_eq!(tiers["R3"]["limits"]["max_storage"], 25_000, "{tiers}");
+    assert_eq!(
+        (&tiers["R1"]["streams"], &tiers["R1"]["storage"]),
+        (&json!(1), &json!(0))
+    );
+
+    let leader = cluster
+        .named(&client.info("S")["cluster"]["leader"])
+        .expect("a leader");
+    cluster[leader].stop("KILL");
+    let mut client = cluster[cluster.running()[0]].login(login);
+    assert_eq!(client.get("S", json!({"seq": 2})).len(), 10_000);
+    client.store("S.a", &[], "small");
+    cluster.start_all();
+    cluster[leader].await_replica("S", 3);
+}
+
+fn a_server_has_a_limit_of_replicated_streams(launch: Launch) {
+    let cluster = Cluster::start_with(launch, 3, |_, member| {
+        member.jetstream = Some("limits { max_ha_assets: 2 }".to_owned());
+    });
+    let mut client = cluster.client();
+    let refused = (0..5).find(|number| {
+        let name = format!("S{number}");
+        let answer = client.api(
+            &format!("STREAM.CREATE.{name}"),
+            stream_config(&name, json!({})),
+        );
+        code(&answer) != 0
+    });
+    assert_eq!(refused, Some(2));
+    client.add_stream("ONE", json!({"num_replicas": 1}));
+}

@@ -1,0 +1,165 @@
+//! Which servers get the replicas of a stream, and how a stream moves to others.
+
+use super::client::{EMPTY, sequences, stream_config};
+use super::ledger::Ledger;
+use crate::support::Launch;
+use crate::support::cluster::Cluster;
+use serde_json::{Value, json};
+
+on_both_brands!(
+    tags_choose_the_servers,
+    replicas_differ_in_the_unique_tag,
+    a_new_placement_moves_a_stream,
+    an_operator_moves_a_stream_off_a_server,
+);
+
+fn tagged(launch: Launch, tags: &[&[&str]], jetstream: &str) -> Cluster {
+    Cluster::start_with(launch, tags.len(), |index, member| {
+        member.lines = format!("server_tags: {:?}", tags[index]);
+        member.jetstream = Some(jetstream.to_owned());
+    })
+}
+
+fn placed(replicas: usize, tags: &[&str]) -> Value {
+    json!({"num_replicas": replicas, "placement": {"tags": tags}})
+}
+
+/// Why a stream with these fields has no place.
+#[track_caller]
+fn refusal(cluster: &Cluster, fields: Value) -> String {
+    let text = cluster
+        .client()
+        .refused("STREAM.CREATE.X", stream_config("X", fields), 10005);
+    let reasons = text.strip_prefix("no suitable peers for placement");
+    reasons.unwrap_or_else(|| panic!("{text}")).to_owned()
+}
+
+fn tags_choose_the_servers(launch: Launch) {
+    let tags: [&[&str]; 4] = [
+        &["ssd", "eu"],
+        &["ssd", "us"],
+        &["eu"],
+        &["eu", "!jetstream"],
+    ];
+    let mut cluster = tagged(launch, &tags, "");
+    let mut client = cluster.client();
+    for (name, fields, servers) in [
+        ("ALL", json!({}), vec![0, 1, 2]),
+        ("SSD", placed(2, &["ssd"]), vec![0, 1]),
+        ("BOTH", placed(1, &["ssd", "EU"]), vec![0]),
+        (
+            "HERE",
+            json!({"placement": {"cluster": "C"}}),
+            vec![0, 1, 2],
+        ),
+    ] {
+        client.add_stream(name, fields);
+        assert_eq!(cluster.settled(name, servers.len()), servers, "{name}");
+    }
+    let reasons = refusal(&cluster, placed(1, &["x"]));
+    assert!(reasons.contains(", tags not matched ['x']"), "{reasons}");
+    assert_eq!(
+        refusal(&cluster, json!({"num_replicas": 4})),
+        ", exclude tag set"
+    );
+    refusal(&cluster, json!({"placement": {"cluster": "D"}}));
+
+    client.refused(
+        "STREAM.CREATE.X",
+        stream_config("X", json!({"num_replicas": 6})),
+        10052,
+    );
+
+    cluster[2].stop("INT");
+    cluster.catalog_leader();
+    let reasons = refusal(&cluster, placed(2, &["eu"]));
+    assert!(reasons.contains(", peer offline"), "{reasons}");
+}
+
+fn replicas_differ_in_the_unique_tag(launch: Launch) {
+    let tags: [&[&str]; 4] = [&["az:1"], &["az:1"], &["az:2"], &["az:3"]];
+    let cluster = tagged(launch, &tags, r#"unique_tag: "az:", max_file_store: 100MB"#);
+    let mut client = cluster.client();
+    for name in ["A", "B", "C", "D"] {
+        client.add_stream(name, json!({}));
+        assert_eq!(cluster.settled(name, 3)[1..], [2, 3], "{name}");
+    }
+    assert_eq!(
+        refusal(&cluster, json!({"num_replicas": 4})),
+        ", server tag not unique"
+    );
+    let reasons = refusal(&cluster, json!({"max_bytes": 200_000_000}));
+    assert_eq!(reasons, ", insufficient storage");
+}
+
+fn a_new_placement_moves_a_stream(launch: Launch) {
+    let tags: [&[&str]; 5] = [&["old"], &["old"], &["old", "new"], &["new"], &["new"]];
+    let mut cluster = tagged(launch, &tags, "");
+    let mut client = cluster.client();
+    client.add_stream("S", placed(3, &["old"]));
+    client.add_consumer("S", "C", json!({}));
+    let mut ledger = Ledger::new("S");
+    ledger.store(&cluster, 200);
+    let deliveries = client.fetch("S", "C", 3);
+    client.ack(&deliveries);
+    let both = client.changed("S", placed(1, &["new"]));
+    client.refused("STREAM.UPDATE.S", both, 10123);
+    client.refused("STREAM.CANCEL_MOVE.S", EMPTY, 10129);
+
+    ledger.under_load(&mut cluster, |cluster, _| {
+        client.update("S", placed(3, &["new"]));
+        cluster.settled_where("S", |servers| servers == [2, 3, 4]);
+    });
+    ledger.verify(&cluster, 3);
+    for old in [0, 1] {
+        cluster[old].await_no_replica("S");
+    }
+    assert_eq!(sequences(&client.fetch("S", "C", 1)), [4]);
+}
+
+fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
+    const MOVE: &str = "ACCOUNT.STREAM.MOVE.$G.S";
+    let mut cluster = tagged(launch, &[&["a"], &["b"], &["c"]], "");
+    let (mut client, mut admin) = (cluster.client(), cluster.admin());
+    client.add_stream("S", json!({"num_replicas": 1}));
+    let mut ledger = Ledger::new("S");
+    ledger.store(&cluster, 100);
+    let old = cluster.leader("S");
+    let from = |index: usize| json!({"server": format!("s{index}")});
+    admin.refused(MOVE, json!({"server": "x"}), 10044);
+    admin.refused(MOVE, from((old + 1) % 3), 10040);
+    admin.refused("ACCOUNT.STREAM.CANCEL_MOVE.$G.S", EMPTY, 10129);
+    let answer = admin.must(MOVE, from(old));
+    assert_eq!(
+        answer["type"],
+        "io.nats.jetstream.api.v1.stream_update_response"
+    );
+    let home = cluster.settled_where("S", |servers| servers.len() == 1 && servers != [old])[0];
+    ledger.verify(&cluster, 1);
+    cluster[old].await_no_replica("S");
+
+    // A move to a server that is paused cannot end, so it is still there to be cancelled.
+    let target = (0..3).find(|at| *at != home && *at != cluster.catalog_leader());
+    let target = target.expect("a third server");
+    let (mut client, tag) = (cluster[home].client(), ["a", "b", "c"][target]);
+    let (moving, scaling) = (
+        client.changed("S", placed(1, &[tag])),
+        json!({"num_replicas": 2}),
+    );
+    cluster[target].signal("STOP");
+    client.begin("$JS.API.STREAM.UPDATE.S", &[], &moving.to_string());
+    let info = client.until("STREAM.INFO.S", EMPTY, |info| {
+        info["cluster"]["desired"].is_object()
+    });
+    assert_eq!(
+        info["cluster"]["desired"]["replicas"][0]["name"], cluster[target].name,
+        "{info}"
+    );
+    let scaling = client.changed("S", scaling);
+    client.refused("STREAM.UPDATE.S", scaling, 10124);
+    client.must("STREAM.CANCEL_MOVE.S", EMPTY);
+    cluster[target].signal("CONT");
+    cluster.settled_where("S", |servers| servers == [home]);
+    ledger.store(&cluster, 10);
+    ledger.verify(&cluster, 1);
+}
