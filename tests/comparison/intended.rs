@@ -8,6 +8,7 @@ use crate::case::{Case, OURS, THEIRS};
 use crate::generate::CONSUMERS;
 use crate::observation::Observation;
 use crate::script::Step;
+use crate::servers::replicas;
 use serde_json::Value;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -264,6 +265,13 @@ pub(crate) const TABLE: &[Intended] = &[
         let has_none = case.steps_of_consumer("ack").any(|ack| ack.to_string().contains("+NXT"))
             || case.steps_of_consumer("pull").any(|pull| !pull.fields.contains_key("group"));
         case.consumer_text(PIN) == ["pin", ""] && has_none
+    }),
+    part("an ephemeral consumer, when its stream gets another leader", |case| {
+        let [ours, theirs] = case.consumer_text(PIN);
+        replicas().is_some()
+            && case.is_restart()
+            && case.setting("durable_name").is_empty()
+            && (case.they_have_more("num_waiting") || (ours.is_empty() && !theirs.is_empty()))
     }),
 ];
 

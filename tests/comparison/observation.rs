@@ -26,6 +26,7 @@ const UNCOMPARED: &[&str] = &[
     "pinned_ts",
     "metadata",
     "api",
+    "cluster",
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -171,8 +171,9 @@ pub(crate) fn search(scripts: impl Iterator<Item = (String, Script)> + Send) -> 
         }
     };
     thread::scope(|scope| {
-        // A job mostly waits.
-        for _ in 0..crate::number("COMPARE_JOBS").unwrap_or(20) {
+        // A job mostly waits, but one with clusters has six processes.
+        let jobs = crate::servers::replicas().map_or(20, |_| 3);
+        for _ in 0..crate::number("COMPARE_JOBS").unwrap_or(jobs) {
             scope.spawn(job);
         }
     });

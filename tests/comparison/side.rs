@@ -1,5 +1,5 @@
-//! One of the two servers, and its only client. The client holds the deliveries that it has not
-//! answered yet.
+//! One of the two servers or clusters, and its only client. The client holds the deliveries that it
+//! has not answered yet.
 //!
 //! The client is in the account of the stream, unless the `server` step names another path:
 //! `imported` is an account without JetStream that imports the API, and `prefixed` is an account
@@ -7,7 +7,8 @@
 
 use crate::observation::{AckSubject, Observation, describe};
 use crate::script::{Fields, REQUESTS, Step};
-use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::servers::{Servers, replicas};
+use crate::support::jetstream::ApiClient;
 use crate::support::{Launch, Message};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ const MAX_DELIVERIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
 
 pub(crate) struct Side {
     client: ApiClient,
-    server: StoringServer,
+    servers: Servers,
     api: &'static str,
     /// The number of the current step, and its verb.
     step: (usize, String),
@@ -66,10 +67,10 @@ impl Side {
               }}
             }}"#
         );
-        let server = StoringServer::start_with(launch.config_line(&accounts), jetstream_lines);
+        let servers = Servers::start(launch, &accounts, jetstream_lines);
         let mut this = Self {
-            client: server.client(),
-            server,
+            client: servers.client(),
+            servers,
             api,
             step: (0, String::new()),
             received: Vec::new(),
@@ -105,7 +106,8 @@ impl Side {
         match words[..] {
             ["server" | "idle"] => return false,
             ["stream"] => {
-                let config = patched(&json!({"name": "S", "subjects": ["s.>"]}), fields);
+                let basis = json!({"name": "S", "subjects": ["s.>"], "num_replicas": replicas()});
+                let config = patched(&basis, fields);
                 self.request("STREAM.CREATE.S", &config.to_string());
             }
             ["update"] => {
@@ -272,8 +274,9 @@ impl Side {
 
     /// The client subscribes again, as client libraries do. No answer follows.
     fn restart(&mut self, signal: &str) -> bool {
-        self.server.restart(signal);
-        self.client = self.server.client();
+        self.servers
+            .restart(signal, &self.stream, self.consumers.values());
+        self.client = self.servers.client();
         for line in self.subscriptions.values() {
             self.client
                 .raw
@@ -396,6 +399,8 @@ impl Side {
             "consumer" => &["error", "num_pending"],
             "stream" | "update" | "change" | "reset" => &["error", "did_create", "reset_seq"],
             "info" => &["error", "state", "total"],
+            // Servers tell each other their usage only from time to time.
+            "account" if replicas().is_some() => &["error", "streams", "consumers", "limits"],
             _ => return answer,
         };
         if let Some(fields) = answer.as_object_mut() {
