@@ -1,6 +1,7 @@
 //! Options for the servers that a command starts, and for their programs.
 
 use super::{Failure, failure};
+use crate::scenario::jetstream::REPLICAS_MAX;
 use crate::server::table::TRUNKLINES;
 use crate::server::{Server, ServerTable};
 use clap::builder::RangedI64ValueParser;
@@ -77,6 +78,21 @@ impl Choice {
 /// Parses the number of `--cluster`.
 pub(super) fn cluster_size(least: i64) -> RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(least..=CLUSTER_SIZE_MAX)
+}
+
+/// Parses the number of `--replicas`.
+pub(super) fn replicas(least: i64) -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(least..=i64::from(REPLICAS_MAX))
+}
+
+/// The number of servers to start: that of `--cluster`, or one for each replica.
+pub(super) fn servers_for(cluster: Option<u16>, replicas: u16) -> Result<u16, Failure> {
+    match cluster {
+        Some(size) if size < replicas => Err(failure(format!(
+            "--cluster {size} is too small for {replicas} replicas; leave it out"
+        ))),
+        _ => Ok(cluster.unwrap_or(replicas)),
+    }
 }
 
 /// All servers run on this machine.

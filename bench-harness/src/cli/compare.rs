@@ -1,6 +1,6 @@
 //! `compare`: several servers in turns, with a new process for each run.
 
-use super::choice::{Choice, cluster_size};
+use super::choice::{Choice, cluster_size, replicas, servers_for};
 use super::progress::ProgressLine;
 use super::run::{Generator, with_log};
 use super::{FAILED, Failure, INTERRUPTED, failure, listing, open_draft, print, publish, signals};
@@ -10,7 +10,7 @@ use crate::record::Record;
 use crate::run::{Run, now};
 use crate::scenario::file::explained;
 use crate::scenario::form::Form;
-use crate::scenario::quantity::{Seconds, Written};
+use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::scenario::{Rate, Scenario};
 use crate::server::table::TRUNKLINE;
 use crate::server::{Cluster, Server};
@@ -25,6 +25,8 @@ const QUICK_DURATION_S: f64 = 1.0;
 const QUICK_WARM_UP_S: f64 = 0.3;
 /// The built-in scenarios for clusters.
 const ROUTED: &str = "routed";
+/// The built-in scenarios for `--replicas`.
+const REPLICATED: &str = "replicated";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -36,9 +38,13 @@ pub(super) struct Arguments {
     first: String,
     /// Start so many of each server as a cluster: the publishers connect to the first one, and the
     /// subscribers to the others. CPU and memory are those of all servers together
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = cluster_size(1))]
-    cluster: u16,
-    /// Only these scenarios or groups, such as everyday [default: all; for a cluster, routed]
+    #[arg(long, value_name = "COUNT", value_parser = cluster_size(1))]
+    cluster: Option<u16>,
+    /// Servers that keep a copy of each stream. Without --cluster, so many are started
+    #[arg(long, value_name = "COUNT", value_parser = replicas(1), conflicts_with = "quick")]
+    replicas: Option<u16>,
+    /// Only these scenarios or groups, such as everyday [default: all; with --cluster, routed;
+    /// with --replicas, replicated]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     scenarios: Vec<String>,
     /// A file of scenarios, instead of the built-in ones
@@ -97,7 +103,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         settings: arguments
             .generator
             .settings(|| spare_cores(&arguments.choice.pin_server)),
-        cluster_size: arguments.cluster,
+        cluster: arguments.cluster,
         cores: &arguments.choice.pin_server,
         is_counting_calls: arguments.count_calls,
         line: ProgressLine::new(arguments.progress),
@@ -141,11 +147,12 @@ impl Arguments {
                 at.push(wanted);
             }
         }
+        let scenarios = self.scenarios()?;
+        let replicas = scenarios.iter().map(Scenario::replicas).max();
+        let size = servers_for(self.cluster, replicas.unwrap_or(1))?;
         Ok(Plan {
-            servers: self
-                .choice
-                .sides(&self.first, &self.against, self.cluster)?,
-            scenarios: self.scenarios()?,
+            servers: self.choice.sides(&self.first, &self.against, size)?,
+            scenarios,
             rounds: self.pairs,
             at,
         })
@@ -153,9 +160,12 @@ impl Arguments {
 
     fn scenarios(&self) -> Result<Vec<Scenario>, Failure> {
         let file = listing::read(self.file.as_ref())?;
+        let is_default = self.scenarios.is_empty() && self.file.is_none();
         let mut scenarios = if self.quick {
             file.selected(&[QUICK.to_owned()])?
-        } else if self.scenarios.is_empty() && self.cluster > 1 && self.file.is_none() {
+        } else if is_default && self.replicas.is_some() {
+            file.selected(&[REPLICATED.to_owned()])?
+        } else if is_default && self.cluster.is_some_and(|size| size > 1) {
             file.selected(&[ROUTED.to_owned()])?
         } else if self.scenarios.is_empty() {
             file.scenarios().to_vec()
@@ -164,7 +174,8 @@ impl Arguments {
         };
         let form = self.form();
         for scenario in &mut scenarios {
-            form.apply(scenario).map_err(failure)?;
+            form.apply(scenario)
+                .map_err(|fault| failure(format!("{}: {fault}", scenario.name)))?;
             scenario
                 .check()
                 .map_err(|error| failure(explained(&error)))?;
@@ -177,6 +188,7 @@ impl Arguments {
         Form {
             duration: self.duration.clone().or_else(|| quick(QUICK_DURATION_S)),
             warm_up: self.warm_up.clone().or_else(|| quick(QUICK_WARM_UP_S)),
+            replicas: self.replicas.map(|count| Written(Count(count.into()))),
             ..Form::default()
         }
     }
@@ -185,7 +197,7 @@ impl Arguments {
 /// Starts a new process for each run, so that no run influences the next.
 struct Fresh<'a> {
     settings: Settings,
-    cluster_size: u16,
+    cluster: Option<u16>,
     cores: &'a [usize],
     is_counting_calls: bool,
     line: ProgressLine,
@@ -204,7 +216,7 @@ impl Runner for Fresh<'_> {
         let credentials = Credentials::default();
         let started = Cluster::start(
             server,
-            self.cluster_size,
+            self.cluster.unwrap_or_else(|| scenario.replicas()),
             self.cores,
             &credentials,
             self.stop,

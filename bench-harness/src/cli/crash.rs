@@ -1,6 +1,6 @@
 //! `crash`: kills a server again and again, and verifies that it keeps what it has acknowledged.
 
-use super::choice::Choice;
+use super::choice::{Choice, replicas};
 use super::{FAILED, Failure, INTERRUPTED, print, signals};
 use crate::crash::{Plan, Report, run as kill_again_and_again};
 use crate::report::quantity::{count, counted, time};
@@ -17,6 +17,10 @@ pub(super) struct Arguments {
     /// The server to start and kill (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
     server: String,
+    /// Start so many servers as a cluster, with a replica on each. The kills hit the leader, a
+    /// follower and all servers in turn
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = replicas(1))]
+    replicas: u16,
     /// How often it is killed
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     kills: u32,
@@ -45,6 +49,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let plan = Plan {
         server: table.named(&arguments.server)?.with_jetstream(),
         cores: arguments.choice.pin_server.clone(),
+        replicas: arguments.replicas,
         kills: arguments.kills,
         publishers: arguments.publishers,
         window: arguments.window,
@@ -66,7 +71,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         }
     };
     let report = kill_again_and_again(&plan, &mut show, &stop)?;
-    print(&text(&arguments.server, &report))?;
+    print(&text(&arguments.server, arguments.replicas, &report))?;
     Ok(if !report.faults.is_empty() {
         ExitCode::from(FAILED)
     } else if stop.load(Ordering::Relaxed) {
@@ -76,7 +81,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     })
 }
 
-fn text(server: &str, report: &Report) -> String {
+fn text(server: &str, replicas: u16, report: &Report) -> String {
     let mut ready_ns = report.ready_ns.clone();
     ready_ns.sort_unstable();
     let at = |place: usize| ready_ns.get(place).map_or(0.0, |ns| *ns as f64);
@@ -85,6 +90,12 @@ fn text(server: &str, report: &Report) -> String {
         count(report.kills.into()),
         count(report.early_kills.into())
     );
+    if replicas > 1 {
+        let [leader, follower, all] = report.victims;
+        text += &format!(
+            "  kills         {leader} of the leader, {follower} of a follower, {all} of all {replicas} servers\n"
+        );
+    }
     text += &format!(
         "  acknowledged  {} messages, compared with the stream in {}\n",
         count(report.acknowledged),
@@ -106,7 +117,7 @@ fn text(server: &str, report: &Report) -> String {
     for fault in &report.faults {
         text += &format!("  - {fault}\n");
     }
-    if let Some(kept) = &report.kept {
+    for kept in &report.kept {
         text += &format!("  The server's files are kept in {}\n", kept.display());
     }
     text

@@ -5,7 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm` and `failover`: clusters in turns |
+//! | `trial` | `storm`, `failover` and `idle`: clusters in turns |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -45,6 +45,7 @@ const INTERRUPTED: u8 = 130;
 /// Start a server for it:             trunkline-bench run fan-out-8 --start nats-server
 /// Compare two brokers:               trunkline-bench compare --against nats-server
 /// Compare two clusters:              trunkline-bench compare --against nats-server --cluster 3
+/// Compare replicated streams:        trunkline-bench compare --against nats-server --replicas 3
 #[derive(Debug, Parser)]
 #[command(name = "trunkline-bench", version, verbatim_doc_comment)]
 struct CommandLine {
@@ -62,8 +63,11 @@ enum Command {
     Crash(Box<crash::Arguments>),
     /// Make many subscriptions on one server of a cluster, and measure another server
     Storm(Box<trial::StormArguments>),
-    /// Kill a server of a cluster, and measure when its client receives messages again
+    /// Kill a server of a cluster, and measure when its client receives messages again; with
+    /// --replicas, when a stream acknowledges again
     Failover(Box<trial::FailoverArguments>),
+    /// Measure the CPU and memory of a cluster with many streams that do nothing
+    Idle(Box<trial::IdleArguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -138,6 +142,7 @@ pub fn main() -> ExitCode {
         Command::Crash(arguments) => crash::run(&arguments),
         Command::Storm(arguments) => trial::storm(&arguments),
         Command::Failover(arguments) => trial::failover(&arguments),
+        Command::Idle(arguments) => trial::idle(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

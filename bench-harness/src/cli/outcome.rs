@@ -48,7 +48,7 @@ fn head(record: &Record, pids: &[u32]) -> String {
     };
     format!(
         "{}{about}\n{} at {}{}{pid}, measured {}{interrupted}\n\n",
-        scenario.name,
+        scenario.title(),
         record.server.version,
         record.server.address,
         record.server.cluster_note(),

@@ -1,6 +1,6 @@
 //! `run`: one scenario against a running server, or against one that is started for it.
 
-use super::choice::{Choice, cluster_size};
+use super::choice::{Choice, cluster_size, servers_for};
 use super::endpoint::Endpoint;
 use super::progress::ProgressLine;
 use super::{
@@ -250,7 +250,8 @@ impl Arguments {
             return Ok(None);
         };
         let server = self.choice.table()?.named(name)?.for_scenario(scenario);
-        let (size, cores) = (self.cluster.unwrap_or(1), &self.choice.pin_server);
+        let size = servers_for(self.cluster, scenario.replicas())?;
+        let cores = &self.choice.pin_server;
         let cluster = Cluster::start(&server, size, cores, &given.credentials, stop)?;
         Ok(Some(cluster))
     }

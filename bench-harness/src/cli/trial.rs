@@ -1,18 +1,22 @@
-//! `storm` and `failover`: clusters in turns, with new processes for each trial.
+//! `storm`, `failover` and `idle`: clusters in turns, with new processes for each trial.
 
-use super::choice::{Choice, cluster_size};
+use super::choice::{Choice, cluster_size, replicas};
 use super::run::Place;
-use super::{Failure, INTERRUPTED, print, signals};
+use super::{Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
-use crate::scenario::quantity::{Count, Written};
+use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::table::TRUNKLINE;
-use crate::trial::{self, Failover, Plan, Storm, Trial};
+use crate::trial::{self, Failover, Idle, LeaderLoss, Plan, Storm, Trial};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// The generator needs some 60 bytes for each.
 const SUBSCRIPTIONS_MAX: u32 = 100_000_000;
+/// The generator needs some 10 bytes for each.
+const MISSED_MAX: u32 = 100_000_000;
+const STREAMS_MAX: u32 = 1_000_000;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
@@ -39,6 +43,37 @@ pub(super) struct FailoverArguments {
     /// Servers in the cluster; with 3 or more, the messages cross a route after the failover too
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = cluster_size(2))]
     cluster: u16,
+    /// Measure a stream with so many replicas instead, on as many servers: its leader is killed and
+    /// catches up, and then the new leader is paused
+    #[arg(long, value_name = "COUNT", value_parser = replicas(3), conflicts_with = "cluster")]
+    replicas: Option<u16>,
+    /// Messages that the killed server misses
+    #[arg(long, value_name = "COUNT", default_value = "200k", value_parser = missed, requires = "replicas")]
+    missed: u32,
+    #[command(flatten)]
+    rounds: Rounds,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct IdleArguments {
+    /// Number of streams
+    #[arg(long, value_name = "COUNT", default_value = "1000", value_parser = streams, visible_alias = "streams")]
+    idle_streams: u32,
+    /// Durable consumers of each stream
+    #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=1000))]
+    consumers: u32,
+    /// Servers that keep a copy of each stream. So many are started
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = replicas(1))]
+    replicas: u16,
+    /// Time between the last creation and the measurement
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    warm_up: Duration,
+    /// Duration of the measurement
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    duration: Duration,
+    /// Then kill a server, and measure when all streams acknowledge again
+    #[arg(long)]
+    kill: bool,
     #[command(flatten)]
     rounds: Rounds,
 }
@@ -71,7 +106,33 @@ pub(super) fn storm(arguments: &StormArguments) -> Result<ExitCode, Failure> {
 }
 
 pub(super) fn failover(arguments: &FailoverArguments) -> Result<ExitCode, Failure> {
-    arguments.rounds.run(&Failover, arguments.cluster)
+    let missed = arguments.missed;
+    match arguments.replicas {
+        Some(replicas) => arguments
+            .rounds
+            .run(&LeaderLoss { replicas, missed }, replicas),
+        None => arguments.rounds.run(&Failover, arguments.cluster),
+    }
+}
+
+pub(super) fn idle(arguments: &IdleArguments) -> Result<ExitCode, Failure> {
+    if arguments.kill && arguments.replicas < 3 {
+        return Err(failure(
+            "--kill needs 3 replicas or more, so that a majority is left",
+        ));
+    }
+    if arguments.duration.is_zero() {
+        return Err(failure("--duration 0: use a longer time"));
+    }
+    let idle = Idle {
+        streams: arguments.idle_streams,
+        consumers: arguments.consumers,
+        replicas: arguments.replicas,
+        warm_up: arguments.warm_up,
+        duration: arguments.duration,
+        is_killing: arguments.kill,
+    };
+    arguments.rounds.run(&idle, arguments.replicas)
 }
 
 impl Rounds {
@@ -101,9 +162,26 @@ impl Rounds {
 }
 
 fn subscriptions(text: &str) -> Result<u32, String> {
+    count(text, SUBSCRIPTIONS_MAX, "use 1 to 100M subscriptions")
+}
+
+fn missed(text: &str) -> Result<u32, String> {
+    count(text, MISSED_MAX, "use 1 to 100M messages")
+}
+
+fn streams(text: &str) -> Result<u32, String> {
+    count(text, STREAMS_MAX, "use 1 to 1M streams")
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    let Written(Seconds(seconds)) = text.parse()?;
+    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+}
+
+fn count(text: &str, greatest: u32, advice: &str) -> Result<u32, String> {
     let Written(Count(count)) = text.parse()?;
     let count = u32::try_from(count).ok();
     count
-        .filter(|count| (1..=SUBSCRIPTIONS_MAX).contains(count))
-        .ok_or_else(|| "use 1 to 100M subscriptions".to_owned())
+        .filter(|count| (1..=greatest).contains(count))
+        .ok_or_else(|| advice.to_owned())
 }

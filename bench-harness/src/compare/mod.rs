@@ -226,6 +226,8 @@ impl Work<'_> {
             let server = &self.plan.servers[index];
             match self.runner.run(server, scenario, place) {
                 Ok(record) => records.push(record),
+                // Ctrl-C has ended the wait for a cluster, which is not the server's fault.
+                Err(_) if self.is_stopped() => break,
                 Err(reason) => {
                     self.warnings.push(format!(
                         "{}: {} failed and is left out: {reason}",

@@ -109,7 +109,7 @@ fn flush(case: &Case) -> String {
 
 /// `fan-out-8, at saturation`.
 fn title(case: &Case) -> String {
-    let name = &case.scenario.name;
+    let name = case.scenario.title();
     match case.scenario.rate {
         Rate::Saturate => format!("{name}, at saturation"),
         Rate::PerSecond(rate) => format!("{name}, at {}", quantity::rate(rate)),

@@ -6,7 +6,7 @@ use crate::stamp::Stamp;
 
 /// The messages of one publisher since the last comparison.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// The number of the first message in `sequences`.
     first: u64,
     /// The sequence that the server has acknowledged for each message. 0: none yet.
@@ -14,31 +14,31 @@ pub(super) struct Ledger {
     /// The number of the first message without an acknowledgement.
     open: u64,
     /// The highest acknowledged sequence.
-    pub(super) highest: u64,
+    pub(crate) highest: u64,
 }
 
 impl Ledger {
     /// The number of the first message without an acknowledgement.
-    pub(super) fn open(&self) -> u64 {
+    pub(crate) fn open(&self) -> u64 {
         self.open
     }
 
     /// The number of the next new message.
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.first + self.sequences.len() as u64
     }
 
     /// Adds a message.
-    pub(super) fn add(&mut self) {
+    pub(crate) fn add(&mut self) {
         self.sequences.push(0);
     }
 
-    pub(super) fn is_acknowledged(&self, number: u64) -> bool {
+    pub(crate) fn is_acknowledged(&self, number: u64) -> bool {
         self.sequence(number).is_some_and(|sequence| sequence > 0)
     }
 
     /// Notes an acknowledgement. Returns what is wrong with it.
-    pub(super) fn acknowledge(&mut self, number: u64, sequence: u64) -> Option<String> {
+    pub(crate) fn acknowledge(&mut self, number: u64, sequence: u64) -> Option<String> {
         let place = self.place(number);
         let Some(known) = place.and_then(|place| self.sequences.get_mut(place)) else {
             return Some(format!("message {number} was acknowledged, but never sent"));
@@ -73,32 +73,44 @@ impl Ledger {
 }
 
 /// Compares a whole stream with the ledgers of all publishers.
-pub(super) struct Comparison<'a, 'b> {
+pub(crate) struct Comparison<'a, 'b> {
     ledgers: &'a mut [&'b mut Ledger],
     /// Which messages the stream has.
     found: Vec<Vec<bool>>,
     /// The highest number so far, and one more.
     above: Vec<usize>,
+    /// A message may come after a later one that is fewer than so many numbers ahead.
+    overtaking: usize,
     verdict: Verdict,
     examples: Vec<String>,
 }
 
 impl<'a, 'b> Comparison<'a, 'b> {
-    pub(super) fn new(ledgers: &'a mut [&'b mut Ledger]) -> Comparison<'a, 'b> {
+    pub(crate) fn new(ledgers: &'a mut [&'b mut Ledger]) -> Comparison<'a, 'b> {
         let found = ledgers
             .iter()
             .map(|ledger| vec![false; ledger.sequences.len()]);
         Comparison {
             found: found.collect(),
             above: vec![0; ledgers.len()],
+            overtaking: 1,
             ledgers,
             verdict: Verdict::default(),
             examples: Vec::new(),
         }
     }
 
+    /// A cluster may drop a message and store the next one. So the order holds only for messages
+    /// that were not in the publisher's `window` together.
+    pub(crate) fn with_overtaking(self, window: usize) -> Comparison<'a, 'b> {
+        Comparison {
+            overtaking: window,
+            ..self
+        }
+    }
+
     /// The messages must come in the order of the stream.
-    pub(super) fn note(&mut self, stored: &Stored<'_>) {
+    pub(crate) fn note(&mut self, stored: &Stored<'_>) {
         let sequence = stored.sequence;
         let Ok(stamp) = Stamp::read(stored.payload) else {
             self.verdict.damaged += 1;
@@ -126,7 +138,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
                 message()
             ));
         }
-        if place < self.above[publisher] {
+        if place.saturating_add(self.overtaking) < self.above[publisher] {
             self.verdict.disordered += 1;
             self.show(format!(
                 "{} comes after a later one, as sequence {sequence}",
@@ -145,7 +157,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
     }
 
     /// The result, with some examples. The ledgers are empty afterwards.
-    pub(super) fn finish(mut self) -> (Verdict, Vec<String>) {
+    pub(crate) fn finish(mut self) -> (Verdict, Vec<String>) {
         let mut lost = Vec::new();
         for (publisher, (ledger, found)) in self.ledgers.iter().zip(&self.found).enumerate() {
             for (place, sequence) in ledger.sequences.iter().enumerate() {
@@ -192,8 +204,12 @@ mod tests {
 
     /// The verdict if the stream has these messages, with their sequences.
     fn verdict(ledger: &mut Ledger, stored: &[(u64, u32)]) -> Verdict {
+        verdict_with_window(ledger, stored, 1)
+    }
+
+    fn verdict_with_window(ledger: &mut Ledger, stored: &[(u64, u32)], window: usize) -> Verdict {
         let mut ledgers = [ledger];
-        let mut comparison = Comparison::new(&mut ledgers);
+        let mut comparison = Comparison::new(&mut ledgers).with_overtaking(window);
         for (place, number) in stored {
             let mut payload = vec![b'x'; 20];
             let stamp = Stamp {
@@ -237,6 +253,13 @@ mod tests {
         assert_eq!(found(&[(1, 0), (3, 2), (2, 1)]).disordered, 1);
         assert_eq!(found(&[(1, 0), (2, 1), (4, 2)]).unexpected, 1);
         assert_eq!(found(&[(1, 0), (2, 1), (3, 2), (4, 7)]).unexpected, 1);
+    }
+
+    #[test]
+    fn in_a_cluster_only_messages_of_one_window_overtake_each_other() {
+        let disordered = |stored| verdict_with_window(&mut ledger(), stored, 2).disordered;
+        assert_eq!(disordered(&[(2, 1), (1, 0), (3, 2)]), 0);
+        assert_eq!(disordered(&[(2, 1), (3, 2), (1, 0)]), 1);
     }
 
     #[test]

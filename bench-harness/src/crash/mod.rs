@@ -9,22 +9,25 @@
 //! - After each restart, the stream must have no gap, and the last acknowledged message.
 //! - From time to time and at the end, the whole stream is read and compared. Then it is purged, so
 //!   a long run needs little memory and disk.
+//! - In a cluster, the kills hit the leader, a follower and all servers in turn. The next kill does
+//!   not wait until a server has caught up. At each comparison, all must have as many messages.
 
-mod ledger;
+pub(crate) mod ledger;
 mod publisher;
 
-use crate::load::jetstream::{self, Api};
+use crate::load::jetstream::{self, Api, replicas};
 use crate::load::{Credentials, LoadError};
 use crate::record::Verdict;
 use crate::rng::Rng;
 use crate::scenario::quantity::{Seconds, Written};
-use crate::server::{Server, StartError, Started};
+use crate::server::{Cluster, Server, StartError};
 use crate::stamp::Stamp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ledger::{Comparison, Ledger};
 use publisher::Shared;
 use serde_json::{Value, json};
+use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -39,6 +42,8 @@ pub struct Plan {
     pub server: Server,
     /// The server's cores. Empty: all.
     pub cores: Vec<usize>,
+    /// Of the stream. So many servers are started.
+    pub replicas: u16,
     pub kills: u32,
     pub publishers: u16,
     /// Messages without an acknowledgement, for each publisher.
@@ -54,6 +59,8 @@ pub struct Report {
     pub kills: u32,
     /// Kills of a server that was still starting.
     pub early_kills: u32,
+    /// The other kills: of the leader, of a follower, and of all servers.
+    pub victims: [u32; 3],
     /// Messages.
     pub acknowledged: u64,
     /// Comparisons of the whole stream.
@@ -63,8 +70,20 @@ pub struct Report {
     pub verdict: Verdict,
     /// What is wrong, as sentences.
     pub faults: Vec<String>,
-    /// The server's files, if something is wrong.
-    pub kept: Option<PathBuf>,
+    /// The files of each server, if something is wrong.
+    pub kept: Vec<PathBuf>,
+}
+
+/// The servers that a kill hits, in the order of [`Report::victims`].
+#[derive(Debug, Clone, Copy)]
+enum Victim {
+    Leader,
+    Follower,
+    All,
+}
+
+impl Victim {
+    const IN_TURN: [Victim; 3] = [Victim::Leader, Victim::Follower, Victim::All];
 }
 
 /// Why there was no run.
@@ -83,7 +102,7 @@ impl fmt::Display for CrashError {
     }
 }
 
-impl std::error::Error for CrashError {}
+impl Error for CrashError {}
 
 impl From<StartError> for CrashError {
     fn from(error: StartError) -> CrashError {
@@ -104,12 +123,13 @@ pub fn run(
     show: &mut dyn FnMut(&Report),
     stop: &AtomicBool,
 ) -> Result<Report, CrashError> {
-    let started = Started::start(&plan.server, &plan.cores)?;
+    let credentials = Credentials::default();
+    let cluster = Cluster::start(&plan.server, plan.replicas, &plan.cores, &credentials, stop)?;
     let mut patient = plan.server.clone();
     patient.ready.within = Written(Seconds(ANSWER_WITHIN.as_secs_f64()));
-    let target = started.target(&Credentials::default());
+    let target = cluster.target.clone();
     let mut api = Api::open(&target)?;
-    api.request(&format!("STREAM.CREATE.{STREAM}"), &config())?;
+    api.request(&format!("STREAM.CREATE.{STREAM}"), &config(plan.replicas))?;
     let ledgers = (0..plan.publishers).map(|_| Mutex::default());
     let shared = Shared {
         target,
@@ -131,7 +151,7 @@ pub fn run(
             plan,
             server: patient,
             shared: &shared,
-            started,
+            cluster,
             rng: Rng::new(plan.seed),
             compared: 0,
             report: Report::default(),
@@ -155,7 +175,7 @@ struct Killer<'a> {
     /// That of the plan, with more time to start.
     server: Server,
     shared: &'a Shared,
-    started: Started,
+    cluster: Cluster,
     rng: Rng,
     /// Messages that were compared, in all comparisons.
     compared: u64,
@@ -169,9 +189,16 @@ impl Killer<'_> {
             && !stop.load(Relaxed)
         {
             self.load_for_a_while();
+            self.check_alive();
+            if !self.report.faults.is_empty() {
+                break;
+            }
             match self.kill_and_restart() {
                 Ok(()) => self.check_quickly(),
-                Err(error) => self.blame(format!("the server did not start again: {error}")),
+                Err(error) => {
+                    let kills = self.report.kills;
+                    self.blame(format!("no restart after kill {kills}: {error}"));
+                }
             }
             if self.acknowledged() - self.compared > COMPARED_AT_ONCE {
                 self.compare();
@@ -182,7 +209,8 @@ impl Killer<'_> {
             self.compare();
         }
         if !self.report.faults.is_empty() {
-            self.report.kept = Some(self.started.keep_files());
+            let servers = self.cluster.servers.iter_mut();
+            self.report.kept = servers.map(|server| server.keep_files()).collect();
         }
     }
 
@@ -205,21 +233,69 @@ impl Killer<'_> {
         )));
     }
 
-    /// Sometimes, the server is killed again while it starts.
-    fn kill_and_restart(&mut self) -> Result<(), StartError> {
-        self.started.kill();
+    /// Sometimes, the servers are killed again while they start.
+    fn kill_and_restart(&mut self) -> Result<(), Box<dyn Error>> {
+        let victim = self.next_victim();
+        let positions = self.positions(victim)?;
+        self.cluster.kill(&positions);
         self.report.kills += 1;
+        self.report.victims[victim as usize] += 1;
+        let has_majority = 2 * positions.len() < usize::from(self.plan.replicas);
+        // In the other half, the server comes back during the election.
+        if has_majority && self.rng.below(2) == 0 {
+            self.load_for_a_while();
+        }
         while self.report.kills < self.plan.kills && self.rng.below(8) == 0 {
-            self.started.spawn_again(&self.plan.cores)?;
+            self.spawn_again(&positions)?;
             thread::sleep(Duration::from_micros(u64::from(
                 self.rng.below(START_US_MAX),
             )));
-            self.started.kill();
+            self.cluster.kill(&positions);
             self.report.kills += 1;
             self.report.early_kills += 1;
         }
-        self.started.spawn_again(&self.plan.cores)?;
-        self.started.wait_until_ready(&self.server)
+        self.spawn_again(&positions)?;
+        for position in positions {
+            self.cluster.servers[position].wait_until_ready(&self.server)?;
+        }
+        Ok(())
+    }
+
+    fn next_victim(&self) -> Victim {
+        let turn = (self.report.kills - self.report.early_kills) as usize;
+        match self.plan.replicas {
+            1 => Victim::All,
+            _ => Victim::IN_TURN[turn % Victim::IN_TURN.len()],
+        }
+    }
+
+    fn positions(&mut self, victim: Victim) -> Result<Vec<usize>, Box<dyn Error>> {
+        let count = usize::from(self.plan.replicas);
+        let after_leader = match victim {
+            Victim::All => return Ok((0..count).collect()),
+            Victim::Leader => 0,
+            Victim::Follower => 1 + self.rng.below(u32::from(self.plan.replicas) - 1) as usize,
+        };
+        let leader = replicas::wait_for_leader(&self.shared.target, STREAM, &NEVER)?;
+        let leader = self.cluster.position_of(&leader)?;
+        Ok(vec![(leader + after_leader) % count])
+    }
+
+    fn spawn_again(&mut self, positions: &[usize]) -> Result<(), StartError> {
+        let spawn =
+            |&position: &usize| self.cluster.servers[position].spawn_again(&self.plan.cores);
+        positions.iter().try_for_each(spawn)
+    }
+
+    /// A cluster goes on without a server that has ended by itself, so no other check would notice.
+    fn check_alive(&mut self) {
+        for (position, server) in self.cluster.servers.iter_mut().enumerate() {
+            if let Some(status) = server.ended() {
+                let (number, log) = (position + 1, server.log());
+                let fault = format!("server {number} has ended ({status}). Its output:\n{log}");
+                self.report.faults.push(fault);
+            }
+        }
     }
 
     /// The stream must have no gap, and the last acknowledged message.
@@ -238,7 +314,9 @@ impl Killer<'_> {
                     }
                     return;
                 }
-                Err(error) if is_gone(&error) || begun.elapsed() > ANSWER_WITHIN => {
+                // A server that is still reading its files must not say that the stream is gone:
+                // clients would make a new one.
+                Err(error) if replicas::is_gone(&error) || begun.elapsed() > ANSWER_WITHIN => {
                     return self.blame(error.to_string());
                 }
                 // The server may still be reading its files.
@@ -249,7 +327,15 @@ impl Killer<'_> {
 
     fn quick_faults(&self, highest: u64) -> Result<Option<String>, LoadError> {
         let mut api = Api::open(&self.shared.target)?;
-        let info = api.request(&format!("STREAM.INFO.{STREAM}"), &json!({}))?;
+        if self.plan.replicas > 1 {
+            api = api.with_timeout(ELECTION_TIMEOUT);
+        }
+        let ask = format!("STREAM.INFO.{STREAM}");
+        let info = api.request(&ask, &json!({}))?;
+        // Without a leader, a follower may answer with what it has.
+        if self.plan.replicas > 1 && replicas::leader(&info).is_none() {
+            return Err(api.refused(&ask, replicas::NO_LEADER));
+        }
         let state = |field: &str| info["state"][field].as_u64().unwrap_or(0);
         let (first, last, count) = (state("first_seq"), state("last_seq"), state("messages"));
         if last < highest {
@@ -291,12 +377,18 @@ impl Killer<'_> {
             }
             thread::sleep(TICK);
         }
+        let mut overtaking = 1;
+        if self.plan.replicas > 1 {
+            self.cluster.wait_for_jetstream(&NEVER)?;
+            self.check_replicas()?;
+            overtaking = self.plan.window as usize;
+        }
         let mut api = Api::open(&self.shared.target)?;
         let shared = self.shared;
         let publishers = 0..shared.ledgers.len();
         let mut guards: Vec<_> = publishers.map(|index| shared.ledger(index)).collect();
         let mut ledgers: Vec<&mut Ledger> = guards.iter_mut().map(|guard| &mut **guard).collect();
-        let mut comparison = Comparison::new(&mut ledgers);
+        let mut comparison = Comparison::new(&mut ledgers).with_overtaking(overtaking);
         jetstream::read(&mut api, STREAM, &mut |stored| comparison.note(stored))?;
         let (verdict, examples) = comparison.finish();
         if examples.is_empty() {
@@ -311,6 +403,26 @@ impl Killer<'_> {
         let mut faults = faults.unwrap_or_else(PoisonError::into_inner);
         self.report.faults.append(&mut faults);
         Ok(())
+    }
+
+    /// All servers must catch up, and then have the same number of messages.
+    fn check_replicas(&mut self) -> Result<(), LoadError> {
+        replicas::wait_until_current(&self.shared.target, STREAM, self.plan.replicas, &NEVER)?;
+        let begun = Instant::now();
+        loop {
+            let positions = 0..self.cluster.servers.len();
+            let counts = positions.map(|position| self.cluster.messages_on(position));
+            let fault = match counts.collect::<Result<Vec<u64>, _>>() {
+                Ok(counts) if counts.iter().all(|count| *count == counts[0]) => return Ok(()),
+                Ok(counts) => format!("the replicas differ: they have {counts:?} messages"),
+                Err(error) => format!("a server does not show its messages in /jsz: {error}"),
+            };
+            if begun.elapsed() > ANSWER_WITHIN {
+                self.blame(fault);
+                return Ok(());
+            }
+            thread::sleep(10 * TICK);
+        }
     }
 
     fn is_all_acknowledged(&self) -> bool {
@@ -338,11 +450,6 @@ impl Killer<'_> {
     }
 }
 
-/// A server that is still reading its files must not say this: clients would make a new stream.
-fn is_gone(error: &LoadError) -> bool {
-    matches!(error, LoadError::JetStream { said, .. } if said == "stream not found")
-}
-
 /// Whether the answer to a `MSG.GET` has an undamaged message of ours.
 fn is_sound(answer: &Value) -> bool {
     let data = answer["message"]["data"].as_str().unwrap_or_default();
@@ -350,17 +457,15 @@ fn is_sound(answer: &Value) -> bool {
     Stamp::read(&payload).is_ok()
 }
 
-fn config() -> Value {
-    json!({
-        "name": STREAM,
-        "subjects": [format!("{STREAM}.*")],
-        "storage": "file",
-        "retention": "limits",
-        "num_replicas": 1,
-        // Longer than the server is away, so that no message is stored twice.
-        "duplicate_window": 120_000_000_000_u64,
-    })
+fn config(replicas: u16) -> Value {
+    let mut config = replicas::config(STREAM, replicas);
+    // Longer than the server is away, so that no message is stored twice.
+    config["duplicate_window"] = json!(120_000_000_000_u64);
+    config
 }
+
+/// After Ctrl-C, the stream is still compared.
+static NEVER: AtomicBool = AtomicBool::new(false);
 
 const STREAM: &str = "CRASH";
 /// The longest time of load before a kill.
@@ -371,4 +476,6 @@ const START_US_MAX: u32 = 40_000;
 const COMPARED_AT_ONCE: u64 = 1_000_000;
 /// Long enough for a machine that is busy with other things.
 const ANSWER_WITHIN: Duration = Duration::from_secs(120);
+/// A request during an election may get no answer.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(2);

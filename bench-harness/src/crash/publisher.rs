@@ -1,7 +1,8 @@
 //! A client that publishes to a server that is killed again and again.
 //!
 //! It does what a careful client does: each message has an id, and messages without an
-//! acknowledgement are sent again after the connection was lost.
+//! acknowledgement are sent again after the connection was lost. In a cluster, it then connects to
+//! the next server.
 
 use super::ledger::Ledger;
 use crate::load::jetstream::{Answer, Api};
@@ -37,20 +38,31 @@ impl Shared {
 
     /// Publishes until the run is over.
     pub(super) fn publish(&self, publisher: usize) {
-        while !self.is_over.load(Relaxed) {
+        let servers: Vec<&Target> = self.target.servers().collect();
+        let (retry_after, silence_max) = match servers.len() {
+            1 => (RETRY_AFTER, SILENCE_MAX),
+            _ => (CLUSTER_RETRY_AFTER, CLUSTER_SILENCE_MAX),
+        };
+        let in_turn = servers.iter().cycle().skip(publisher);
+        for server in in_turn.take_while(|_| !self.is_over.load(Relaxed)) {
             // An error means that the server was killed, or is not there yet.
-            let _ = self.talk(publisher);
-            thread::sleep(RETRY_AFTER);
+            let _ = self.talk(publisher, server, silence_max);
+            thread::sleep(retry_after);
         }
     }
 
     /// Publishes on one connection, until it is lost or does not answer any more.
-    fn talk(&self, publisher: usize) -> Result<(), LoadError> {
-        let mut api = Api::open(&self.target)?;
+    fn talk(
+        &self,
+        publisher: usize,
+        server: &Target,
+        silence_max: Duration,
+    ) -> Result<(), LoadError> {
+        let mut api = Api::open(server)?;
         let mut payload = vec![b'x'; self.payload_bytes];
         let mut next = self.ledger(publisher).open();
         let mut moved = Instant::now();
-        while !self.is_over.load(Relaxed) && moved.elapsed() < SILENCE_MAX {
+        while !self.is_over.load(Relaxed) && moved.elapsed() < silence_max {
             let mut ledger = self.ledger(publisher);
             while next < ledger.open() + self.window {
                 if next == ledger.end() {
@@ -67,14 +79,14 @@ impl Shared {
             let is_waiting = ledger.open() < ledger.end();
             drop(ledger);
             let mut has_failed = false;
-            api.turn_numbered(&mut |number, message| {
+            api.turn_numbered(TICK, &mut |number, message| {
                 match Answer::read(message.payload) {
                     Answer::Stored { sequence, .. } => {
                         let fault = self.ledger(publisher).acknowledge(number, sequence);
                         self.complain(publisher, fault);
                         moved = Instant::now();
                     }
-                    // The stream may not be open yet.
+                    // The stream may not be open yet, or have no leader.
                     Answer::Refused(_) => has_failed = true,
                 }
             })?;
@@ -98,7 +110,7 @@ impl Shared {
         };
         stamp.write(payload);
         let id = format!("{publisher}-{number}");
-        api.publish_numbered(self.subject.as_bytes(), number, &id, payload);
+        api.publish_numbered(self.subject.as_bytes(), number, Some(&id), payload);
     }
 
     fn complain(&self, publisher: usize, fault: Option<String>) {
@@ -111,3 +123,8 @@ impl Shared {
 
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// An election can take seconds.
+const CLUSTER_RETRY_AFTER: Duration = Duration::from_millis(25);
+/// If the leader dies, the connection to another server stays open, but answers are missing.
+const CLUSTER_SILENCE_MAX: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_millis(50);

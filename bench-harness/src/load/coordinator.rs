@@ -41,8 +41,12 @@ pub(super) fn run<W: Wire>(
     propagation::wait(target, &names.silent("routes", 0), ROUTES_WITHIN, stop)?;
     let marker = names.silent("interest", 0);
     let streams = match &scenario.jetstream {
-        Some(jetstream) => Some(Streams::create(scenario, jetstream, target, &names)?),
+        Some(jetstream) => Some(Streams::create(scenario, jetstream, target, &names, stop)?),
         None => None,
+    };
+    let target = &match &streams {
+        Some(streams) => streams.leader_first(stop)?,
+        None => target.clone(),
     };
     let threads = LoadThreads::start::<W>(scenario, target, settings, count, names)?;
     let coordinator = Coordinator {

@@ -2,6 +2,7 @@
 //!
 //! The limits of the machine and of the server are checked when a run begins.
 
+use super::jetstream::REPLICAS_MAX;
 use super::quantity::Count;
 use super::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size, Work};
 use crate::stamp;
@@ -108,6 +109,7 @@ impl Scenario {
 
     fn check_jetstream(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
         within("streams", jetstream.streams, 1, STREAMS_MAX)?;
+        within("replicas", jetstream.replicas, 1, REPLICAS_MAX.into())?;
         within("window", jetstream.window, 1, IN_FLIGHT_MAX)?;
         within("stored", jetstream.stored, 1, STORED_MAX)?;
         within("batch", jetstream.batch, 1, BATCH_MAX)?;

@@ -41,6 +41,9 @@ pub struct Form {
     /// Number of streams
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub streams: Option<Written<Count>>,
+    /// Servers that keep a copy of each stream, 1 to 5; --start starts so many as a cluster
+    #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
+    pub replicas: Option<Written<Count>>,
     /// Messages that each publisher sends without waiting for their acknowledgements
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub window: Option<Written<Count>>,
@@ -109,7 +112,7 @@ const STREAMS: &str = "JetStream";
 
 impl Form {
     /// All names in files, to find the nearest one after a typo.
-    pub(crate) const NAMES: [&str; 31] = [
+    pub(crate) const NAMES: [&str; 32] = [
         "about",
         "publishers",
         "subscribers",
@@ -120,6 +123,7 @@ impl Form {
         "jetstream",
         "storage",
         "streams",
+        "replicas",
         "window",
         "stored",
         "batch",
@@ -275,6 +279,7 @@ impl Form {
             let options = [
                 ("storage", self.storage.is_some()),
                 ("streams", self.streams.is_some()),
+                ("replicas", self.replicas.is_some()),
                 ("window", self.window.is_some()),
                 ("stored", self.stored.is_some()),
                 ("batch", self.batch.is_some()),
@@ -287,6 +292,7 @@ impl Form {
         };
         set(&mut jetstream.storage, written(&self.storage));
         set_count(&mut jetstream.streams, "streams", &self.streams)?;
+        set_count(&mut jetstream.replicas, "replicas", &self.replicas)?;
         set_count(&mut jetstream.window, "window", &self.window)?;
         set_count(&mut jetstream.stored, "stored", &self.stored)?;
         set_count(&mut jetstream.batch, "batch", &self.batch)?;

@@ -4,6 +4,9 @@ use super::{Exchange, Scenario};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
+/// The limit of the JetStream API.
+pub const REPLICAS_MAX: u16 = 5;
+
 /// A load on streams instead of plain messages.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -12,6 +15,8 @@ pub struct JetStream {
     pub storage: Storage,
     /// The subjects are spread over so many streams.
     pub streams: u32,
+    /// Servers that keep a copy of each stream.
+    pub replicas: u32,
     /// Messages that each publisher sends without waiting for their acknowledgements. 1: it waits
     /// for each one.
     pub window: u32,
@@ -61,6 +66,7 @@ impl Default for JetStream {
             work: Work::Publish,
             storage: Storage::File,
             streams: 1,
+            replicas: 1,
             window: 1,
             stored: 1_000_000,
             batch: 500,
@@ -82,6 +88,22 @@ impl JetStream {
 
     pub fn is_acknowledged(&self) -> bool {
         self.ack == Ack::Explicit || self.work == Work::Queue
+    }
+}
+
+impl Scenario {
+    /// The replicas of its streams, which is the least size of a cluster. 1 without streams.
+    pub fn replicas(&self) -> u16 {
+        let replicas = self.jetstream.map_or(1, |jetstream| jetstream.replicas);
+        u16::try_from(replicas).unwrap_or(u16::MAX)
+    }
+
+    /// Its name, with the replicas if there are several: `kv-put, 3 replicas`.
+    pub(crate) fn title(&self) -> String {
+        match self.replicas() {
+            1 => self.name.clone(),
+            replicas => format!("{}, {replicas} replicas", self.name),
+        }
     }
 }
 

@@ -3,12 +3,17 @@
 //! - A cluster of one is a plain server, without the arguments for routes.
 //! - Each server knows only the first one, the seed, and learns the others from it. With a list of
 //!   all servers, the early ones would dial again during the measurement.
+//! - With JetStream, each server has that list, because it counts the votes of the first election.
+//!   The cluster is ready when it can create a replicated stream.
 
+use super::monitor;
 use super::port::free_port;
 use super::{Server, StartError, Started};
-use crate::load::{Credentials, Target, propagation, tag};
+use crate::load::jetstream::replicas;
+use crate::load::{Credentials, LoadError, Target, propagation, tag};
 use crate::record::ServerIdentity;
 use crate::scenario::quantity::{Seconds, Written};
+use std::io;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -19,6 +24,8 @@ pub struct Cluster {
     pub servers: Vec<Started>,
     pub target: Target,
     name: String,
+    /// In the order of the servers. Empty for a single one.
+    members: Vec<Member>,
 }
 
 impl Cluster {
@@ -31,25 +38,68 @@ impl Cluster {
         stop: &AtomicBool,
     ) -> Result<Cluster, StartError> {
         server.check(size).map_err(StartError::Program)?;
-        let servers = match size {
-            0 | 1 => vec![Started::start(server, cores)?],
-            _ => start_with_routes(server, size, cores)?,
+        let members = (1..=size).filter(|_| size > 1).map(Member::new);
+        let members = members.collect::<io::Result<Vec<_>>>();
+        let members = members.map_err(|error| StartError::World {
+            name: server.name.clone(),
+            error,
+        })?;
+        let start = |member| Started::start(&server.as_member(member, &members), cores);
+        let servers = match members.is_empty() {
+            true => vec![Started::start(server, cores)?],
+            false => members.iter().map(start).collect::<Result<_, _>>()?,
         };
         let targets = servers.iter().map(|started| started.target(credentials));
         let cluster = Cluster {
             target: Target::of_cluster(targets).expect("a server was started"),
             servers,
             name: server.name.clone(),
+            members,
         };
         let Written(Seconds(within_s)) = server.ready.within;
         let within = Duration::try_from_secs_f64(within_s).unwrap_or_default();
-        match propagation::wait(&cluster.target, &tag(), within, stop) {
+        let mut ready = propagation::wait(&cluster.target, &tag(), within, stop);
+        if server.has_jetstream {
+            ready = ready.and_then(|()| cluster.wait_for_jetstream(stop));
+        }
+        match ready {
             Ok(()) => Ok(cluster),
             Err(error) => Err(StartError::NoCluster {
                 name: server.name.clone(),
                 error: Box::new(error),
                 log: cluster.log(),
             }),
+        }
+    }
+
+    /// Returns once the servers can create a stream together. All of them must run.
+    pub(crate) fn wait_for_jetstream(&self, stop: &AtomicBool) -> Result<(), LoadError> {
+        match self.members.is_empty() {
+            true => Ok(()),
+            false => replicas::wait_for_placement(&self.target, JETSTREAM_WITHIN, stop),
+        }
+    }
+
+    /// The position of the server with this name in the JetStream API.
+    pub(crate) fn position_of(&self, name: &str) -> Result<usize, String> {
+        let position = self.members.iter().position(|member| member.name == name);
+        position.ok_or_else(|| {
+            format!("no server is named {name}: the `replicated` arguments must use {{name}}")
+        })
+    }
+
+    /// The messages in the server's own replicas, of all streams.
+    pub(crate) fn messages_on(&self, position: usize) -> io::Result<u64> {
+        monitor::stored_messages(self.members[position].monitor_port)
+    }
+
+    /// Kills these servers at the same moment.
+    pub(crate) fn kill(&mut self, positions: &[usize]) {
+        for &position in positions {
+            self.servers[position].send_kill();
+        }
+        for &position in positions {
+            self.servers[position].kill();
         }
     }
 
@@ -69,19 +119,23 @@ impl Cluster {
     }
 }
 
-fn start_with_routes(
-    server: &Server,
-    size: u16,
-    cores: &[usize],
-) -> Result<Vec<Started>, StartError> {
-    let mut seed_port = None;
-    let start = |_| {
-        let route_port = free_port().map_err(|error| StartError::World {
-            name: server.name.clone(),
-            error,
-        })?;
-        let seed_port = *seed_port.get_or_insert(route_port);
-        Started::start(&server.with_routes(route_port, seed_port), cores)
-    };
-    (0..size).map(start).collect()
+/// What a server of a cluster has for itself.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) route_port: u16,
+    pub(super) monitor_port: u16,
 }
+
+impl Member {
+    fn new(number: u16) -> io::Result<Member> {
+        Ok(Member {
+            name: format!("bench-{number}"),
+            route_port: free_port()?,
+            monitor_port: free_port()?,
+        })
+    }
+}
+
+/// The first election may have to be repeated, and the machine may be busy.
+const JETSTREAM_WITHIN: Duration = Duration::from_secs(60);

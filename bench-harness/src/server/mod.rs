@@ -1,8 +1,10 @@
 //! Servers for a run: their table ([`table`]), a running one ([`process`]), its port ([`port`]),
-//! its TLS certificate ([`certificate`]), and several of them ([`cluster`]).
+//! its TLS certificate ([`certificate`]), its monitoring pages (`monitor`), and several of them
+//! ([`cluster`]).
 
 pub mod certificate;
 pub mod cluster;
+mod monitor;
 pub mod port;
 pub mod process;
 pub mod table;

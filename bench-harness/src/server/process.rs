@@ -118,10 +118,37 @@ impl Started {
 
     /// Ends the server at once, as a crash would.
     pub fn kill(&mut self) {
-        signal(self.serving, Signal::KILL);
+        self.send_kill();
         let _ = self.child.kill();
         let _ = self.child.wait();
         self.forget();
+    }
+
+    /// The first half of [`kill`](Self::kill), which does not wait.
+    pub(super) fn send_kill(&mut self) {
+        // The id of a process that has ended may belong to another one.
+        if self.ended().is_none() {
+            signal(self.serving, Signal::KILL);
+        }
+    }
+
+    /// Stops the server with SIGSTOP: it is silent, but its connections stay open. Returns once it
+    /// has stopped.
+    pub(crate) fn pause(&self) -> io::Result<()> {
+        signal(self.serving, Signal::STOP);
+        let begun = Instant::now();
+        let status = format!("/proc/{}/status", self.serving);
+        while !fs::read_to_string(&status)?.contains("State:\tT") {
+            if begun.elapsed() > END_WITHIN {
+                return Err(io::Error::other("SIGSTOP does not stop the server"));
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn resume(&self) {
+        signal(self.serving, Signal::CONT);
     }
 
     /// Starts the server again after a [`kill`](Self::kill), with the same port and files. Does not
@@ -168,6 +195,7 @@ impl Started {
         // The id cannot belong to another process, because we have not waited for this child yet.
         signal(self.serving, Signal::TERM);
         signal(self.child.id(), Signal::TERM);
+        self.resume();
         let begun = Instant::now();
         while begun.elapsed() < END_WITHIN {
             if self.ended().is_some() {
@@ -199,6 +227,8 @@ fn lock_alive() -> MutexGuard<'static, Vec<u32>> {
 pub fn abandon_all() {
     for pid in lock_alive().iter() {
         signal(*pid, Signal::TERM);
+        // A paused server would never see the first signal.
+        signal(*pid, Signal::CONT);
     }
 }
 
@@ -384,7 +414,7 @@ pub enum StartError {
         within_s: f64,
         log: String,
     },
-    /// The servers run, but messages do not get from one to the other.
+    /// The servers run, but do not work together.
     NoCluster {
         name: String,
         error: Box<LoadError>,

@@ -2,6 +2,7 @@
 //!
 //! [`Server::program`] finds the program before anything is run, or says how to install it.
 
+use super::cluster::Member;
 use crate::load::Protocol;
 use crate::scenario::file::{FileError, Source, explain, nearest};
 use crate::scenario::quantity::{Seconds, Written};
@@ -42,9 +43,14 @@ pub struct Server {
     /// Arguments that are added for scenarios with JetStream.
     #[serde(default)]
     pub jetstream: Vec<String>,
-    /// Arguments that are added in a cluster. `{route_port}` and `{seed_port}` are replaced.
+    /// Arguments that are added in a cluster. `{route_port}`, `{seed_port}` and `{routes}` are
+    /// replaced.
     #[serde(default)]
     pub cluster: Vec<String>,
+    /// Arguments that are added in a cluster with JetStream. `{name}` and `{monitor_port}` are
+    /// replaced too.
+    #[serde(default)]
+    pub replicated: Vec<String>,
     /// The text of the configuration file `{config}`.
     #[serde(default)]
     pub config: String,
@@ -69,6 +75,9 @@ pub struct Server {
     /// Additional arguments from the user.
     #[serde(skip)]
     pub flags: Vec<String>,
+    /// The command has the arguments for JetStream.
+    #[serde(skip)]
+    pub has_jetstream: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -173,12 +182,13 @@ fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError
 }
 
 impl Server {
-    const NAMES: [&str; 15] = [
+    const NAMES: [&str; 16] = [
         "about",
         "protocol",
         "command",
         "jetstream",
         "cluster",
+        "replicated",
         "config",
         "tls",
         "unix",
@@ -250,6 +260,7 @@ impl Server {
     pub fn with_jetstream(&self) -> Server {
         let mut server = self.clone();
         server.command.extend(self.jetstream.iter().cloned());
+        server.has_jetstream = true;
         server
     }
 
@@ -264,14 +275,25 @@ impl Server {
         self.program().map(drop)
     }
 
-    /// This server with the arguments for its routes.
-    pub(super) fn with_routes(&self, route_port: u16, seed_port: u16) -> Server {
-        let mut server = self.clone();
-        server.command.extend(self.cluster.iter().map(|argument| {
+    /// This server with the arguments for one of the `members` of a cluster.
+    pub(super) fn as_member(&self, member: &Member, members: &[Member]) -> Server {
+        let (known, replicated) = match self.has_jetstream {
+            true => (members, &self.replicated[..]),
+            false => (&members[..1], &[][..]),
+        };
+        let url = |member: &Member| format!("nats://127.0.0.1:{}", member.route_port);
+        let routes = known.iter().map(url).collect::<Vec<_>>().join(",");
+        let filled = |argument: &String| {
             argument
-                .replace("{route_port}", &route_port.to_string())
-                .replace("{seed_port}", &seed_port.to_string())
-        }));
+                .replace("{route_port}", &member.route_port.to_string())
+                .replace("{seed_port}", &members[0].route_port.to_string())
+                .replace("{routes}", &routes)
+                .replace("{name}", &member.name)
+                .replace("{monitor_port}", &member.monitor_port.to_string())
+        };
+        let mut server = self.clone();
+        let arguments = self.cluster.iter().chain(replicated);
+        server.command.extend(arguments.map(filled));
         server
     }
 

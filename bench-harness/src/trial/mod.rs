@@ -5,6 +5,10 @@
 //! |---|---|
 //! | `storm` | many subscriptions come and go |
 //! | `failover` | a server is killed, and its client connects to another one |
+//! | `leader_loss` | the leader of a stream is killed, catches up, and the next one is paused |
+//! | `idle` | many streams without messages |
+//! | `writer` | a client that publishes to a replicated stream, with a ledger |
+//! | `requests` | many requests, each repeated until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
 //! | `bystanders` | the latency of other clients meanwhile |
 //! | `table` | the result as text |
@@ -13,9 +17,13 @@
 
 mod bystanders;
 mod failover;
+mod idle;
+mod leader_loss;
 mod probes;
+mod requests;
 mod storm;
 mod table;
+mod writer;
 
 use crate::compare::schedule::turns;
 use crate::load::Credentials;
@@ -29,6 +37,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 pub use failover::Failover;
+pub use idle::Idle;
+pub use leader_loss::LeaderLoss;
 pub use storm::Storm;
 pub use table::text;
 
@@ -38,6 +48,10 @@ pub trait Trial {
     fn about(&self) -> String;
     /// All figures that the trial may have, in the order of the output.
     fn figures(&self) -> &'static [Figure];
+    /// Whether the servers need JetStream.
+    fn has_streams(&self) -> bool {
+        false
+    }
     /// If `stop` is set, the values are wrong.
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>>;
 }
@@ -136,6 +150,10 @@ fn once(
     server: &Server,
     stop: &AtomicBool,
 ) -> Result<Values, TrialError> {
+    let server = &match trial.has_streams() {
+        true => server.with_jetstream(),
+        false => server.clone(),
+    };
     let (cores, credentials) = (&plan.cores, Credentials::default());
     let cluster = Cluster::start(server, plan.cluster_size, cores, &credentials, stop)
         .map_err(|error| TrialError(error.to_string()))?;

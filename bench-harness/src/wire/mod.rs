@@ -134,6 +134,8 @@ pub enum Handshake {
 pub struct Greeting {
     /// Name and version, such as `nats-server 2.15.1`.
     pub version: String,
+    /// The name of this server in its cluster. Empty if it has none.
+    pub name: String,
     pub payload_bytes_max: Option<u64>,
     /// Where the servers of its cluster accept clients, such as `10.0.0.2:4222`.
     pub connect_urls: Vec<String>,

@@ -152,6 +152,7 @@ impl Mqtt {
                     .take()
                     .unwrap_or_else(|| "MQTT server of unknown version".to_owned()),
                 payload_bytes_max: Some((LENGTH_MAX - TEXT_LENGTH_MAX - 2) as u64),
+                name: String::new(),
                 connect_urls: Vec::new(),
             }),
             // The subscription may be refused, and there may be no version.

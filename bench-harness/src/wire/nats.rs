@@ -189,6 +189,7 @@ impl Nats {
         }
         self.greeting = Some(Greeting {
             version: version(&info),
+            name: String::deserialize(&info["server_name"]).unwrap_or_default(),
             payload_bytes_max: info["max_payload"].as_u64(),
             connect_urls: Vec::deserialize(&info["connect_urls"]).unwrap_or_default(),
         });

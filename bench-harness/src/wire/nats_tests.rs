@@ -25,6 +25,7 @@ fn shakes_hands_in_pieces_of_any_length() {
         let greeting = Greeting {
             version: "nats-server 2.15.1".to_owned(),
             payload_bytes_max: Some(100),
+            name: String::new(),
             connect_urls: Vec::new(),
         };
         assert_eq!(state, Handshake::Ready(greeting), "pieces of {piece}");

@@ -294,6 +294,7 @@ fn ready(version: Option<String>) -> Handshake {
     Handshake::Ready(Greeting {
         version: version.unwrap_or_else(|| "Redis server of unknown version".to_owned()),
         payload_bytes_max: Some(PAYLOAD_LENGTH_MAX as u64),
+        name: String::new(),
         connect_urls: Vec::new(),
     })
 }

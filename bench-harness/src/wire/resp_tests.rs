@@ -35,6 +35,7 @@ fn shakes_hands_in_pieces_of_any_length() {
         let greeting = Greeting {
             version: "redis 7.0.15".to_owned(),
             payload_bytes_max: Some(512 << 20),
+            name: String::new(),
             connect_urls: Vec::new(),
         };
         assert_eq!(state, Handshake::Ready(greeting), "pieces of {piece}");

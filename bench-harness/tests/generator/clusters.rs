@@ -111,6 +111,24 @@ fn impossible_clusters_are_refused() {
         ("run --cluster 2", "--start"),
         ("failover --cluster 1", "2..=100"),
         ("compare --against nats-server --cluster 101", "1..=100"),
+        ("run --replicas 3", "`replicas` needs `jetstream`"),
+        ("run kv-put --replicas 6", "`replicas`"),
+        (
+            "run kv-put --replicas 3 --start trunkline --cluster 2",
+            "too small for 3 replicas",
+        ),
+        (
+            "compare --against redis-always --replicas 3",
+            "cannot be started as a cluster",
+        ),
+        (
+            "compare --against nats-server --replicas 3 --scenarios queue-4",
+            "queue-4: `replicas`",
+        ),
+        ("failover --replicas 2", "3..=5"),
+        ("failover --missed 5", "--replicas"),
+        ("idle --idle-streams 0", "1 to 1M"),
+        ("idle --replicas 1 --kill", "3 replicas or more"),
         ("storm --subscriptions 0", "1 to 100M"),
         ("storm --subscriptions 101M", "1 to 100M"),
     ] {

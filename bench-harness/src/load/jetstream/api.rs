@@ -13,6 +13,7 @@ pub(crate) struct Api {
     /// The beginning of the reply subjects.
     inbox: String,
     asked: u64,
+    answer_within: Duration,
 }
 
 impl Api {
@@ -23,7 +24,21 @@ impl Api {
             client: SingleClient::open(target, "api", vec![format!("{inbox}*")])?,
             inbox,
             asked: 0,
+            answer_within: ANSWER_WITHIN,
         })
+    }
+
+    /// For requests that are repeated: a cluster drops some during an election.
+    pub(crate) fn with_timeout(self, answer_within: Duration) -> Api {
+        Api {
+            answer_within,
+            ..self
+        }
+    }
+
+    /// The server's name in the answers of the API.
+    pub(super) fn server_name(&self) -> &str {
+        &self.client.greeting.name
     }
 
     /// Sends a request, such as `STREAM.INFO.name`, and returns the answer. An error in the answer
@@ -38,7 +53,7 @@ impl Api {
         let mut answer = None;
         let begun = Instant::now();
         while answer.is_none() {
-            if begun.elapsed() > ANSWER_WITHIN {
+            if begun.elapsed() > self.answer_within {
                 return Err(self.refused(what, "it does not answer"));
             }
             self.turn(&mut |message| {
@@ -70,28 +85,33 @@ impl Api {
         self.client.publish(subject, Some(reply), payload);
     }
 
-    /// Publishes a message with an id and a number. [`turn_numbered`](Self::turn_numbered) has the
-    /// number of its answer.
+    /// Publishes a message with a number, and perhaps an id. [`turn_numbered`](Self::turn_numbered)
+    /// has the number of its answer.
     pub(crate) fn publish_numbered(
         &mut self,
         subject: &[u8],
         number: u64,
-        id: &str,
+        id: Option<&str>,
         payload: &[u8],
     ) {
         let reply = format!("{}{NUMBERED}{number}", self.inbox);
+        let Some(id) = id else {
+            return self.publish(subject, &reply, payload);
+        };
         let out = self.client.outbox();
         Nats::publish_with_id(out, subject, reply.as_bytes(), id, payload);
     }
 
-    /// Like [`turn`](Self::turn), for answers to numbered messages.
+    /// Like [`turn`](Self::turn), for answers to numbered messages. Waits at most `wait`.
     pub(crate) fn turn_numbered(
         &mut self,
+        wait: Duration,
         each: &mut dyn FnMut(u64, &Message<'_>),
     ) -> Result<(), LoadError> {
-        let fixed_length = self.inbox.len() + NUMBERED.len();
-        self.turn(&mut |message| {
-            let digits = message.subject.get(fixed_length..).unwrap_or_default();
+        let inbox_length = self.inbox.len();
+        self.client.turn(wait, &mut |message| {
+            let rest = message.subject.get(inbox_length..).unwrap_or_default();
+            let digits = rest.strip_prefix(NUMBERED.as_bytes()).unwrap_or_default();
             let number = std::str::from_utf8(digits)
                 .ok()
                 .and_then(|text| text.parse().ok());

@@ -8,6 +8,7 @@
 //! | `puller` | a connection that reads from a stream |
 //! | `filling` | fills streams before they are read |
 //! | `reading` | reads a whole stream |
+//! | `replicas` | waits for the leaders and followers of replicated streams |
 //! | `redis` | reads and deletes the streams of a Redis server |
 //! | `audit` | compares what is stored with what was acknowledged |
 //! | `values` | the same for key-value buckets |
@@ -22,10 +23,11 @@ mod filling;
 mod puller;
 mod reading;
 mod redis;
+pub(crate) mod replicas;
 mod values;
 
 use super::publisher::Sent;
-use super::{LoadError, Protocol, Target};
+use super::{LoadError, Protocol, Target, propagation};
 use crate::record::Verdict;
 use crate::scenario::jetstream::StreamName;
 use crate::scenario::subjects::Names;
@@ -38,6 +40,7 @@ pub(super) use puller::Puller;
 pub(crate) use reading::{Stored, read};
 use redis::Redis;
 use serde_json::{Value, json};
+use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::{Duration, Instant};
 use values::Values;
@@ -66,7 +69,14 @@ impl Streams<'_> {
         jetstream: &'a JetStream,
         target: &'a Target,
         names: &Names,
+        stop: &AtomicBool,
     ) -> Result<Streams<'a>, LoadError> {
+        if target.protocol == Protocol::Resp && jetstream.replicas > 1 {
+            return Err(LoadError::Unsupported {
+                protocol: target.protocol,
+                what: "replicas",
+            });
+        }
         let mut streams = Streams {
             scenario,
             jetstream,
@@ -85,6 +95,9 @@ impl Streams<'_> {
             };
             api.request(&format!("STREAM.CREATE.{}", name.stream), &config)?;
         }
+        // The first server must know the subjects of streams on the others.
+        let marker = names.silent("streams", 0);
+        propagation::wait(target, &marker, propagation::WITHIN, stop)?;
         if jetstream.work.has_buckets() {
             let keys = u64::from(scenario.subjects.count);
             filling::fill(&mut api, scenario, names, keys)?;
@@ -99,6 +112,22 @@ impl Streams<'_> {
             api.request(&create, &config)?;
         }
         Ok(streams)
+    }
+
+    /// Waits until all replicas are current. Returns the servers with the leader of the first stream
+    /// in front, where the publishers connect. Otherwise, chance would decide in each run whether
+    /// their messages cross a route.
+    pub(super) fn leader_first(&self, stop: &AtomicBool) -> Result<Target, LoadError> {
+        let count = self.scenario.replicas();
+        if count == 1 && self.target.others.is_empty() {
+            return Ok(self.target.clone());
+        }
+        let wait = |name: &StreamName| {
+            replicas::wait_until_current(self.target, &name.stream, count, stop)
+        };
+        let leaders = self.names.streams().iter().map(wait);
+        let leaders = leaders.collect::<Result<Vec<_>, _>>()?;
+        replicas::with_first(self.target, &leaders[0])
     }
 
     /// The messages that were stored before the run, as if a publisher had sent them.
@@ -301,7 +330,7 @@ fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
         "storage": jetstream.storage.name(),
         "retention": "limits",
         "discard": "new",
-        "num_replicas": 1,
+        "num_replicas": jetstream.replicas,
         "max_consumers": -1,
         "max_msgs": -1,
         "max_msgs_per_subject": 1,
@@ -327,7 +356,7 @@ fn config(jetstream: &JetStream, name: &StreamName) -> Value {
         "storage": jetstream.storage.name(),
         "retention": retention,
         "discard": "old",
-        "num_replicas": 1,
+        "num_replicas": jetstream.replicas,
         "max_consumers": -1,
         "max_msgs": -1,
         "max_msgs_per_subject": -1,

@@ -3,6 +3,7 @@
 use super::api::Api;
 use crate::load::LoadError;
 use serde_json::json;
+use std::thread;
 use std::time::{Duration, Instant};
 
 /// A message of a stream.
@@ -49,7 +50,7 @@ pub(crate) fn read(
             asked += batch;
         }
         let before = read;
-        let mut is_over = false;
+        let (mut is_over, mut is_early) = (false, false);
         api.turn(&mut |message| match message.reply.and_then(sequence) {
             Some(sequence) => {
                 read += 1;
@@ -59,8 +60,14 @@ pub(crate) fn read(
                     payload: message.payload,
                 });
             }
+            // In a cluster, our server may not know the new consumer's subscription yet.
+            None if message.is_no_responders && read == 0 => is_early = true,
             None => is_over = true,
         })?;
+        if is_early {
+            asked = 0;
+            thread::sleep(RETRY_AFTER);
+        }
         if read > before {
             moved = Instant::now();
         }
@@ -86,6 +93,7 @@ fn sequence(reply: &[u8]) -> Option<u64> {
 
 const CONSUMER: &str = "audit";
 const BATCH: u64 = 10_000;
+const RETRY_AFTER: Duration = Duration::from_millis(20);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::Case;
 use crate::report::quantity::{bytes, count, counted, rate, seconds};
-use crate::scenario::{Exchange, Length, Pick, Rate, Scenario, Sharing, Size};
+use crate::scenario::{Exchange, JetStream, Length, Pick, Rate, Scenario, Sharing, Size};
 
 impl Case<'_> {
     /// `fan-out-8 at 200 k/s`: a comparison may have the same scenario at several rates.
@@ -29,7 +29,7 @@ impl Case<'_> {
         );
         match (scenario.exchange, &scenario.jetstream) {
             (_, Some(jetstream)) => {
-                text.push_str(&format!(", stored ({})", jetstream.storage.name()));
+                text.push_str(&format!(", stored ({})", storage(jetstream)));
             }
             (Exchange::Request { .. }, None) => text.push_str(", requests"),
             (Exchange::Publish, None) => {}
@@ -70,6 +70,14 @@ impl Case<'_> {
     }
 }
 
+/// `file`, or `file, 3 replicas`.
+fn storage(jetstream: &JetStream) -> String {
+    match jetstream.replicas {
+        1 => jetstream.storage.name().to_owned(),
+        replicas => format!("{}, {replicas} replicas", jetstream.storage.name()),
+    }
+}
+
 fn subscribers(scenario: &Scenario) -> String {
     let number = count(scenario.subscribers.into());
     match scenario.sharing {
@@ -87,7 +95,7 @@ fn messages(scenario: &Scenario) -> String {
         let streams = format!(
             "{} ({})",
             counted(jetstream.streams as usize, "stream"),
-            jetstream.storage.name()
+            storage(jetstream)
         );
         return match jetstream.work.is_reading() {
             true => format!(

@@ -1,0 +1,160 @@
+//! Replicated streams: waits until a cluster can place them, and until they have a leader.
+//!
+//! During an election, servers drop requests or refuse them. So each request here is repeated, on a
+//! new connection, and only the last error is reported.
+
+use super::api::Api;
+use crate::load::{LoadError, Target, tag};
+use crate::scenario::jetstream::REPLICAS_MAX;
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// A stream in files without limits, for the subjects `NAME.*`.
+pub(crate) fn config(name: &str, replicas: u16) -> Value {
+    json!({
+        "name": name,
+        "subjects": [format!("{name}.*")],
+        "storage": "file",
+        "retention": "limits",
+        "num_replicas": replicas,
+    })
+}
+
+/// Returns once the cluster has created and deleted a stream on as many servers as possible.
+pub(crate) fn wait_for_placement(
+    target: &Target,
+    within: Duration,
+    stop: &AtomicBool,
+) -> Result<(), LoadError> {
+    let servers = u16::try_from(target.servers().count()).unwrap_or(u16::MAX);
+    let name = format!("PROBE_{}", tag());
+    let config = config(&name, servers.min(REPLICAS_MAX));
+    let create = format!("STREAM.CREATE.{name}");
+    retry(target, within, stop, |api| api.request(&create, &config))?;
+    let delete = format!("STREAM.DELETE.{name}");
+    retry(target, within, stop, |api| {
+        match api.request(&delete, &json!({})) {
+            // The answer to an earlier attempt came too late.
+            Err(error) if is_gone(&error) => Ok(()),
+            other => other.map(drop),
+        }
+    })
+}
+
+/// The name of the stream's leader, once it has one.
+pub(crate) fn wait_for_leader(
+    target: &Target,
+    stream: &str,
+    stop: &AtomicBool,
+) -> Result<String, LoadError> {
+    let ask = format!("STREAM.INFO.{stream}");
+    retry(target, WITHIN, stop, |api| {
+        let info = api.request(&ask, &json!({}))?;
+        leader(&info).ok_or_else(|| api.refused(&ask, NO_LEADER))
+    })
+}
+
+/// The name of the stream's leader, once it says that so many replicas have all messages.
+pub(crate) fn wait_until_current(
+    target: &Target,
+    stream: &str,
+    replicas: u16,
+    stop: &AtomicBool,
+) -> Result<String, LoadError> {
+    let ask = format!("STREAM.INFO.{stream}");
+    retry(target, WITHIN, stop, |api| {
+        let info = api.request(&ask, &json!({}))?;
+        let leader = leader(&info).ok_or_else(|| api.refused(&ask, NO_LEADER))?;
+        match 1 + current_followers(&info) {
+            current if current == usize::from(replicas) => Ok(leader),
+            current => {
+                let said = format!("{current} of {replicas} replicas are current");
+                Err(api.refused(&ask, &said))
+            }
+        }
+    })
+}
+
+/// The same servers, with the one of this name first. Unchanged if none has the name.
+pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadError> {
+    let mut servers = Vec::new();
+    for server in target.servers() {
+        let position = match Api::open(server)?.server_name() == name {
+            true => 0,
+            false => servers.len(),
+        };
+        let others = Vec::new();
+        servers.insert(
+            position,
+            Target {
+                others,
+                ..server.clone()
+            },
+        );
+    }
+    Ok(Target::of_cluster(servers).expect("a target has a server"))
+}
+
+/// The leader in the info of a stream.
+pub(crate) fn leader(info: &Value) -> Option<String> {
+    let name = info["cluster"]["leader"].as_str()?;
+    (!name.is_empty()).then(|| name.to_owned())
+}
+
+/// Whether the server says that the stream does not exist.
+pub(crate) fn is_gone(error: &LoadError) -> bool {
+    matches!(error, LoadError::JetStream { said, .. } if said == "stream not found")
+}
+
+fn current_followers(info: &Value) -> usize {
+    let is_current = |follower: &&Value| {
+        follower["current"] == true
+            && follower["offline"] != true
+            && follower["lag"].as_u64().unwrap_or(0) == 0
+    };
+    let followers = info["cluster"]["replicas"].as_array();
+    followers.map_or(0, |all| all.iter().filter(is_current).count())
+}
+
+fn retry<T>(
+    target: &Target,
+    within: Duration,
+    stop: &AtomicBool,
+    mut ask: impl FnMut(&mut Api) -> Result<T, LoadError>,
+) -> Result<T, LoadError> {
+    let begun = Instant::now();
+    loop {
+        // The timeout grows, so a slow cluster gets the time that it needs.
+        let timeout = begun.elapsed().clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+        match Api::open(target).and_then(|api| ask(&mut api.with_timeout(timeout))) {
+            Err(_) if begun.elapsed() < within && !stop.load(Relaxed) => thread::sleep(PAUSE),
+            other => return other,
+        }
+    }
+}
+
+pub(crate) const NO_LEADER: &str = "the stream has no leader";
+const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT_MIN: Duration = Duration::from_millis(250);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(20);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_that_lags_or_is_offline_is_not_current() {
+        let info = json!({ "cluster": { "leader": "a", "replicas": [
+            { "name": "b", "current": true },
+            { "name": "c", "current": true, "lag": 3 },
+            { "name": "d", "current": true, "offline": true },
+            { "name": "e", "current": false },
+        ]}});
+        assert_eq!(leader(&info).as_deref(), Some("a"));
+        assert_eq!(current_followers(&info), 1);
+        assert_eq!(leader(&json!({ "cluster": { "leader": "" } })), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! A replicated stream loses its leader twice: by SIGKILL, and by SIGSTOP. In between, the killed
+//! server misses many messages, starts again and catches up.
+//!
+//! - The publisher is on a follower's server, so it keeps its connection.
+//! - A time without acknowledgements lasts from the signal until a message is acknowledged that was
+//!   sent after the signal had its effect.
+//! - A server has caught up when its own monitoring page counts all messages.
+//! - At the end, the stream must have all acknowledged messages.
+
+use super::writer::Writer;
+use super::{Figure, Stage, Trial, Values, ns_between};
+use crate::load::jetstream::{Api, replicas};
+use crate::report::quantity::counted;
+use std::error::Error;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const KILLED: Figure = Figure::new("killed_ns", "without acks after kill -9");
+const CAUGHT_UP: Figure = Figure::new("caught_up_ns", "start and catch up");
+const PAUSED: Figure = Figure::new("paused_ns", "without acks after SIGSTOP");
+
+#[derive(Debug)]
+pub struct LeaderLoss {
+    /// At least 3, and as many as there are servers.
+    pub replicas: u16,
+    /// Messages that are stored while the killed server is away.
+    pub missed: u32,
+}
+
+impl Trial for LeaderLoss {
+    fn about(&self) -> String {
+        let missed = counted(self.missed as usize, "message");
+        format!("A stream's leader is killed, and misses {missed}. Then the new one is paused.")
+    }
+
+    fn figures(&self) -> &'static [Figure] {
+        &[KILLED, PAUSED, CAUGHT_UP]
+    }
+
+    fn has_streams(&self) -> bool {
+        true
+    }
+
+    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+        let (target, stop) = (stage.cluster.target.clone(), stage.stop);
+        let config = replicas::config(STREAM, self.replicas);
+        Api::open(&target)?.request(&format!("STREAM.CREATE.{STREAM}"), &config)?;
+        let mut writer = Writer::open(&target, STREAM, stop)?;
+
+        let leader = self.publish_on_follower(stage, &mut writer)?;
+        let killed = Instant::now();
+        stage.cluster.servers[leader].kill();
+        writer.probe()?;
+        let mut values = vec![(KILLED, ns_between(killed, Instant::now()))];
+
+        writer.fill(self.missed.into())?;
+        let spawned = Instant::now();
+        stage.cluster.servers[leader].spawn_again(stage.cores)?;
+        stage.cluster.servers[leader].wait_until_ready(stage.server)?;
+        wait_for_messages(stage, leader, writer.highest())?;
+        values.push((CAUGHT_UP, ns_between(spawned, Instant::now())));
+
+        let leader = self.publish_on_follower(stage, &mut writer)?;
+        let paused = Instant::now();
+        stage.cluster.servers[leader].pause()?;
+        writer.probe()?;
+        values.push((PAUSED, ns_between(paused, Instant::now())));
+
+        stage.cluster.servers[leader].resume();
+        stage.cluster.wait_for_jetstream(stop)?;
+        replicas::wait_until_current(&target, STREAM, self.replicas, stop)?;
+        writer.verify()?;
+        Ok(values)
+    }
+}
+
+impl LeaderLoss {
+    /// Moves the writer to a follower's server, and publishes for a moment. Returns the position of
+    /// the leader.
+    fn publish_on_follower(
+        &self,
+        stage: &Stage<'_>,
+        writer: &mut Writer<'_>,
+    ) -> Result<usize, Box<dyn Error>> {
+        let target = &stage.cluster.target;
+        let leader = replicas::wait_until_current(target, STREAM, self.replicas, stage.stop)?;
+        let leader = stage.cluster.position_of(&leader)?;
+        writer.connect(if leader == 0 {
+            &target.others[0]
+        } else {
+            target
+        })?;
+        for _ in 0..WARM_UP_MESSAGES {
+            writer.probe()?;
+        }
+        Ok(leader)
+    }
+}
+
+/// Returns once the server's own replica has so many messages.
+fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(), String> {
+    let begun = Instant::now();
+    loop {
+        let state = match stage.cluster.messages_on(position) {
+            Ok(stored) if stored >= count => return Ok(()),
+            Ok(stored) => format!("it has {stored} of {count} messages"),
+            Err(error) => format!("its page /jsz cannot be read: {error}"),
+        };
+        if begun.elapsed() > CATCH_UP_WITHIN || stage.stop.load(Relaxed) {
+            return Err(format!("the killed server does not catch up: {state}"));
+        }
+        thread::sleep(LOOK_EVERY);
+    }
+}
+
+const STREAM: &str = "FAILOVER";
+const WARM_UP_MESSAGES: u32 = 20;
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
