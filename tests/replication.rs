@@ -46,9 +46,11 @@ mod cases {
     mod features;
     mod files;
     mod groups;
+    mod imports;
     mod jepsen;
     mod ledger;
     mod limits;
+    mod links;
     mod mistakes;
     mod no_quorum;
     mod placement;

@@ -347,10 +347,7 @@ fn shapes_with_missing_features_are_refused_by_name() {
         return;
     };
     let image = pod(&network, 0, HTTP);
-    let cluster = r#""cluster": { "name": "nats", "no_advertise": true, "port": 6222,
-        "routes": ["nats://nats-0.nats-headless:6222"] },"#;
     for (name, keys) in [
-        ("JetStream in a cluster", &*format!("{cluster}{FILE_STORE}")),
         (
             "leafnodes",
             r#""leafnodes": { "no_advertise": true, "port": 7422 },"#,

@@ -76,8 +76,8 @@ impl JetstreamLimits {
         Some(self.with_tier((*self.tiers.0.get(index)?)?))
     }
 
-    /// All of this value, for another server: `is_tier`, the limits, and then the number of replicas
-    /// and the limits of each tier.
+    /// All of this value, for another server: `is_tier`, the limits, and then the number of
+    /// replicas and the limits of each tier.
     pub fn to_numbers(&self) -> Vec<i64> {
         let own = (i64::from(self.is_tier), Some(self.tier()));
         let mut numbers = Vec::new();

@@ -416,3 +416,48 @@ fn a_message_can_show_another_subject() {
         text.as_bytes()
     );
 }
+
+#[test]
+fn subscriptions_behind_links_count_on_each_shard() {
+    use crate::interest::{LinkInterest, RemoteWish};
+    let account = AccountId::GLOBAL;
+    let mut all = routers(2, 1 << 30);
+    let mut link = LinkInterest::new(Slot(2));
+    for weight in [1, 0] {
+        for (pattern, queue) in [
+            ("a", ""),
+            ("b", "q"),
+            ("_R_.there.>", ""),
+            ("$NRG.V._meta_", ""),
+        ] {
+            all.iter_mut()
+                .for_each(|router| router.watch_account(account, true));
+            let (text, queue) = (pattern.as_bytes(), queue.as_bytes());
+            let pattern = Pattern::new(text).expect("valid");
+            let wish = RemoteWish {
+                account,
+                pattern,
+                queue,
+            };
+            all[1]
+                .set_link_interest(&mut link, &wish, weight)
+                .expect("not too much");
+            all[0].peer_wants(ShardId(1), Layer::links(account), text, queue, weight);
+            for router in &mut all {
+                assert_eq!(router.next_changed_account(), Some(account));
+            }
+        }
+        for router in &mut all {
+            let found = [
+                router.has_subscription(account, b"a", true),
+                router.has_subscription(account, b"b", false),
+                router.is_heard_in_group(Scope::published(account), b"b", b"q"),
+                router.is_wanted(account, b"_R_.there.pull_"),
+                router.foreign_jetstream(),
+            ];
+            assert_eq!(found, [weight > 0; 5]);
+            assert!(!router.has_subscription(account, b"b", true));
+            assert!(!router.is_wanted(account, b"_R_.here.pull_"));
+        }
+    }
+}

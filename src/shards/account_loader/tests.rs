@@ -198,6 +198,23 @@ fn the_import_that_closes_a_cycle_is_left_out() {
 }
 
 #[test]
+fn the_account_of_a_replica_is_fetched_until_it_is_there() {
+    let mut world = World::new();
+    world.push(0, claims(0, false, &[]));
+    let mut hidden = std::mem::take(&mut world.stored);
+    world.loader.require(&key(0));
+    for _ in 0..3 {
+        world.settle();
+        assert!(world.account(0).is_none());
+        let at = world.loader.deadline().expect("a further attempt");
+        world.loader.set_now(at);
+    }
+    world.stored.append(&mut hidden);
+    world.settle();
+    assert!(world.account(0).is_some());
+}
+
+#[test]
 fn a_missing_exporter_is_fetched_again_later() {
     let mut world = World::new();
     world.push(1, claims(1, true, &[]));

@@ -23,8 +23,7 @@ fn a_server_starts_and_warns() {
     let (certificates, store) = (Certificates::create(), Folder::create().expect("a folder"));
     let operator = operator();
     let jetstream = format!(
-        "jetstream {{ store_dir: '{}', unique_tag: az, max_outstanding_catchup: 64MB, cipher: aes\n\
-         limits {{ max_ha_assets: 10 }} }}",
+        "jetstream {{ store_dir: '{}', max_outstanding_catchup: 64MB, cipher: aes }}",
         store.path().display()
     );
     let tls = certificates.block(
@@ -75,10 +74,7 @@ fn a_server_starts_and_warns() {
             &format!("{operator}resolver_tls {{ timeout: 2 }}"),
             "timeout",
         ),
-        (
-            &jetstream,
-            "unique_tag max_outstanding_catchup cipher max_ha_assets",
-        ),
+        (&jetstream, "max_outstanding_catchup cipher"),
         (&tls, "ocsp_peer SecP384r1MLKEM1024 CBC_SHA"),
     ] {
         let [ours, _theirs] = both_servers().map(|launch| start(launch, config));

@@ -204,3 +204,18 @@ fn no_line_shows_a_secret() {
         );
     }
 }
+
+#[test]
+fn replication_cannot_begin_or_end() {
+    let cluster = "cluster { name: C, port: 6222, routes: ['nats://b:6222'] }";
+    let [single, routed, both] = [
+        "jetstream {}",
+        cluster,
+        &format!("jetstream {{}}, {cluster}"),
+    ]
+    .map(|text| format!("server_name: a, {text}"));
+    for (old, new) in [(&single, &both), (&both, &single), (&both, &routed)] {
+        let why = between(old, new).expect_err("a refusal");
+        assert!(why.contains("cannot be turned"), "{why}");
+    }
+}

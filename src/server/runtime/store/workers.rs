@@ -325,6 +325,15 @@ mod tests {
     impl Stage {
         fn new(scratch: &Scratch, sync_interval: SyncInterval) -> Stage {
             let store = StoreDirectory::open(scratch.path()).expect("a store");
+            Stage::with(store, sync_interval)
+        }
+
+        fn in_cluster(scratch: &Scratch) -> Stage {
+            let store = StoreDirectory::open_for(scratch.path(), Some("a")).expect("a store");
+            Stage::with(store, SyncInterval::Always)
+        }
+
+        fn with(store: StoreDirectory, sync_interval: SyncInterval) -> Stage {
             let store = Arc::new(store);
             let logger = Logger::start(&Options::default()).expect("a log");
             let (sender, done) = channel();
@@ -455,5 +464,91 @@ mod tests {
         let done = stage.done.recv().expect("results");
         let failed = done.iter().filter(|done| done.result.is_err());
         assert_eq!((done.len(), failed.count()), (count, count));
+    }
+
+    #[test]
+    fn a_start_reads_the_raft_logs_of_the_streams_that_are_there() {
+        let scratch = Scratch::new("raft");
+        let mut stage = Stage::in_cluster(&scratch);
+        let mut log = Log::in_files(directory(), 1, 1);
+        log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);
+        stage.settle(&mut log);
+        let internal = |number| StreamDirectory {
+            account: "$RAFT".to_owned(),
+            stream: "ORDERS".to_owned(),
+            number,
+        };
+        for number in [1, !1, !7, !8] {
+            let mut log = Log::in_files(Arc::new(internal(number)), 1, 1);
+            log.put_state(b"raft", &number.to_le_bytes());
+            stage.settle(&mut log);
+        }
+        // The second start would find checkpoints, if the first had written any.
+        for _ in 0..2 {
+            let mut numbers = Vec::new();
+            for one in recover(&stage.store, 1, &stage.logger).expect("it can be read") {
+                if let (true, Restored::Read(opened)) =
+                    (stage.store.is_internal(&one.directory), one.restored)
+                {
+                    let number = one.directory.number;
+                    assert_eq!(opened.states[&b"raft"[..]].value, number.to_le_bytes());
+                    numbers.push(number);
+                }
+            }
+            numbers.sort_unstable();
+            assert_eq!(numbers, [1, !7, !1]);
+            assert!(!stage.store.of(&internal(!8)).exists());
+        }
+        let unmounted = stage.store.path().join("A");
+        std::os::unix::fs::symlink("missing", &unmounted).expect("a link");
+        let refused = recover(&stage.store, 1, &stage.logger).unwrap_err();
+        assert!(
+            refused.contains("needs the directories of all accounts"),
+            "{refused}"
+        );
+    }
+
+    #[test]
+    fn a_directory_that_is_made_again_has_no_old_bytes() {
+        let scratch = Scratch::new("again");
+        let mut stage = Stage::in_cluster(&scratch);
+        let journal = Arc::clone(&stage.workers.threads.shared.journal);
+        let path = stage.store.of(&directory());
+        let fill = |stage: &mut Stage, seed, waves| {
+            let mut log = Log::in_files(directory(), 1, seed);
+            log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);
+            for _ in 0..waves {
+                append(&mut log, seed);
+                stage.settle(&mut log);
+            }
+            log
+        };
+        let mut log = fill(&mut stage, 1, 110);
+        // A disk that is nearly full, or remote, gets no journal.
+        let begun = Instant::now();
+        while !journal.takes_waves() && begun.elapsed() < Duration::from_secs(10) {
+            thread::sleep(Duration::from_millis(5));
+        }
+        append(&mut log, 1);
+        stage.settle(&mut log);
+        // The remains of an earlier removal are in the way of this one.
+        std::fs::create_dir_all(path.with_added_extension("deleted").join("old")).expect("a path");
+        log.delete();
+        stage.settle(&mut log);
+        fill(&mut stage, 2, 5);
+        // A removal that could neither wait for the journal nor remove the files.
+        std::fs::write(path.join("deleted"), "").expect("a mark");
+        std::fs::copy(path.join("00000001.seg"), path.join("00000002.seg")).expect("a copy");
+        let log = fill(&mut stage, 3, 5);
+        // The journal is still there, as after `kill -9`.
+        let mut logs = recover(&stage.store, 1, &stage.logger).expect("it can be read");
+        let Some(Restored::Read(opened)) = logs.pop().map(|one| one.restored) else {
+            panic!("it has no checkpoint, so it is read");
+        };
+        assert_eq!(
+            (opened.log.state(), opened.report),
+            (log.state(), Default::default())
+        );
+        assert!(!stage.store.path().join("%journal.set-aside").exists());
     }
 }

@@ -184,3 +184,45 @@ fn settings_that_are_missing_here_are_refused_by_name() {
         "invalid domain name: may not contain ., * or >"
     );
 }
+
+const MEMBER: &str = "server_name: a\ncluster { name: C, port: 6222, routes: ['nats://b:6222'] }\n";
+
+#[test]
+fn a_cluster_replicates_and_syncs_each_write() {
+    let block = "jetstream { sync: '5s', unique_tag: ' AZ: ', limits { max_ha_assets: 7 } }";
+    assert!(!options(block).is_replicated() && !options(MEMBER).is_replicated());
+    let options = options(&format!("{MEMBER}{block}"));
+    assert!(options.is_replicated());
+    let warning = "sync_interval has no effect in a cluster";
+    assert!(options.warnings().iter().any(|one| one.contains(warning)));
+    let jetstream = options.jetstream.expect("JetStream");
+    assert_eq!(jetstream.sync_interval, SyncInterval::Always);
+    assert_eq!(
+        (&*jetstream.unique_tag, jetstream.max_ha_assets),
+        ("az:", 7)
+    );
+}
+
+#[test]
+fn a_cluster_needs_names_routes_and_a_system_account() {
+    for (text, expected) in [
+        (
+            MEMBER.replace("server_name: a", ""),
+            "`server_name` to be set",
+        ),
+        (MEMBER.replace("name: C,", ""), "`cluster.name` to be set"),
+        (MEMBER.replace("'nats://b:6222'", ""), "configured routes"),
+        (
+            format!("{MEMBER}no_system_account: true"),
+            "a system account",
+        ),
+        (
+            format!("{MEMBER}accounts {{ '$RAFT' {{ jetstream: true }} }}"),
+            "$RAFT",
+        ),
+    ] {
+        assert!(!options(&text).is_replicated());
+        let why = refused(&format!("{text}\njetstream: true"));
+        assert!(why.contains(expected), "{why}");
+    }
+}

@@ -1,0 +1,39 @@
+//! An account uses the replicated streams of another one, through any server.
+
+use super::client::{payload, sequences};
+use crate::support::Launch;
+use crate::support::cluster::Cluster;
+use serde_json::json;
+
+on_both_brands!(an_imported_pull_is_served_on_each_server);
+
+const ACCOUNTS: &str = "system_account: SYS, no_auth_user: owner
+accounts {
+  SYS { users: [{user: sys, password: p}] }
+  OWNER {
+    jetstream: enabled, users: [{user: owner, password: p}]
+    exports: [{service: '$JS.API.>', response_type: stream}, {service: '$JS.ACK.>'}]
+  }
+  GUEST {
+    users: [{user: guest, password: p}]
+    imports: [{service: {account: OWNER, subject: '$JS.API.CONSUMER.MSG.NEXT.S.C'}}
+              {service: {account: OWNER, subject: '$JS.ACK.>'}}]
+  }
+}";
+
+fn an_imported_pull_is_served_on_each_server(launch: Launch) {
+    let cluster = Cluster::start_with(launch, 3, |_, member| member.accounts = ACCOUNTS.into());
+    let mut owner = cluster.client();
+    owner.add_stream("S", json!({}));
+    owner.add_consumer("S", "C", json!({}));
+    for member in &cluster.members {
+        let sequence = owner.store("S.a", &[], &member.name);
+        let mut guest = member.login(json!({"user": "guest", "pass": "p"}));
+        let deliveries = guest.fetch("S", "C", 1);
+        assert_eq!(sequences(&deliveries), [sequence]);
+        assert_eq!(payload(&deliveries[0]), member.name);
+        assert_eq!(deliveries[0].subject, "S.a");
+        guest.ack(&deliveries);
+    }
+    assert_eq!(owner.consumer("S", "C")["ack_floor"]["stream_seq"], 3);
+}
