@@ -8,7 +8,7 @@ use trunkline::config::{
 };
 use trunkline::runtime::machine::memory;
 use trunkline::runtime::probe;
-use trunkline::runtime::store::{check, measure};
+use trunkline::runtime::store::{command, measure};
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file, explain_command, jwt_command, signal_command};
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         } => doctor(shards, pin, io, store.as_deref()),
         Action::Store(words) => {
             let say = &mut |line: &str| println!("{line}");
-            ExitCode::from(check::run(&identity.program, &words, say))
+            ExitCode::from(command::run(&identity.program, &words, say))
         }
         Action::Health(words) => ExitCode::from(health::run(&identity, &words)),
         Action::Top(words) => ExitCode::from(top::run(&words)),

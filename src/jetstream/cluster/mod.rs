@@ -14,6 +14,7 @@
 //! | `stepdown` | whom a leader hands over to |
 //! | `messages` | what coordinators and hosts say to each other |
 //! | `subjects` | where they say it, in the system account |
+//! | `detach` | makes a replica the stream of a single server |
 //! | `report` | what the monitor shows |
 //!
 //! Invariant: only a committed entry of the catalog deletes a stream.
@@ -21,6 +22,7 @@
 mod assignment;
 mod catalog;
 mod coordinator;
+pub mod detach;
 pub(crate) mod messages;
 mod placement;
 pub mod report;

@@ -553,29 +553,7 @@ impl Group {
 
     /// What follows the entry `index`, among those up to `end`.
     pub fn next_after(&self, index: u64, end: u64) -> Next {
-        let window = self.node.store();
-        assert!(index >= window.base.0, "entries stay until they are stored");
-        let (mut joined, mut term) = (Vec::new(), None);
-        for entry in window.after(index).take_while(|entry| entry.index <= end) {
-            if *term.get_or_insert(entry.term) != entry.term {
-                return Next::Entry(entry.index - 1, Bytes::new());
-            }
-            match entry.data.split_first() {
-                Some((&LAST_PART, _)) if entry.index == index + 1 => {
-                    return Next::Entry(entry.index, entry.data.slice(1..));
-                }
-                Some((&LAST_PART, _)) => {
-                    let parts = window
-                        .after(index)
-                        .take_while(|part| part.index <= entry.index);
-                    parts.for_each(|part| joined.extend_from_slice(&part.data[1..]));
-                    return Next::Entry(entry.index, joined.into());
-                }
-                Some((&PART, _)) => {}
-                _ => return Next::Entry(entry.index, Bytes::new()),
-            }
-        }
-        Next::None
+        self.node.store().next_after(index, end)
     }
 
     /// The files of the stream have the entries up to `stored`, the last erasure among them in

@@ -12,7 +12,7 @@
 //! is full, a new value leaves out the entries that the stream has stored, and the segment goes.
 
 use super::window::{NUMBER_MAX, Window, read_entries, write_entries};
-use super::{Identity, Members};
+use super::{Identity, Members, Next};
 use crate::codec::{Put, Take};
 use crate::store::{
     FileOp, FileResult, Log, Opened, Position, Report, SavedState, Shortage, StreamDirectory,
@@ -84,6 +84,11 @@ impl Saved {
     /// The index and the term of its last entry.
     pub fn last(&self) -> (u64, u64) {
         self.window.last()
+    }
+
+    /// What follows an index that is not before the base, committed or not.
+    pub fn next_after(&self, index: u64) -> Next {
+        self.window.next_after(index, self.last().0)
     }
 
     /// The members after its last entry.

@@ -2,7 +2,7 @@
 //!
 //! The first byte of an entry says what it is. An entry without bytes begins a term.
 
-use super::Members;
+use super::{Members, Next};
 use crate::codec::{Put, Take};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
@@ -96,6 +96,32 @@ impl Window {
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let place = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
         self.entries.range(place.min(self.entries.len())..)
+    }
+
+    /// What follows `index` among the entries up to `end`.
+    pub(super) fn next_after(&self, index: u64, end: u64) -> Next {
+        assert!(index >= self.base.0, "entries stay until they are stored");
+        let (mut joined, mut term) = (Vec::new(), None);
+        for entry in self.after(index).take_while(|entry| entry.index <= end) {
+            if *term.get_or_insert(entry.term) != entry.term {
+                return Next::Entry(entry.index - 1, Bytes::new());
+            }
+            match entry.data.split_first() {
+                Some((&LAST_PART, _)) if entry.index == index + 1 => {
+                    return Next::Entry(entry.index, entry.data.slice(1..));
+                }
+                Some((&LAST_PART, _)) => {
+                    let parts = self
+                        .after(index)
+                        .take_while(|part| part.index <= entry.index);
+                    parts.for_each(|part| joined.extend_from_slice(&part.data[1..]));
+                    return Next::Entry(entry.index, joined.into());
+                }
+                Some((&PART, _)) => {}
+                _ => return Next::Entry(entry.index, Bytes::new()),
+            }
+        }
+        Next::None
     }
 
     /// The term and the members at an index that is not before the base.

@@ -73,6 +73,7 @@ pub use job::Rest;
 pub use outgoing::Outgoing;
 pub use request::{Request, refusal};
 pub use resting::Resting;
+pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.

@@ -299,6 +299,34 @@ pub fn has_been_in_cluster(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
     states.contains_key(MARK_STATE) || own.is_some_and(|own| own.revision > 0)
 }
 
+/// Gives the stream in a log and its consumers one replica. Consumers in memory go, as at the
+/// restart of a single server. Returns `false` if the log has no stream.
+pub(crate) fn save_as_single(log: &mut Log) -> bool {
+    let states = log.states().clone();
+    let Some(mut own) = states.get(STREAM).and_then(read::<Created<StreamConfig>>) else {
+        return false;
+    };
+    for (state, saved) in states.iter().filter(|(name, _)| name.ends_with(b".")) {
+        let consumer = consumer_of(state).zip(read::<Created<ConsumerConfig>>(saved));
+        match consumer {
+            Some((name, own)) if own.config.mem_storage => {
+                log.remove_state(name.as_bytes());
+                log.remove_state(state);
+            }
+            Some((_, mut own)) if own.config.num_replicas > 1 => {
+                own.config.num_replicas = 0;
+                log.put_state(state, &json::write(&own));
+            }
+            _ => {}
+        }
+    }
+    if own.revision > 0 || own.config.num_replicas > 1 {
+        (own.revision, own.config.num_replicas, own.config.placement) = (0, 1, None);
+        log.put_state(STREAM, &json::write(&own));
+    }
+    true
+}
+
 /// What the configuration of a stream says is left for a user to decide after damage.
 pub fn has_open_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
     let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);

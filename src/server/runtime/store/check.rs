@@ -18,28 +18,8 @@ use trunkline_jetstream::store::{
 };
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
 
-/// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
-/// exit code: 0 if all is good, 1 if something is damaged, 2 if there is nothing to check.
-pub fn run(program: &str, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
-    let directory = match words {
-        [command, directory] if command == "check" => directory,
-        _ => {
-            say(&format!("Usage: {program} store check DIR"));
-            return 2;
-        }
-    };
-    match check(Path::new(directory), say) {
-        Ok(true) => 0,
-        Ok(false) => 1,
-        Err(why) => {
-            say(&why);
-            2
-        }
-    }
-}
-
 /// Checks all streams. Returns whether they are good.
-fn check(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+pub(super) fn run(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::inspect(parent)?;
     let shown = store.path().display();
     let replay = Replay::read(store.path())?;

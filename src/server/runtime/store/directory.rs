@@ -153,6 +153,12 @@ impl StoreDirectory {
         if self.is_replicated {
             match server_name::read(&self.path).map_err(failed)? {
                 Some(owner) if owner == name => return Ok(()),
+                Some(owner) if owner == server_name::DETACHING => {
+                    return Err(format!(
+                        "`trunkline store detach` has not finished with the store directory \
+                         {shown}: run it again"
+                    ));
+                }
                 Some(owner) => {
                     return Err(format!(
                         "The store directory {shown} belongs to the server {owner:?}, and this \
@@ -169,6 +175,11 @@ impl StoreDirectory {
             ));
         }
         server_name::write(&self.path, name).map_err(failed)
+    }
+
+    /// Gives the store the format of a single server.
+    pub(super) fn end_replication(&mut self) -> io::Result<()> {
+        self.write_format(FORMAT)
     }
 
     fn write_format(&mut self, format: &str) -> io::Result<()> {
@@ -191,15 +202,33 @@ impl StoreDirectory {
     /// # Errors
     /// When there is none, or a server uses it, with a text for the operator.
     pub(super) fn inspect(parent: &Path) -> Result<StoreDirectory, String> {
+        StoreDirectory::open_existing(parent, false)
+    }
+
+    /// The same for a command that changes the store, whatever server it belongs to.
+    pub(super) fn take_over(parent: &Path) -> Result<StoreDirectory, String> {
+        StoreDirectory::open_existing(parent, true)
+    }
+
+    fn open_existing(parent: &Path, will_write: bool) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
         let shown = path.display();
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => format!("{} has no store of Trunkline", parent.display()),
             _ => format!("{shown} cannot be read: {error}"),
         };
-        let mut file = File::open(path.join(FORMAT_FILE)).map_err(failed)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(will_write)
+            .open(path.join(FORMAT_FILE));
+        let mut file = file.map_err(failed)?;
         // NFS gives an exclusive lock only for a file that is open for writing.
-        match file.try_lock_shared() {
+        let lock = if will_write {
+            File::try_lock
+        } else {
+            File::try_lock_shared
+        };
+        match lock(&file) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(format!("A server uses {shown}: stop it first"));
@@ -227,9 +256,13 @@ impl StoreDirectory {
         self.is_replicated && directory.account == RAFT_ACCOUNT
     }
 
+    pub(super) fn of_account(&self, account: &str) -> PathBuf {
+        self.accounts.of(&self.path, account)
+    }
+
     /// The directory of a stream.
     pub(super) fn of(&self, directory: &StreamDirectory) -> PathBuf {
-        let account = self.accounts.of(&self.path, &directory.account);
+        let account = self.of_account(&directory.account);
         account.join("streams").join(names::of_stream(directory))
     }
 
@@ -285,7 +318,7 @@ impl StoreDirectory {
 
     /// Lists the streams of one account.
     pub(super) fn list_account(&self, account: &str) -> io::Result<Listed> {
-        let streams = self.accounts.of(&self.path, account).join("streams");
+        let streams = self.of_account(account).join("streams");
         let mut listed = Listed::default();
         listed.add_streams(account, entries(fs::read_dir(streams)?)?);
         Ok(listed)
@@ -563,5 +596,32 @@ pub(super) mod tests {
         store.remove(&stream).expect("it is there");
         store.remove(&stream).expect("it is gone already");
         assert!(!stream.exists() && store.list().unwrap().streams.is_empty());
+    }
+
+    #[test]
+    fn the_store_of_a_cluster_belongs_to_one_server() {
+        let scratch = Scratch::new("member");
+        let open = |member| StoreDirectory::open_for(&scratch.0, member);
+        let format = || fs::read_to_string(scratch.0.join("jetstream/trunkline")).unwrap();
+        drop(open(None).expect("a new store"));
+        let own = scratch.0.join("jetstream/$RAFT/streams/S.0000000000000007");
+        fs::create_dir_all(&own).unwrap();
+        let refused = open(Some("a")).unwrap_err();
+        assert!(
+            refused.contains("an account $RAFT") && format() == FORMAT,
+            "{refused}"
+        );
+        fs::remove_dir(own).unwrap();
+        drop(open(Some("a")).expect("it joins a cluster"));
+        for (member, expected) in [
+            (Some("b"), "the server \"a\""),
+            (None, "trunkline store detach"),
+        ] {
+            let refused = open(member).unwrap_err();
+            assert!(refused.contains(expected), "{refused}");
+            assert_eq!(format(), REPLICATED_FORMAT);
+        }
+        let store = open(Some("a")).expect("nothing has changed");
+        assert!(store.list().unwrap().foreign.is_empty());
     }
 }

@@ -19,11 +19,15 @@
 //! | `raft_logs` | the catalog and the Raft logs of a server in a cluster |
 //! | `server_name` | the server to which such a store belongs |
 //! | [`unlisted`] | tries accounts again that the start could not list |
-//! | [`check`] | verifies a store, without a server |
+//! | [`command`] | `trunkline store` |
+//! | `check` | verifies a store, without a server |
+//! | `detach` | makes the store of a cluster's server that of a single one |
 //! | [`measure`] | what the disk can do |
 
 mod accounts;
-pub mod check;
+mod check;
+pub mod command;
+mod detach;
 pub mod directory;
 pub mod faults;
 pub mod figures;

@@ -11,6 +11,9 @@ use std::path::Path;
 const NAME: &str = "%server";
 const UNFINISHED: &str = "%server.new";
 
+/// Stands in the file while `trunkline store detach` works. No server has this name.
+pub(super) const DETACHING: &str = "";
+
 /// Whether an entry of the store's directory is this file.
 pub(super) fn is_file(name: &str) -> bool {
     name == NAME || name == UNFINISHED
@@ -37,4 +40,11 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(store.join(UNFINISHED), store.join(NAME))?;
     File::open(store)?.sync_all()
+}
+
+pub(super) fn remove(store: &Path) -> io::Result<()> {
+    match fs::remove_file(store.join(NAME)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }

@@ -1,0 +1,88 @@
+//! Makes a replica the stream of a single server, while no server runs. *Control path.*
+//!
+//! All entries of its Raft log count, also those that it does not know to be committed: the leader
+//! may have acknowledged them.
+//!
+//! Invariant: the log keeps its mark until it has all entries, so no attempt applies one twice.
+
+use crate::consensus::{Next, RaftLog, Saved};
+use crate::store::{Applied, Change, Forgotten, Log, MARK_STATE, Opened};
+use crate::stream::save_as_single;
+
+/// What a replica has become.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detached {
+    /// A stream with all that its server has had.
+    Whole,
+    /// A stream that may lack the newest changes, because its Raft log is damaged or missing.
+    WithoutEntries,
+    /// No stream: it has no configuration, as before its first copy.
+    Unusable,
+}
+
+/// Applies the entries of `raft_log`, and removes all that is for a cluster. `work` does the orders
+/// of the log until there are none, and returns whether there were any. `None` if the files fail.
+pub fn detach(
+    log: &mut Log,
+    raft_log: Option<Opened>,
+    mut work: impl FnMut(&mut Log) -> Option<bool>,
+) -> Option<Detached> {
+    let mut result = Detached::Whole;
+    if let Some(mark) = Applied::among(log.states()) {
+        let saved = raft_log.and_then(|opened| RaftLog::opened(opened).1);
+        let fits = |saved: &Saved| saved.identity.group == mark.group && saved.base() <= mark.index;
+        log.replicate(mark, Some(mark));
+        let has_all = match saved.filter(fits) {
+            Some(saved) => apply_entries(log, &saved, &mut work)?,
+            None => false,
+        };
+        if !has_all {
+            result = Detached::WithoutEntries;
+        }
+        log.store_applied();
+        work(log)?;
+        log.end_replication();
+    }
+    if !save_as_single(log) {
+        return Some(Detached::Unusable);
+    }
+    if log.states().contains_key(MARK_STATE) {
+        log.remove_state(MARK_STATE);
+    }
+    log.flush();
+    work(log)?;
+    (log.durable() == log.end()).then_some(result)
+}
+
+/// Returns whether all entries made sense.
+fn apply_entries(
+    log: &mut Log,
+    saved: &Saved,
+    work: &mut impl FnMut(&mut Log) -> Option<bool>,
+) -> Option<bool> {
+    while let Next::Entry(index, bytes) = saved.next_after(log.applied().index) {
+        let (mut rest, mut changes) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let Some(change) = Change::read(&mut rest) else {
+                return Some(false);
+            };
+            changes.push(change);
+        }
+        log.set_amid_entry(true);
+        for change in &changes {
+            loop {
+                match log.apply(change) {
+                    Forgotten::All => break,
+                    Forgotten::More => {}
+                    Forgotten::Waiting => work(log)?.then_some(())?,
+                }
+            }
+        }
+        log.set_amid_entry(false);
+        log.set_applied(Applied {
+            index,
+            ..log.applied()
+        });
+    }
+    Some(true)
+}
