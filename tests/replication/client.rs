@@ -273,7 +273,7 @@ impl Client {
                 let got = messages.len();
                 let message = self
                     .any_answer(ATTEMPT)
-                    .ok_or(format!("{got}, then silence"))?;
+                    .ok_or_else(|| format!("{got}, then silence"))?;
                 if message.reply.starts_with("$JS.ACK.") {
                     messages.push(message);
                 } else if message.subject == reply {
