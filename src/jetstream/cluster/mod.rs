@@ -41,3 +41,6 @@ use std::time::Duration;
 
 /// How often each server tells the others that it is there.
 pub(crate) const BEAT_EVERY: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests;

@@ -36,3 +36,6 @@ pub use roster::{Peer, Presence, Roster};
 pub fn majority(count: usize) -> usize {
     count / 2 + 1
 }
+
+#[cfg(test)]
+mod tests;

@@ -283,3 +283,6 @@ fn apply_some(
     bytes.advance(used);
     Some(rest)
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,9 @@ pub(crate) mod disk;
 mod eviction;
 mod model;
 mod reading;
+mod replicas;
+
+pub(crate) use crashes::{Run, directory, seeds};
 
 use super::*;
 use model::{Message, Model};
@@ -33,6 +36,7 @@ fn change(
             model.last += 1;
             assert_eq!(log.skip(), model.last);
         }
+        2 if log.needs_single_removals() => {}
         2 if rng.below(8) == 0 && log.leading_segment().is_some() => drop_leading(log, model),
         2 if rng.below(64) == 0 => {
             let mut dropped = log.drop_all();

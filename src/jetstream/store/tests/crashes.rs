@@ -14,11 +14,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_configuration::base::rng::Rng;
 
-pub(super) struct Run {
-    pub(super) log: Log,
-    pub(super) disk: Disk,
+pub(crate) struct Run {
+    pub(crate) log: Log,
+    pub(crate) disk: Disk,
     pub(super) rng: Rng,
-    pub(super) model: Model,
+    pub(crate) model: Model,
     /// What the log was like after each change that may be the last one after a crash.
     pub(super) history: VecDeque<(Position, Model)>,
     pub(super) report: Report,
@@ -35,7 +35,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn new(seed: u64) -> Run {
+    pub(crate) fn new(seed: u64) -> Run {
         let mut run = Run {
             log: Log::in_files(directory(), 1, seed),
             disk: Disk::new(!seed),
@@ -54,7 +54,7 @@ impl Run {
         run
     }
 
-    fn configure(&mut self) {
+    pub(super) fn configure(&mut self) {
         self.log
             .set_segment_bytes_max(1000 + self.rng.below(20_000) as usize);
         self.cache_bytes_max = u64::from(self.rng.below(10_000));
@@ -74,7 +74,7 @@ impl Run {
         }
     }
 
-    pub(super) fn change(&mut self, removals: u32) {
+    pub(crate) fn change(&mut self, removals: u32) {
         let name = [b'a' + self.rng.next_u64().to_le_bytes()[0] % 3];
         let value = self.rng.next_u64().to_le_bytes();
         match self.rng.below(20) {
@@ -100,7 +100,7 @@ impl Run {
     }
 
     /// Skips about as many sequences as 31 or 32 bits can count, or many more.
-    fn skip_far(&mut self) {
+    pub(crate) fn skip_far(&mut self) {
         let bits = [31, 32, 50][self.rng.below(3) as usize];
         self.model.last += (1 << bits) - u64::from(self.rng.below(30));
         self.log.skip_to(self.model.last + 1);
@@ -146,7 +146,7 @@ impl Run {
     }
 
     /// Gives the orders to the disk.
-    fn give_orders(&mut self) {
+    pub(super) fn give_orders(&mut self) {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
         if self.takes_checkpoints {
@@ -164,7 +164,7 @@ impl Run {
         self.log.set_cache_room(u64::MAX);
     }
 
-    fn one_result(&mut self) -> bool {
+    pub(super) fn one_result(&mut self) -> bool {
         let Some((ticket, result)) = self.disk.work() else {
             return false;
         };
@@ -172,7 +172,7 @@ impl Run {
         true
     }
 
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.give_orders();
         while self.one_result() {
             self.give_orders();
@@ -205,7 +205,7 @@ impl Run {
     }
 
     /// Opens the log from what is on the disk.
-    pub(super) fn open(&mut self) -> Opened {
+    pub(crate) fn open(&mut self) -> Opened {
         let seed = self.rng.next_u64();
         let evicts = self.evicts;
         let begin = |disk: &Disk| match Opening::new(directory(), disk.list(), 1, seed) {
@@ -243,11 +243,16 @@ impl Run {
                 .take_memo()
                 .is_some_and(|memo| memo.parts == [[0], [1]].map(Vec::from)),
         );
+        self.read_all(opened.states)
+    }
+
+    /// Reads all messages, and brings the whole index into memory.
+    pub(super) fn read_all(&mut self, states: BTreeMap<Box<[u8]>, SavedState>) -> Model {
         let state = self.log.state();
         let mut model = Model {
             last: state.last,
             last_time: state.last_time,
-            states: opened.states,
+            states,
             messages: Vec::new(),
         };
         let first_from = |from| self.log.segments.first_from(from);
@@ -309,7 +314,7 @@ impl Run {
     }
 }
 
-fn directory() -> Arc<StreamDirectory> {
+pub(crate) fn directory() -> Arc<StreamDirectory> {
     Arc::new(StreamDirectory {
         account: "A".to_owned(),
         stream: "S".to_owned(),
@@ -626,7 +631,7 @@ fn a_deleted_stream_is_gone_when_it_says_so() {
 }
 
 /// More with `STORE_SEEDS=1000`, or some with `STORE_SEEDS=17..20`.
-pub(super) fn seeds(usual: u64) -> std::ops::Range<u64> {
+pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
     let wanted = std::env::var("STORE_SEEDS").unwrap_or_default();
     let (first, end) = wanted.split_once("..").unwrap_or(("0", &wanted));
     first.parse().unwrap_or(0)..end.parse().unwrap_or(usual)

@@ -30,7 +30,7 @@ pub(crate) struct Disk {
     /// Linked orders, one after the other.
     chains: Vec<VecDeque<FileOp>>,
     /// One order in so many fails. 0: none.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
     /// One sync in so many does nothing and says that it has. 0: none.
     pub(super) lies: u32,
 }
@@ -359,7 +359,7 @@ impl Disk {
     }
 
     /// Whether these bytes are in any file.
-    pub(super) fn has(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn has(&self, bytes: &[u8]) -> bool {
         let mut files = self.files.values();
         files.any(|file| memchr::memmem::find(&file.content, bytes).is_some())
     }

@@ -7,7 +7,7 @@ use trunkline_configuration::base::rng::Rng;
 use trunkline_configuration::subject::{Pattern, matches};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Model {
+pub(crate) struct Model {
     pub(super) messages: Vec<Rc<Message>>,
     pub(super) last: Sequence,
     pub(super) last_time: u64,
@@ -88,7 +88,7 @@ impl Model {
     }
 
     /// For people.
-    pub(super) fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let sequences: Vec<Sequence> = self.messages.iter().map(|m| m.sequence).collect();
         let states: Vec<_> = self
             .states

@@ -1,0 +1,341 @@
+//! The pure decisions of the catalog, as tables: placement, restarts of groups, and assignments.
+
+use super::catalog::Load;
+use super::messages::{Report, Standing};
+use super::placement::{Candidate, Rules, choose};
+use super::restart::{Verdict, judge};
+use super::{Assignment, Phase};
+use crate::config::{Placement, Storage, StreamConfig};
+use crate::consensus::{Member, Members, Peer, Presence};
+use crate::errors::CLUSTER_NOT_AVAILABLE;
+
+fn peers(numbers: &[u64]) -> Vec<Peer> {
+    numbers.iter().copied().map(Peer).collect()
+}
+
+fn texts(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(|text| (*text).to_owned()).collect()
+}
+
+/// The servers 1 to 4 and a stream of three replicas, before a case changes them.
+struct Placing {
+    servers: [(Presence, Load); 4],
+    config: StreamConfig,
+    rules: Rules<'static>,
+    count: usize,
+    kept: Vec<Peer>,
+}
+
+impl Placing {
+    fn with(change: fn(&mut Placing)) -> Result<Vec<Peer>, String> {
+        let server = |zone| {
+            let presence = Presence {
+                tags: texts(&[zone]),
+                is_up: true,
+                ..Presence::default()
+            };
+            (presence, Load::default())
+        };
+        let mut own = Placing {
+            servers: ["az:a", "az:a", "az:b", "az:c"].map(server),
+            config: StreamConfig::default(),
+            rules: Rules {
+                cluster_name: "C",
+                unique_tag: "",
+                replicated_max: 0,
+            },
+            count: 3,
+            kept: Vec::new(),
+        };
+        change(&mut own);
+        let numbered = (1..).zip(&own.servers);
+        let candidates = numbered.map(|(number, (presence, load))| Candidate {
+            peer: Peer(number),
+            presence,
+            load: *load,
+            capacity: [100, 1000],
+        });
+        let candidates: Vec<_> = candidates.collect();
+        choose(&own.config, own.count, &own.kept, &candidates, &own.rules)
+            .map_err(|error| error.description.into_owned())
+    }
+
+    fn presence(&mut self, server: usize) -> &mut Presence {
+        &mut self.servers[server - 1].0
+    }
+
+    fn load(&mut self, server: usize) -> &mut Load {
+        &mut self.servers[server - 1].1
+    }
+
+    fn place(&mut self, cluster: &str, tags: &[&str]) {
+        self.config.placement = Some(Placement {
+            cluster: cluster.to_owned(),
+            tags: texts(tags),
+            ..Placement::default()
+        });
+    }
+}
+
+#[test]
+fn a_stream_goes_to_suitable_servers_with_the_least_load() {
+    #[track_caller]
+    fn case(wanted: &[u64], change: fn(&mut Placing)) {
+        assert_eq!(Placing::with(change), Ok(peers(wanted)));
+    }
+    case(&[1, 2, 3], |it| it.place("C", &[]));
+    case(&[2, 3, 4], |it| it.load(1).streams = 1);
+    case(&[1, 3, 4], |it| it.load(2).reserved = [0, 1]);
+    case(&[1, 3, 4], |it| it.presence(2).is_up = false);
+    case(&[1, 3, 4], |it| it.presence(2).is_leaving = true);
+    case(&[1, 3, 4], |it| {
+        it.presence(2).tags = texts(&["!jetstream"])
+    });
+    case(&[1, 3, 4], |it| it.rules.unique_tag = "az:");
+    // Replicated streams count first, but only for another replicated one.
+    case(&[3, 4, 1], |it| {
+        (it.load(1).streams, it.load(2).replicated) = (9, 1);
+    });
+    case(&[1], |it| {
+        (it.count, it.load(1).replicated, it.rules.replicated_max) = (1, 9, 1);
+    });
+    // The first server leads: one that leads few, and that stays.
+    case(&[2, 3, 1], |it| it.load(1).first = 1);
+    case(&[3, 4, 2, 1], |it| {
+        (it.count, it.presence(1).is_leaving, it.load(2).first) = (4, true, 1);
+    });
+    case(&[1, 2], |it| {
+        (it.count, it.rules.unique_tag) = (2, "az:");
+        it.place("", &["AZ:a"]);
+    });
+    // A server that is kept need not suit, and its zone is taken.
+    case(&[2, 3, 4], |it| {
+        (it.kept, it.rules.unique_tag) = (peers(&[2]), "az:");
+        it.presence(2).is_up = false;
+    });
+}
+
+#[test]
+fn a_placement_that_fails_tells_the_reasons() {
+    #[track_caller]
+    fn case(reasons: &str, change: fn(&mut Placing)) {
+        let wanted = format!("no suitable peers for placement{reasons}");
+        assert_eq!(Placing::with(change), Err(wanted));
+    }
+    case("", |it| it.count = 5);
+    case("", |it| it.place("other", &[]));
+    case(", tags not matched ['az:b']", |it| it.place("", &["az:b"]));
+    case(", insufficient storage", |it| it.config.max_bytes = 1001);
+    case(", insufficient storage", |it| {
+        (it.config.storage, it.config.max_bytes) = (Storage::Memory, 101);
+    });
+    case(", server tag not unique", |it| {
+        (it.count, it.rules.unique_tag) = (4, "az:");
+    });
+    case(", miscellaneous issue", |it| {
+        (it.count, it.load(1).replicated, it.rules.replicated_max) = (4, 2, 2);
+    });
+    case(", peer offline, exclude tag set", |it| {
+        it.presence(1).tags = texts(&["!jetstream"]);
+        it.presence(2).is_up = false;
+    });
+}
+
+/// A file stream that is ready on these servers.
+fn ready(servers: &[u64]) -> Assignment {
+    Assignment {
+        phase: Phase::Ready,
+        revision: 4,
+        group: u64::from(servers.len() > 1),
+        wanted: peers(servers),
+        active: peers(servers),
+        holders: peers(servers),
+        voters: peers(servers),
+        ..Assignment::default()
+    }
+}
+
+/// A voter among the servers 1 to 3, with the term and the index of its last entry.
+fn whole(server: u64, last: (u64, u64)) -> (Peer, Standing) {
+    let voter = |id| Member {
+        id,
+        peer: Peer(id),
+        is_voter: true,
+    };
+    let standing = Standing {
+        group: 1,
+        applied: 5,
+        log: Some((server, last)),
+        members: Members([1, 2, 3].map(voter).into()),
+        is_whole: true,
+        can_found: true,
+        ..Standing::default()
+    };
+    (Peer(server), standing)
+}
+
+/// Its stream is damaged, and its Raft log is not.
+fn damaged(server: u64, last: (u64, u64)) -> (Peer, Standing) {
+    let (peer, mut standing) = whole(server, last);
+    standing.is_whole = false;
+    (peer, standing)
+}
+
+fn wiped(server: u64) -> (Peer, Standing) {
+    let standing = Standing {
+        group: 1,
+        can_found: true,
+        ..Standing::default()
+    };
+    (Peer(server), standing)
+}
+
+#[test]
+fn a_group_begins_anew_only_where_nothing_is_lost() {
+    use Verdict::{Found, NeedsOperator, Wait};
+    #[track_caller]
+    fn case(wanted: Verdict, heard: &[(Peer, Standing)], change: fn(&mut Assignment)) {
+        let mut stream = ready(&[1, 2, 3]);
+        change(&mut stream);
+        assert_eq!(judge(&stream, &heard.iter().cloned().collect()), wanted);
+    }
+    let (old, new, from_first) = ((2, 9), (3, 7), Found(Peer(1), 2));
+    case(Wait, &[], |_| {});
+    // A majority can elect, or a server is not heard.
+    case(Wait, &[whole(1, new), whole(2, old), wiped(3)], |_| {});
+    case(Wait, &[whole(1, new), damaged(2, old)], |_| {});
+    case(Wait, &[whole(1, new)], |it| it.is_forced = true);
+    // Two of three logs are known, so the newer one has all that is committed.
+    for other in [old, new] {
+        let heard = [whole(1, new), damaged(2, other), wiped(3)];
+        case(from_first, &heard, |_| {});
+    }
+    let heard = [whole(1, old), damaged(2, new), wiped(3)];
+    case(NeedsOperator, &heard, |_| {});
+    // The two that are wiped may have committed more.
+    let heard = [whole(1, new), wiped(2), wiped(3)];
+    case(NeedsOperator, &heard, |_| {});
+    case(NeedsOperator, &[wiped(1), wiped(2), wiped(3)], |_| {});
+    case(from_first, &heard, |it| it.is_forced = true);
+    case(from_first, &heard, |it| it.config.storage = Storage::Memory);
+    case(from_first, &[whole(1, old)], |it| {
+        (it.is_forced, it.wanted) = (true, peers(&[1]));
+    });
+    // The founder of group 2 has crashed before it began.
+    let mut heard = [whole(1, old), whole(2, new), whole(3, old)];
+    case(Found(Peer(2), 3), &heard, |it| it.group = 2);
+    heard[1].1.can_found = false;
+    case(NeedsOperator, &heard, |it| it.group = 2);
+    heard.iter_mut().for_each(|(_, it)| it.can_found = false);
+    case(Wait, &heard, |it| it.group = 2);
+    // A sole voter goes on with what is left, as a single server does.
+    let mut only = damaged(1, new);
+    only.1.members.0.truncate(1);
+    case(from_first, &[only], |it| {
+        *it = ready(&[1]);
+        it.group = 1;
+    });
+}
+
+/// The leader has done all that the assignment says.
+fn done(stream: &Assignment) -> Report {
+    Report {
+        group: stream.group,
+        revision: stream.revision,
+        voters: stream.wanted.clone(),
+        is_established: true,
+        is_done: true,
+        ..Report::default()
+    }
+}
+
+fn moved(mut stream: Assignment, servers: &[u64]) -> Assignment {
+    stream.move_to(peers(servers), |peer| 100 + peer.0);
+    stream
+}
+
+#[test]
+fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
+    let before = ready(&[1, 2, 3]);
+    assert_eq!(moved(before.clone(), &[3, 1, 2]), before);
+    let moving = moved(moved(before.clone(), &[2, 3, 4]), &[3, 4, 5]);
+    let all = peers(&[1, 2, 3, 4, 5]);
+    let wanted = Assignment {
+        revision: 6,
+        wanted: peers(&[3, 4, 5]),
+        active: all.clone(),
+        holders: all.clone(),
+        origin: Some((before.wanted.clone(), before.config.clone())),
+        ..before
+    };
+    assert_eq!(moving, wanted);
+
+    let halfway = Report {
+        is_done: false,
+        voters: peers(&[2, 3, 4]),
+        ..done(&moving)
+    };
+    let moving = moving.after(&halfway).expect("the voters are news");
+    assert_eq!((&moving.voters, &moving.active), (&halfway.voters, &all));
+    assert!(!moving.is_settled() && moving.after(&halfway).is_none());
+
+    let settled = moving.after(&done(&moving)).expect("the end is news");
+    assert_eq!((&settled.active, &settled.holders), (&settled.wanted, &all));
+    assert!(settled.is_settled() && !settled.is_active_on(Peer(1)));
+}
+
+#[test]
+fn the_only_replica_founds_the_group_of_a_stream_that_grows() {
+    let grown = moved(ready(&[2]), &[1, 2, 3]);
+    assert_eq!((grown.group, grown.founder), (1, Some((Peer(2), 102))));
+    let settled = grown.after(&done(&grown)).expect("it is news");
+    assert_eq!((settled.group, settled.founder), (1, None));
+}
+
+#[test]
+fn a_report_changes_the_phase_only_if_it_is_current() {
+    use Phase::{Creating, Deleted, Ready, Restarting};
+    #[track_caller]
+    fn case(phase: Phase, wanted: Option<Phase>, change: fn(&mut Report)) {
+        let stream = Assignment {
+            phase,
+            is_forced: true,
+            ..ready(&[1, 2, 3])
+        };
+        let mut report = done(&stream);
+        change(&mut report);
+        let after = stream.after(&report);
+        assert_eq!(after.as_ref().map(|it| it.phase), wanted);
+        assert!(after.is_none_or(|it| it.phase != Ready || !it.is_forced));
+    }
+    let refuse = |it: &mut Report| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    for phase in [Creating, Restarting] {
+        case(phase, Some(Ready), |_| {});
+        case(phase, None, |it| it.is_established = false);
+        case(phase, None, |it| it.revision -= 1);
+        case(phase, None, |it| it.group += 1);
+    }
+    case(Deleted, None, |_| {});
+    case(Creating, Some(Deleted), refuse);
+    case(Ready, None, refuse);
+}
+
+#[test]
+fn a_refused_update_goes_back_with_its_scaling() {
+    let before = ready(&[1, 2, 3]);
+    let mut updated = moved(before.clone(), &[1, 2, 3, 4, 5]);
+    (updated.previous, updated.config.num_replicas) = (Some(before.config.clone()), 5);
+    let mut report = done(&updated);
+    let taken = updated.after(&report).expect("it is news");
+    assert_eq!((&taken.config, taken.previous), (&updated.config, None));
+
+    report.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    let back = updated.after(&report).expect("it is news");
+    assert_eq!(
+        (&back.config, &back.wanted),
+        (&before.config, &before.wanted)
+    );
+    // The new servers may have members already.
+    assert_eq!((back.revision, &back.active), (6, &updated.active));
+    assert_eq!((back.after(&report), back.previous), (None, None));
+}
