@@ -10,6 +10,7 @@ mod membership;
 pub(crate) mod mesh;
 mod messages;
 mod monitoring;
+mod resolvers;
 mod security;
 mod system;
 mod traces;

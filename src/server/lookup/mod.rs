@@ -10,20 +10,24 @@
 //! | file | what |
 //! |---|---|
 //! | `resolver` | tokens from memory, a directory or a URL |
+//! | `peers` | tokens from the other servers of a cluster |
 //! | `requests` | the server's requests to services of its clients |
 
+mod peers;
 mod requests;
 mod resolver;
 
 use crate::runtime::clock::unix_seconds;
 use crate::runtime::directive::{CalloutJob, Directive};
 use crate::runtime::doorbell::Doorbells;
+use crate::runtime::files::token_files;
 use crate::runtime::tasks;
 use nkeys::{KeyPair, XKey};
-use requests::Requesters;
+use requests::{Request, Requesters};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, UnboundedSender, unbounded_channel};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
@@ -61,7 +65,7 @@ pub struct Lookups(UnboundedSender<(Arc<TokenSource>, Fetch)>);
 pub struct Fetched {
     pub fetch: Fetch,
     pub result: Result<Arc<TrustedAccount>, String>,
-    /// A service has sent the token, and the cache does not have it yet.
+    /// A service or another server has sent the token, and the directory does not have it yet.
     pub is_new: bool,
 }
 
@@ -88,6 +92,7 @@ impl Lookups {
                 bells,
                 keys,
                 requesters,
+                questions: Semaphore::new(peers::QUESTIONS_MAX),
                 system_account,
             });
             spawn_local(Rc::clone(&lookup).serve_callouts(callouts));
@@ -111,6 +116,8 @@ struct Lookup {
     bells: Doorbells,
     keys: ServerKeys,
     requesters: Requesters,
+    /// Limits the open questions to other servers.
+    questions: Semaphore,
     system_account: AccountId,
 }
 
@@ -137,7 +144,7 @@ impl Lookup {
             timeout,
             claimant,
         } = *request;
-        let mut request = self.requesters.begin(delegation.account)?;
+        let mut request = self.requesters.begin(delegation.account, 1)?;
         request.take_turn().await;
         if claimant.strong_count() == 0 {
             return Err("The client has gone".to_owned());
@@ -175,37 +182,53 @@ impl Lookup {
         let holds = result
             .as_ref()
             .is_ok_and(|token| !token.claims.base.has_expired(unix_seconds()));
-        match source.trust.resolver {
+        let is_absent = result
+            .as_ref()
+            .is_err_and(|why| why == token_files::NOT_FOUND);
+        let asked = match source.trust.resolver {
             Resolver::Cache {
                 timeout: within, ..
-            } if !holds => {
-                let asked = timeout(within, self.ask_for_token(&fetch.key)).await;
-                let text = asked.unwrap_or_else(|_| Err("fetching jwt timed out".to_owned()));
-                let result = text.and_then(|text| source.trust.verify(&fetch.key, &text));
-                Fetched {
+            } if !holds => timeout(within, self.ask_services(&source, &fetch.key)).await,
+            Resolver::Full { .. } if is_absent => {
+                timeout(Resolver::TIMEOUT, self.ask_peers(&source, &fetch.key)).await
+            }
+            _ => {
+                return Fetched {
                     fetch,
                     result,
-                    is_new: true,
-                }
+                    is_new: false,
+                };
             }
-            _ => Fetched {
-                fetch,
-                result,
-                is_new: false,
-            },
+        };
+        Fetched {
+            fetch,
+            result: asked.unwrap_or_else(|_| Err("fetching jwt timed out".to_owned())),
+            is_new: true,
         }
     }
 
-    /// Asks the services of the system account. One that does not have the token sends no text.
-    async fn ask_for_token(&self, key: &str) -> Result<String, String> {
-        let mut request = self.requesters.begin(self.system_account)?;
-        let subject = format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP");
-        request.send(&subject, Vec::new(), Vec::new()).await?;
+    /// The first token that a service of the system account sends.
+    async fn ask_services(
+        &self,
+        source: &TokenSource,
+        key: &str,
+    ) -> Result<Arc<TrustedAccount>, String> {
+        let mut request = self.request_token(key, 1).await?;
         loop {
             let response = request.response().await?;
             if !response.is_empty() {
-                return Ok(String::from_utf8_lossy(&response).into_owned());
+                return source
+                    .trust
+                    .verify(key, &String::from_utf8_lossy(&response));
             }
         }
+    }
+
+    /// Asks in the system account. A service that does not have the token answers without a text.
+    async fn request_token(&self, key: &str, responses: usize) -> Result<Request, String> {
+        let request = self.requesters.begin(self.system_account, responses)?;
+        let subject = format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP");
+        request.send(&subject, Vec::new(), Vec::new()).await?;
+        Ok(request)
     }
 }

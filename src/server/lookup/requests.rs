@@ -68,9 +68,11 @@ impl Requesters {
         }
     }
 
+    /// Begins a request that has room for so many unread responses.
+    ///
     /// # Errors
     /// If too many requests of the account wait.
-    pub(super) fn begin(&self, account: AccountId) -> Result<Request, String> {
+    pub(super) fn begin(&self, account: AccountId, room: usize) -> Result<Request, String> {
         let known = self.by_account.borrow().get(&account).cloned();
         let known = known.filter(|known| !known.outgoing.is_closed());
         let requester = known.unwrap_or_else(|| self.connect(account));
@@ -80,7 +82,7 @@ impl Requesters {
             ));
         }
         let reply = format!("{}.{}", requester.inbox, self.secrets.borrow_mut().name());
-        let (sender, responses) = mpsc::channel(1);
+        let (sender, responses) = mpsc::channel(room);
         requester.waiting.borrow_mut().insert(reply.clone(), sender);
         Ok(Request {
             requester,
@@ -137,7 +139,7 @@ impl Requester {
                     if let Heard::Message(message) = heard?
                         && let Some(request) = self.waiting.borrow().get(&message.subject)
                     {
-                        // A request takes one response at a time.
+                        // A response that finds no room is dropped.
                         let _ = request.try_send(message.body);
                     }
                     yield_now().await;
@@ -199,7 +201,7 @@ mod tests {
         let _entered = tasks.enter();
         let (bells, _mailboxes) = Doorbells::new(1).expect("descriptors");
         let requesters = Requesters::new(bells, Secrets::from_seed(1));
-        let begin = |account| requesters.begin(AccountId(account));
+        let begin = |account| requesters.begin(AccountId(account), 1);
         let mut waiting: Vec<Request> = (0..WAITING_MAX).map(|_| begin(2).expect("room")).collect();
         assert!(begin(2).is_err() && begin(3).is_ok());
         waiting.pop();

@@ -1,0 +1,71 @@
+//! A full resolver asks the other servers of its cluster for a token that it lacks. It has missed
+//! the push, and a login cannot wait for the next exchange (`system::token_sync`).
+//!
+//! Invariants
+//! - A server without links asks nobody, and refuses an unknown account at once.
+//! - Any stranger can name an account. So few questions are open at a time, and they do not fill
+//!   the queues of the system account on the other servers.
+
+use super::{Lookup, TokenSource};
+use crate::runtime::directive::{CommandRequest, Directive};
+use crate::runtime::files::token_files::NOT_FOUND;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use trunkline_configuration::base::ids::ShardId;
+use trunkline_configuration::model::TrustedAccount;
+use trunkline_shards::shard::command::{Command, Outcome};
+
+/// Questions that are open at the same time.
+pub(super) const QUESTIONS_MAX: usize = 64;
+
+impl Lookup {
+    /// The first valid token that another server has. A server without a full resolver does not
+    /// answer, so the caller sets a time limit.
+    pub(super) async fn ask_peers(
+        &self,
+        source: &TokenSource,
+        key: &str,
+    ) -> Result<Arc<TrustedAccount>, String> {
+        let _turn = self.questions.acquire().await;
+        let mut result = Err(NOT_FOUND.to_owned());
+        let peers = self.count_peers().await;
+        if peers == 0 {
+            return result;
+        }
+        // This server answers, too.
+        let mut request = self.request_token(key, peers + 1).await?;
+        for _ in 0..=peers {
+            let response = request.response().await?;
+            if !response.is_empty() {
+                result = source
+                    .trust
+                    .verify(key, &String::from_utf8_lossy(&response));
+            }
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// The number of servers to which there is a link.
+    async fn count_peers(&self) -> usize {
+        let mut ids = BTreeSet::new();
+        for shard in (0..=u8::MAX).take(self.bells.shards()).map(ShardId) {
+            let (sender, outcome) = oneshot::channel();
+            let request = CommandRequest {
+                command: Command::Routes,
+                // The question may have timed out.
+                reply: Box::new(move |outcome| drop(sender.send(outcome))),
+            };
+            self.bells
+                .tell_when_ready(shard, Directive::Run(request))
+                .await;
+            if let Ok(Outcome::Routes(links)) = outcome.await {
+                ids.extend(links.into_iter().map(|link| link.facts.server_id));
+            }
+        }
+        ids.len()
+    }
+}
