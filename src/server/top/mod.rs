@@ -11,7 +11,7 @@
 //! | `sample` | the fields of the pages |
 //! | `names` | the threads that look up host names |
 //! | `state` | rates, rows and their order |
-//! | `streams` | the list of streams and consumers |
+//! | `streams`, `replicas` | the list of streams and consumers; leaders and replicas |
 //! | `history` | the traffic of the session, as sparklines |
 //! | `summary`, `table`, `figure` | lines, cells and numbers as text |
 //! | `snapshot` | the text that `-o` writes |
@@ -23,6 +23,7 @@ mod figure;
 mod history;
 mod input;
 mod names;
+mod replicas;
 mod request;
 mod sample;
 mod screen;

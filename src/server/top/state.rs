@@ -226,7 +226,7 @@ impl State {
             connection,
         };
         self.rows = connections.list.into_iter().map(row).collect();
-        self.stream_rows = streams.take_rows();
+        self.stream_rows = streams.take_rows(&server.server_name);
         for row in &mut self.stream_rows {
             if let Some(before) = before {
                 row.set_rate(&before.streams, passed.as_secs_f64());

@@ -1,6 +1,7 @@
 //! Streams and consumers: the fields of `/jsz` that are shown, and their table. Pure.
 
 use super::figure;
+use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
 use super::table::{Column, number, text};
@@ -18,6 +19,9 @@ pub(super) struct Streams {
     pub(super) consumers: u64,
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    /// In a cluster.
+    #[serde(rename = "meta_cluster")]
+    pub(super) catalog: Option<Group>,
     #[serde(rename = "account_details", deserialize_with = "list")]
     accounts: Vec<Account>,
 }
@@ -37,6 +41,7 @@ struct Stream {
     #[serde(deserialize_with = "printed")]
     name: String,
     state: StreamState,
+    cluster: Option<Group>,
     #[serde(rename = "consumer_detail", deserialize_with = "list")]
     consumers: Vec<Consumer>,
 }
@@ -88,11 +93,21 @@ pub(super) struct StreamRow {
     unacked: Option<u64>,
     redelivered: Option<u64>,
     waiting: Option<u64>,
+    replica_lag: Option<u64>,
+    group: Option<Group>,
 }
 
 impl Streams {
-    /// Takes out the lines, by account and name: each stream, then its consumers.
-    pub(super) fn take_rows(&mut self) -> Vec<StreamRow> {
+    pub(super) fn columns(&self) -> Vec<Column<StreamRow>> {
+        match self.catalog {
+            Some(_) => [COLUMNS, IN_CLUSTER].concat(),
+            None => COLUMNS.to_vec(),
+        }
+    }
+
+    /// Takes out the lines, by account and name: each stream, then its consumers. `server` is the
+    /// name of the server that has answered.
+    pub(super) fn take_rows(&mut self, server: &str) -> Vec<StreamRow> {
         let mut rows = Vec::new();
         for account in std::mem::take(&mut self.accounts) {
             for stream in account.streams {
@@ -101,6 +116,8 @@ impl Streams {
                     moved: stream.state.last_seq,
                     messages: Some(stream.state.messages),
                     bytes: Some(stream.state.bytes),
+                    replica_lag: stream.cluster.as_ref().and_then(|group| group.lag(server)),
+                    group: stream.cluster,
                     ..StreamRow::default()
                 });
                 rows.extend(stream.consumers.into_iter().map(|consumer| StreamRow {
@@ -143,7 +160,7 @@ fn count(of: Option<u64>, options: &Options) -> String {
     })
 }
 
-pub(super) const COLUMNS: &[Column<StreamRow>] = &[
+const COLUMNS: &[Column<StreamRow>] = &[
     text("STREAM", 32, 0, |row, _| row.key[1].clone()),
     text("CONSUMER", 32, 1, |row, _| row.key[2].clone()),
     text("ACCOUNT", 16, 8, |row, _| row.key[0].clone()),
@@ -162,6 +179,18 @@ pub(super) const COLUMNS: &[Column<StreamRow>] = &[
         count(row.redelivered, options)
     }),
     number("WAITING", 9, |row, options| count(row.waiting, options)),
+];
+
+const IN_CLUSTER: &[Column<StreamRow>] = &[
+    text("LEADER", 16, 3, |row, _| {
+        row.group.as_ref().map_or("", Group::leader).to_owned()
+    }),
+    number("REPLICA_LAG", 5, |row, options| {
+        count(row.replica_lag, options)
+    }),
+    text("MISSING", 24, 2, |row, _| {
+        row.group.as_ref().map(Group::missing).unwrap_or_default()
+    }),
 ];
 
 #[cfg(test)]
@@ -186,8 +215,12 @@ pub(super) mod tests {
 
     #[test]
     fn a_line_for_each_stream_and_consumer() {
-        let before: Moved = page(10).take_rows().iter().map(StreamRow::moved).collect();
-        let mut rows = page(30).take_rows();
+        let before: Moved = page(10)
+            .take_rows("a")
+            .iter()
+            .map(StreamRow::moved)
+            .collect();
+        let mut rows = page(30).take_rows("a");
         for row in &mut rows {
             row.set_rate(&before, 2.0);
         }
@@ -207,9 +240,32 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_cluster_adds_leaders_lag_and_missing_replicas() {
+        let page = r#"{"meta_cluster":{"leader":"a"},"account_details":[{"stream_detail":[
+            {"name":"FOLLOWED","cluster":{"leader":"b","replicas":[{"name":"b"},{"name":"c","lag":9}]}},
+            {"name":"LED","cluster":{"leader":"a","replicas":[{"name":"b","lag":2},{"name":"c","lag":7,"offline":true}]}},
+            {"name":"LOST","cluster":{"replicas":[{"name":"b","offline":true},{"name":"c","offline":true}]}}]}]}"#;
+        let mut page: Streams = serde_json::from_str(page).unwrap();
+        let table = Table::with(&page.columns(), &page.take_rows("a"), &options());
+        let added: Vec<_> = table
+            .lines
+            .iter()
+            .map(|cells| &cells[COLUMNS.len()..])
+            .collect();
+        assert_eq!(
+            added,
+            [["b", "", ""], ["a", "7", "c"], ["(none)", "", "b,c"]]
+        );
+    }
+
+    #[test]
     fn a_stream_that_was_created_again_has_no_rate() {
-        let before: Moved = page(30).take_rows().iter().map(StreamRow::moved).collect();
-        let mut rows = page(10).take_rows();
+        let before: Moved = page(30)
+            .take_rows("a")
+            .iter()
+            .map(StreamRow::moved)
+            .collect();
+        let mut rows = page(10).take_rows("a");
         rows[1].set_rate(&before, 2.0);
         assert_eq!(rows[1].rate, None);
         rows[1].set_rate(&Moved::new(), 2.0);
@@ -220,6 +276,6 @@ pub(super) mod tests {
     fn names_cannot_send_commands_to_the_terminal() {
         let page = r#"{"account_details":[{"stream_detail":[{"name":"\u001b[2J"}]}]}"#;
         let mut page: Streams = serde_json::from_str(page).unwrap();
-        assert_eq!(page.take_rows()[0].key[1], "?[2J");
+        assert_eq!(page.take_rows("a")[0].key[1], "?[2J");
     }
 }

@@ -70,13 +70,21 @@ fn streams(state: &State) -> String {
         return "The server has no JetStream".to_owned();
     }
     let options = &state.options;
-    format!(
+    let mut line = format!(
         "Streams: {}  Consumers: {}  Messages: {}  Bytes: {}",
         totals.count,
         totals.consumers,
         figure::count(totals.messages, options.raw_counts),
         figure::bytes(totals.bytes, options.raw_bytes),
-    )
+    );
+    if let Some(catalog) = &totals.catalog {
+        line.push_str(&format!("  Meta leader: {}", catalog.leader()));
+        let missing = catalog.missing();
+        if !missing.is_empty() {
+            line.push_str(&format!("  Missing: {missing}"));
+        }
+    }
+    line
 }
 
 /// How many connections there are, and how many of them are in the table.

@@ -5,7 +5,6 @@
 
 use super::figure;
 use super::state::{Options, Rates, Row, State};
-use super::streams;
 use unicode_width::UnicodeWidthStr;
 
 /// A column for lines of the type `R`, and what makes the text of a cell.
@@ -177,7 +176,7 @@ impl Table {
     pub(super) fn of(state: &State) -> Table {
         let options = &state.options;
         match options.with_streams {
-            true => Table::with(streams::COLUMNS, state.streams(), options),
+            true => Table::with(&state.stream_totals().columns(), state.streams(), options),
             false => Table::new(state.rows(), options),
         }
     }
