@@ -107,6 +107,7 @@ const PAGES: &[&str] = &[
     "/jsz?streams=1",
     "/jsz?consumers=1",
     "/jsz?consumers=1&config=1",
+    "/jsz?consumers=1&raft=1&leader-only=1&stream-leader-only=1",
     "/healthz",
     "/healthz?js-enabled-only=1",
     "/healthz?js-server-only=1",

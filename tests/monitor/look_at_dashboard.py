@@ -183,6 +183,7 @@ async def look(browser, url, name, width, height, scheme):
     check(not re.search(r"replies\.\d", slow), f"{name}: one of many subjects is named as if it were most: {slow}")
     check(await page.is_hidden("#banner"), f"{name}: a banner without a reason")
     check(await page.is_hidden("#cluster"), f"{name}: a server without a cluster shows one")
+    check(await page.is_hidden("#replicas"), f"{name}: a server without a cluster shows replicas")
     await as_varz_has_it(page, url, name)
     await accessible(page, name)
     if width >= 1440:

@@ -59,7 +59,7 @@ pub(crate) fn samples(server: &Server) -> BTreeMap<String, f64> {
     samples
 }
 
-fn families(samples: &BTreeMap<String, f64>) -> BTreeSet<String> {
+pub(crate) fn families(samples: &BTreeMap<String, f64>) -> BTreeSet<String> {
     let base = |name: &String| {
         let name = name.split('{').next().unwrap_or_default();
         let plain = ["_bucket", "_sum", "_count"].iter().find_map(|end| {
@@ -188,10 +188,27 @@ fn names_do_not_depend_on_clients() {
     assert_eq!(before, after);
 }
 
+/// The last section of the documentation, with the metrics that a single server lacks.
+pub(crate) const CLUSTER_HEADING: &str = "\n## JetStream in a cluster\n";
+
+fn documentation() -> String {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
+    fs::read_to_string(page).expect("the page")
+}
+
+/// The names of our own metrics in a part of the documentation.
+pub(crate) fn documented(part: fn(&str) -> &str) -> BTreeSet<String> {
+    let page = documentation();
+    part(&page)
+        .split('`')
+        .filter(|text| text.starts_with("trunkline_") && !text.contains('*'))
+        .map(|text| text.split('{').next().unwrap_or_default().to_owned())
+        .collect()
+}
+
 #[test]
 fn the_documentation_lists_our_metrics() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
-    let page = fs::read_to_string(page).expect("the page");
+    let page = documentation();
     let store = Folder::create().expect("a folder");
     let store_dir = store.path().to_string_lossy();
     let server = Launch::trunkline(2)
@@ -205,12 +222,7 @@ fn the_documentation_lists_our_metrics() {
         .into_iter()
         .filter(|name| name.starts_with("trunkline"))
         .collect();
-    let quoted = page
-        .split('`')
-        .filter(|text| text.starts_with("trunkline_") && !text.contains('*'));
-    let of_page: BTreeSet<String> = quoted
-        .map(|text| text.split('{').next().unwrap_or_default().to_owned())
-        .collect();
+    let of_page = documented(|page| page.split_once(CLUSTER_HEADING).expect("a section").0);
     assert_eq!(of_code, of_page);
     // The page lists the others by groups.
     let listed: Vec<&str> = page

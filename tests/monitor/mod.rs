@@ -12,5 +12,6 @@ mod lists;
 mod metrics;
 mod parity;
 mod reload;
+mod replicas;
 mod rude_clients;
 mod start;

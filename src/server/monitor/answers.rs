@@ -8,7 +8,7 @@ use super::go_json::compact;
 use super::pages;
 use super::pages::accounts::{self, AccountStat};
 use super::query::Query;
-use super::reply::{Refusal, Reply};
+use super::reply::{NOT_LEADER, Refusal};
 use super::server_state::ServerState;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -67,7 +67,7 @@ impl MonitorContext {
         self.server_state.clock.now()
     }
 
-    /// The content of a page for these arguments.
+    /// The content of a page for these arguments. `None` if they ask for another server.
     ///
     /// # Errors
     /// Why there is no page. The text is nats-server's.
@@ -75,23 +75,22 @@ impl MonitorContext {
         self: &Rc<MonitorContext>,
         page: Page,
         arguments: &BTreeMap<&'static str, Vec<String>>,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Option<Vec<u8>>, String> {
         let query = Query::of(arguments);
         match page {
             // Here nats-server answers with an empty list. Its page answers with an error.
-            Page::Raftz => Ok(b"{}".to_vec()),
+            Page::Raftz if !self.server_state.options.is_replicated() => Ok(Some(b"{}".to_vec())),
             Page::Connz
                 if query.text("acc").is_empty() && pages::subject_filter(&query).is_some() =>
             {
                 Err("filter by subject only valid with account filtering".to_owned())
             }
-            Page::Healthz => Ok(pages::health(self, &query).await.map_err(text_of)?),
-            _ => {
-                let reply = pages::page(page.path(), self, &query).await;
-                reply
-                    .map(|reply: Reply| compact(&reply.body))
-                    .map_err(text_of)
-            }
+            Page::Healthz => pages::health(self, &query).await.map(Some).map_err(text_of),
+            _ => match pages::page(page.path(), self, &query).await {
+                Ok(reply) => Ok(Some(compact(&reply.body))),
+                Err(Refusal::NotLeader) => Ok(None),
+                Err(refusal) => Err(text_of(refusal)),
+            },
         }
     }
 
@@ -266,5 +265,6 @@ fn text_of(refusal: Refusal) -> String {
     match refusal {
         Refusal::Bad(text) | Refusal::Unavailable(text) => text,
         Refusal::NotFound(text) => text.to_owned(),
+        Refusal::NotLeader => NOT_LEADER.to_owned(),
     }
 }

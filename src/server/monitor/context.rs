@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use trunkline_configuration::base::clock::{Now, WallClock};
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::model::Account;
+use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_shards::session::route::RouteRecord;
 
 /// Everything that a page may ask. When the server reads its configuration again, a page that is
@@ -102,6 +103,14 @@ impl MonitorContext {
         match self.server_state.route_address {
             Some(_) => self.surveyor.links().await,
             None => Ok(Vec::new()),
+        }
+    }
+
+    /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.
+    pub(super) async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
+        match self.server_state.options.is_replicated() {
+            true => Ok(Some(self.surveyor.catalog().await?.unwrap_or_default())),
+            false => Ok(None),
         }
     }
 

@@ -31,6 +31,8 @@ pub(super) const CSS: &str = "text/css; charset=utf-8";
 pub(super) const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 pub(super) const EVENTS: &str = "text/event-stream";
 
+pub(super) const NOT_LEADER: &str = "filtered response: not leader";
+
 /// Our own pages load nothing from other sites. The policy also stops whatever a client's name
 /// might inject.
 const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
@@ -55,6 +57,8 @@ pub enum Refusal {
     /// The request is wrong.
     Bad(String),
     NotFound(&'static str),
+    /// The request is for the leader of the catalog only.
+    NotLeader,
     /// The server cannot answer now.
     Unavailable(String),
 }
@@ -87,6 +91,7 @@ impl From<Refusal> for Reply {
     fn from(refusal: Refusal) -> Reply {
         let (status, text) = match refusal {
             Refusal::Bad(text) => (StatusCode::BAD_REQUEST, text),
+            Refusal::NotLeader => (StatusCode::BAD_REQUEST, NOT_LEADER.to_owned()),
             Refusal::NotFound(text) => (StatusCode::NOT_FOUND, text.to_owned()),
             Refusal::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
         };

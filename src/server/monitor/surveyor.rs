@@ -7,6 +7,7 @@
 //!   dropped.
 
 mod links;
+mod replicas;
 mod streams;
 mod subjects;
 

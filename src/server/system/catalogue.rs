@@ -79,7 +79,7 @@ pub(super) enum OfAccount {
 }
 
 /// All services with their subjects, in the order of their subscriptions.
-pub(super) fn all(server_id: &str, has_jetstream: bool) -> Vec<(String, Service)> {
+pub(super) fn all(server_id: &str, with_api: bool) -> Vec<(String, Service)> {
     let mut all = vec![("$SYS.REQ.SERVER.PING".to_owned(), Service::Statistics)];
     for (name, service) in OF_SERVER {
         for target in [server_id, "PING"] {
@@ -95,7 +95,7 @@ pub(super) fn all(server_id: &str, has_jetstream: bool) -> Vec<(String, Service)
     }
     let others = OTHERS.iter();
     all.extend(others.map(|(subject, service)| ((*subject).to_owned(), *service)));
-    if has_jetstream {
+    if with_api {
         all.push(("$JS.API.>".to_owned(), Service::NoJetstream));
     }
     all

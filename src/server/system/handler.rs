@@ -216,7 +216,7 @@ impl RequestHandler {
         mut options: Options,
     ) -> Option<Content> {
         Some(match service {
-            Service::Page(page) => self.page(page, &options).await,
+            Service::Page(page) => self.page(page, &options).await?,
             Service::Profile => profile(options.text("name")),
             Service::Reload => self.reload().await,
             Service::Kick => self.kick(&message.body).await,
@@ -233,7 +233,7 @@ impl RequestHandler {
                         if page == Page::Subsz {
                             options.arguments.insert("subs", vec!["true".to_owned()]);
                         }
-                        self.page(page, &options).await
+                        self.page(page, &options).await?
                     }
                     OfAccount::Jetstream => {
                         let arguments = &options.arguments;
@@ -267,10 +267,10 @@ impl RequestHandler {
         })
     }
 
-    async fn page(&self, page: Page, options: &Options) -> Content {
+    async fn page(&self, page: Page, options: &Options) -> Option<Content> {
         match self.context.answer_for(page, &options.arguments).await {
-            Ok(data) => Content::Data(data),
-            Err(text) => Content::NoData(text),
+            Ok(data) => data.map(Content::Data),
+            Err(text) => Some(Content::NoData(text)),
         }
     }
 

@@ -9,6 +9,7 @@
 //!   exactly one page.
 //! - No message costs anything for the monitor's sake.
 
+mod replicas;
 mod streams;
 mod subjects;
 
@@ -31,6 +32,7 @@ use trunkline_configuration::base::limits::{
 };
 use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::ConsumerInfo;
+use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_routing::interest::{Interest, Listed, SubscriptionId};
 use trunkline_routing::router::LinkTraffic;
@@ -72,6 +74,10 @@ pub enum SurveyQuery {
     StreamTotals { from: AccountId },
     /// Streams by account and name.
     Streams { from: StreamCursor },
+    /// The catalog of a cluster.
+    Catalog,
+    /// In a cluster, the streams that are placed here, by account and name.
+    Replicas { from: StreamCursor },
     /// Consumers of a stream by name, after this one.
     Consumers {
         account: AccountId,
@@ -128,6 +134,12 @@ pub enum SurveyPage {
     },
     Streams {
         accounts: Vec<AccountStreams>,
+        next: Option<StreamCursor>,
+    },
+    /// `None` on a shard that does not have it.
+    Catalog(Option<Box<CatalogReport>>),
+    Replicas {
+        replicas: Vec<(AccountId, ReplicaReport)>,
         next: Option<StreamCursor>,
     },
     /// Fewer than `SURVEYED_CONSUMERS` are the last ones.
@@ -311,6 +323,10 @@ impl<'a> Survey<'a> {
             }
             SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
             SurveyQuery::Streams { from } => self.streams(from),
+            SurveyQuery::Catalog => {
+                SurveyPage::Catalog(self.sessions.catalog_report().map(Box::new))
+            }
+            SurveyQuery::Replicas { from } => self.replicas(from),
             SurveyQuery::Consumers {
                 account,
                 stream,

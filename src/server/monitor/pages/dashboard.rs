@@ -8,12 +8,14 @@
 //! | `cluster` | the other servers of a cluster |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | subjects, accounts, slow consumers |
+//! | `replicas` | leaders and replicas of JetStream in a cluster |
 //! | `streams` | streams and consumers of JetStream |
 //! | `page.html`, `style.css`, `*.js` | the files of the page |
 
 mod cluster;
 mod feed;
 mod lists;
+mod replicas;
 mod streams;
 
 use super::index::{ICON, escaped, heading};
@@ -23,6 +25,7 @@ use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply};
 pub(super) use cluster::cluster;
 pub(super) use feed::events;
 pub(super) use lists::{accounts, newest_slow_consumers, slow, subjects};
+pub(super) use replicas::replicas;
 pub(super) use streams::streams;
 
 /// The files of the page: path, type, content.
@@ -69,6 +72,11 @@ const FILES: &[(&str, &str, &str)] = &[
         include_str!("dashboard/questions.js"),
     ),
     (
+        "/dashboard/replicas.js",
+        JAVASCRIPT,
+        include_str!("dashboard/replicas.js"),
+    ),
+    (
         "/dashboard/server.js",
         JAVASCRIPT,
         include_str!("dashboard/server.js"),
@@ -98,8 +106,10 @@ const FILES: &[(&str, &str, &str)] = &[
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let has_jetstream = context.server_state.options.jetstream.is_some();
     let has_cluster = context.server_state.options.cluster.is_some();
+    let has_replicas = context.server_state.options.is_replicated();
     let page = include_str!("dashboard/page.html")
         .replace("{cluster}", if has_cluster { "" } else { " hidden" })
+        .replace("{replicas}", if has_replicas { "" } else { " hidden" })
         .replace("{streams}", if has_jetstream { "" } else { " hidden" })
         .replace("{name}", &escaped(&heading(&context.server_state.info)))
         .replace("{base}", &escaped(&context.link("")))

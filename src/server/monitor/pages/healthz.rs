@@ -1,6 +1,6 @@
 //! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
-//! are online and can write.
+//! are online and can write, and in a cluster whether the catalog and the replicas are current.
 
 use crate::logger::Logger;
 use crate::monitor::context::MonitorContext;
@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::base::log::{Level, Record};
+use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::store::FileError;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -41,7 +42,9 @@ pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result
 
 /// What a request wants checked.
 struct Check {
-    with_streams: bool,
+    with_jetstream: bool,
+    /// In a cluster, the check ends after the catalog.
+    is_meta_only: bool,
     with_mesh: bool,
     with_details: bool,
 }
@@ -50,9 +53,9 @@ impl Check {
     fn read(query: &Query) -> Result<Check, Refusal> {
         let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
         let server_only = query.boolean("js-server-only")?;
-        query.boolean("js-meta-only")?;
         Ok(Check {
-            with_streams: !enabled_only && !server_only,
+            with_jetstream: !enabled_only && !server_only,
+            is_meta_only: query.boolean("js-meta-only")?,
             with_details: query.boolean("details")?,
             with_mesh: query.boolean("mesh")?,
         })
@@ -78,9 +81,9 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
     if failure.is_none() && check.with_mesh {
         failure = mesh(context);
     }
-    if failure.is_none() && check.with_streams {
+    if failure.is_none() && check.with_jetstream {
         let names = ["account", "stream", "consumer"].map(|name| query.text(name));
-        failure = streams(context, names).await?;
+        failure = jetstream(context, names, check.is_meta_only).await?;
     }
     let logger = &context.server_state.logger;
     Ok(verdict(logger, failure, check.with_details))
@@ -88,7 +91,7 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
 
 /// Whether the page finds no fault with the streams. This logs nothing.
 pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
-    Ok(streams(context, [""; 3]).await?.is_none())
+    Ok(jetstream(context, [""; 3], false).await?.is_none())
 }
 
 /// Why a check has failed.
@@ -168,6 +171,53 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
+/// Checks the catalog, if there is a cluster, and then the streams.
+async fn jetstream(
+    context: &MonitorContext,
+    names: [&str; 3],
+    is_meta_only: bool,
+) -> Result<Option<Failure>, Refusal> {
+    if let Some(report) = context.catalog().await? {
+        let failure = catalog(&report);
+        if failure.is_some() || is_meta_only {
+            return Ok(failure);
+        }
+        let mut accounts = report.unplaced.iter().map(|(account, _)| account.as_str());
+        if let Some(account) = accounts.find(|one| names[0].is_empty() || *one == names[0]) {
+            let text = format!(
+                "JetStream can not lookup account {}: account missing",
+                go_quote(account)
+            );
+            let code = StatusCode::SERVICE_UNAVAILABLE;
+            return Ok(Some(Failure::of_jetstream(
+                code,
+                "ACCOUNT",
+                text,
+                &[account],
+            )));
+        }
+    }
+    streams(context, names).await
+}
+
+/// Why the catalog on this server is not current, if so.
+fn catalog(report: &CatalogReport) -> Option<Failure> {
+    let text = match &report.group {
+        _ if report.cluster.leader.is_empty() => {
+            "JetStream has not established contact with a meta leader"
+        }
+        _ if report.is_current => return None,
+        Some(group) if group.is_catching_up => "JetStream is still recovering meta layer",
+        _ => "JetStream is not current with the meta leader",
+    };
+    let text = match &report.trouble {
+        Some(why) => format!("{text}: {why}"),
+        None => text.to_owned(),
+    };
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
+}
+
 /// Why a stream cannot write or read its files, if there is such a stream.
 fn disk(context: &MonitorContext) -> Option<Failure> {
     let store = context.server_state.store.as_ref()?;
@@ -185,14 +235,17 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 
-/// A stream is offline or damaged. Without a name, all streams of the account are.
+/// A stream is offline, damaged or not current. Without a name, all streams of the account are.
 fn unhealthy(account: &str, stream: &str, why: &str) -> Failure {
     let [of_account, of_stream] = [account, stream].map(go_quote);
     let (kind, subject) = match stream {
         "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
         _ => ("STREAM", format!("JetStream stream {of_stream}")),
     };
-    let text = format!("{subject} on account {of_account} {why}");
+    let text = match why.starts_with("is not current") {
+        true => format!("JetStream stream '{account} > {stream}' {why}"),
+        false => format!("{subject} on account {of_account} {why}"),
+    };
     let code = StatusCode::SERVICE_UNAVAILABLE;
     Failure::of_jetstream(code, kind, text, &[account, stream])
 }

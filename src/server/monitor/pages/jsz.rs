@@ -1,6 +1,7 @@
 //! `/jsz`: the streams and consumers of all accounts. Names, order and omissions are nats-server's
 //! (`monitor.go`).
 
+use super::meta::Meta;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty};
 use crate::monitor::query::{Page, Query};
@@ -10,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::api::{ApiCounts, Cluster, ConsumerInfo, StreamInfo, StreamState};
@@ -52,6 +53,12 @@ pub(super) struct Wanted {
     streams: bool,
     consumers: bool,
     config: bool,
+    /// Only the leader of the catalog answers.
+    leader_only: bool,
+    /// The names of Raft groups, and the numbers of leaders.
+    raft: bool,
+    /// Only the streams that this server leads.
+    stream_leader_only: bool,
     page: Option<Page>,
 }
 
@@ -65,9 +72,6 @@ impl Wanted {
         query.boolean("direct-consumers")?;
         let config = query.boolean("config")?;
         let page = Some(query.page()?);
-        for switch in ["leader-only", "raft", "stream-leader-only"] {
-            query.boolean(switch)?;
-        }
         let streams = streams || consumers;
         Ok(Wanted {
             accounts: accounts || (streams && account.is_empty()),
@@ -75,6 +79,9 @@ impl Wanted {
             streams,
             consumers,
             config,
+            leader_only: query.boolean("leader-only")?,
+            raft: query.boolean("raft")?,
+            stream_leader_only: query.boolean("stream-leader-only")?,
             page,
         })
     }
@@ -86,6 +93,7 @@ impl Wanted {
             streams: true,
             consumers: true,
             config: true,
+            raft: true,
             ..Wanted::default()
         }
     }
@@ -125,6 +133,24 @@ impl Stats {
         }
         stats
     }
+}
+
+/// What nats-server would count as Raft groups: the catalog, and replicated streams and consumers.
+fn ha_assets(totals: &StreamTotals) -> u64 {
+    1 + totals.replicated + totals.replicated_consumers
+}
+
+/// The servers of a stream. Without a cluster, this server leads it.
+fn cluster_of(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
+    let state = &context.server_state;
+    let known = stream
+        .cluster
+        .as_ref()
+        .filter(|_| state.options.is_replicated());
+    known.cloned().unwrap_or_else(|| Cluster {
+        leader: state.info.server_name.clone(),
+        ..Cluster::default()
+    })
 }
 
 impl From<StreamTotals> for Stats {
@@ -191,6 +217,8 @@ pub(in crate::monitor) struct InVarz {
     #[serde(skip_serializing_if = "Option::is_none")]
     stats: Option<Stats>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    meta: Option<Meta>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
 
@@ -201,16 +229,25 @@ impl InVarz {
             return Ok(InVarz::default());
         }
         let totals = context.surveyor.scan().await?.stream_totals().await?;
+        let meta = context.catalog().await?.map(Meta::from);
+        let stats = Stats {
+            ha_assets: meta.as_ref().map_or(0, |_| ha_assets(&totals)),
+            ..Stats::from(totals)
+        };
         Ok(InVarz {
             config: config(options),
-            stats: Some(Stats::from(totals)),
+            stats: Some(stats),
+            meta,
             limits: limits(options),
         })
     }
 
     /// As other servers see it: the directory concerns only this one.
-    pub(super) fn without_directory(mut self) -> Option<InVarz> {
+    pub(super) fn for_others(mut self, server: &str) -> Option<InVarz> {
         self.config.as_mut()?.store_dir.clear();
+        if let Some(meta) = &mut self.meta {
+            meta.shorten_unless_led_by(server);
+        }
         Some(self)
     }
 }
@@ -262,9 +299,15 @@ pub(super) struct Jsz<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
     streams: usize,
+    #[serde(skip_serializing_if = "json::is_default")]
+    streams_leader: usize,
     consumers: usize,
+    #[serde(skip_serializing_if = "json::is_default")]
+    consumers_leader: usize,
     messages: u64,
     bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    meta_cluster: Option<Meta>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     account_details: Vec<AccountDetail<'a>>,
     total: usize,
@@ -276,6 +319,15 @@ impl<'a> Jsz<'a> {
         wanted: &Wanted,
     ) -> Result<Jsz<'a>, Refusal> {
         let options = &context.server_state.options;
+        let server = &context.server_state.info.server_name;
+        let meta_cluster = context.catalog().await?.map(Meta::from);
+        let is_leader = match &meta_cluster {
+            Some(meta) => meta.is_led_by(server),
+            None => options.jetstream.is_some(),
+        };
+        if wanted.leader_only && !is_leader {
+            return Err(Refusal::NotLeader);
+        }
         let mut page = Jsz {
             stats: Stats::default(),
             server_id: &context.server_state.info.server_id,
@@ -284,9 +336,12 @@ impl<'a> Jsz<'a> {
             config: config(options).unwrap_or_default(),
             limits: limits(options),
             streams: 0,
+            streams_leader: 0,
             consumers: 0,
+            consumers_leader: 0,
             messages: 0,
             bytes: 0,
+            meta_cluster,
             account_details: Vec::new(),
             total: 0,
         };
@@ -296,12 +351,19 @@ impl<'a> Jsz<'a> {
         let scan = context.surveyor.scan().await?;
         let mut accounts = scan.streams().await?;
         page.stats = Stats::of(accounts.values());
+        if page.meta_cluster.is_some() {
+            page.stats.ha_assets = ha_assets(&scan.stream_totals().await?);
+        }
         page.total = accounts.len();
         for stream in accounts.values().flat_map(|account| &account.streams) {
             page.streams += 1;
             page.consumers += stream.state.consumer_count;
             page.messages += stream.state.messages;
             page.bytes += stream.state.bytes;
+            if wanted.raft && cluster_of(context, stream).leader == *server {
+                page.streams_leader += 1;
+                page.consumers_leader += stream.state.consumer_count;
+            }
         }
         for id in selected(context, &accounts, wanted) {
             if let Some(streams) = accounts.remove(&id) {
@@ -364,22 +426,17 @@ impl<'a> AccountDetail<'a> {
         let mut stream_detail = Vec::new();
         if wanted.streams {
             for stream in of_account.streams {
-                let shard = of_account.shards[&stream.config.name];
-                let consumer_detail = match wanted.consumers && stream.state.consumer_count > 0 {
-                    true => consumers(scan, shard, id, &stream.config.name, wanted).await?,
+                let cluster = cluster_of(context, &stream);
+                let is_led = cluster.leader == context.server_state.info.server_name;
+                if wanted.stream_leader_only && !is_led {
+                    continue;
+                }
+                let name = &stream.config.name;
+                let consumers = match wanted.consumers && stream.state.consumer_count > 0 {
+                    true => scan.consumers(of_account.shards[name], id, name).await?,
                     false => Vec::new(),
                 };
-                stream_detail.push(StreamDetail {
-                    name: stream.config.name.clone(),
-                    created: stream.created,
-                    cluster: Cluster {
-                        leader: context.server_state.info.server_name.clone(),
-                        ..Cluster::default()
-                    },
-                    config: wanted.config.then_some(stream.config),
-                    state: stream.state,
-                    consumer_detail,
-                });
+                stream_detail.push(StreamDetail::new(stream, cluster, consumers, wanted));
             }
         }
         let name = context.account_name(id);
@@ -392,21 +449,6 @@ impl<'a> AccountDetail<'a> {
     }
 }
 
-async fn consumers(
-    scan: &Scan<'_>,
-    shard: ShardId,
-    account: AccountId,
-    stream: &str,
-    wanted: &Wanted,
-) -> Result<Vec<ConsumerDetail>, Refusal> {
-    let found = scan.consumers(shard, account, stream).await?;
-    let details = found.into_iter().map(|consumer| match wanted.config {
-        true => ConsumerDetail::Full(Box::new(consumer)),
-        false => ConsumerDetail::without_config(&consumer),
-    });
-    Ok(details.collect())
-}
-
 #[derive(Debug, Serialize)]
 struct StreamDetail {
     name: String,
@@ -417,6 +459,52 @@ struct StreamDetail {
     state: StreamState,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumer_detail: Vec<ConsumerDetail>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stream_raft_group: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumer_raft_groups: Vec<ConsumerGroup>,
+}
+
+/// The Raft group of a consumer, which is that of its stream.
+#[derive(Debug, Serialize)]
+struct ConsumerGroup {
+    name: String,
+    raft_group: String,
+}
+
+impl StreamDetail {
+    fn new(
+        stream: StreamInfo,
+        cluster: Cluster,
+        consumers: Vec<ConsumerInfo>,
+        wanted: &Wanted,
+    ) -> StreamDetail {
+        let group = if wanted.raft {
+            &*cluster.raft_group
+        } else {
+            ""
+        };
+        let grouped = consumers.iter().filter(|_| !group.is_empty());
+        let grouped = grouped.map(|consumer| ConsumerGroup {
+            name: consumer.name.clone(),
+            raft_group: group.to_owned(),
+        });
+        let consumer_raft_groups = grouped.collect();
+        let details = consumers.into_iter().map(|consumer| match wanted.config {
+            true => ConsumerDetail::Full(Box::new(consumer)),
+            false => ConsumerDetail::without_config(&consumer),
+        });
+        StreamDetail {
+            name: stream.config.name.clone(),
+            created: stream.created,
+            stream_raft_group: group.to_owned(),
+            consumer_raft_groups,
+            cluster,
+            config: wanted.config.then_some(stream.config),
+            state: stream.state,
+            consumer_detail: details.collect(),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]

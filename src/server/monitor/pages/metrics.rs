@@ -7,13 +7,14 @@
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
 //! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
 //! [`SLOW_CONSUMERS_MAX`] slow consumers, and the first streams and their consumers
-//! ([`jetstream`]). Single connections are on `/connz`.
+//! ([`jetstream`], [`replicas`]). Single connections are on `/connz`.
 
 mod cluster;
 mod exporter;
 mod family;
 mod jetstream;
 mod own;
+mod replicas;
 
 use super::accounts::Accstatz;
 use super::dashboard::newest_slow_consumers;
@@ -59,6 +60,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
     let streams = Jsz::new(context, &Wanted::everything()).await?;
     jetstream::add(&mut families, &context.server_state.info, &streams);
+    replicas::add(&mut families, context).await?;
     own::add(
         &mut families,
         &context.server_state.info.server_id,

@@ -10,8 +10,10 @@ mod healthz;
 mod index;
 pub(super) mod jsz;
 mod lanes;
+mod meta;
 mod metrics;
 mod process;
+mod raftz;
 mod routez;
 mod statistics;
 mod subsz;
@@ -63,6 +65,9 @@ const PAGES: &[(&str, Page)] = &[
     ("/dashboard/events", |context, _| {
         done(dashboard::events(context))
     }),
+    ("/dashboard/replicas", |context, _| {
+        Box::pin(dashboard::replicas(context))
+    }),
     ("/dashboard/slow", |context, _| {
         Box::pin(dashboard::slow(context))
     }),
@@ -87,8 +92,8 @@ const PAGES: &[(&str, Page)] = &[
         done(absent::leafz(context, query))
     }),
     ("/metrics", |context, _| Box::pin(metrics::page(context))),
-    ("/raftz", |_, _| {
-        done(Err(Refusal::NotFound("No Raft nodes registered")))
+    ("/raftz", |context, query| {
+        Box::pin(raftz::page(context, query))
     }),
     ("/routez", |context, query| {
         Box::pin(routez::page(context, query))

@@ -95,7 +95,9 @@ pub(in crate::monitor) async fn statistics(
         stalled_clients: totals.pauses,
         routes: links.into_iter().map(RouteStatistics::from).collect(),
         active_servers: 1 + context.server_state.mesh.server_ids.len(),
-        jetstream: InVarz::new(context).await?.without_directory(),
+        jetstream: InVarz::new(context)
+            .await?
+            .for_others(&context.server_state.info.server_name),
         gomaxprocs: counts.len(),
     })
 }

@@ -91,7 +91,7 @@ impl Survey<'_> {
         SurveyPage::Consumers(consumers)
     }
 
-    fn moment(&self) -> Moment {
+    pub(super) fn moment(&self) -> Moment {
         let now = self.sessions.now;
         let wall = self.sessions.status.wall.at(now);
         Moment {

@@ -6,6 +6,7 @@ import { connections, limits, slowConsumers } from "./connections.js";
 import { details } from "./details.js";
 import { at } from "./figures.js";
 import { isAsked } from "./questions.js";
+import { replicas } from "./replicas.js";
 import { look, show, tellLost, tellPaused } from "./server.js";
 import { Stream } from "./stream.js";
 import { streams } from "./streams.js";
@@ -78,6 +79,7 @@ document.addEventListener("visibilitychange", () => {
 
 stream.open();
 whileSeen("cluster", 2, cluster);
+whileSeen("replicas", 2, replicas);
 whileSeen("connections", 3, connections);
 whileSeen("accounts", 2, accounts);
 whileSeen("streams", 2, streams);

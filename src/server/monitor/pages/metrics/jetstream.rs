@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 use trunkline_protocols::protocol::info::ServerInfo;
 
 /// Streams that have metrics, and consumers of all of them together. Clients can make any number.
-const STREAMS_MAX: usize = 1000;
+pub(super) const STREAMS_MAX: usize = 1000;
 const CONSUMERS_MAX: usize = 1000;
 
 /// Metrics of the server: name, help, and the field of `/jsz`.
@@ -87,13 +87,19 @@ const OF_CONSUMER: &[(&str, &str, &str)] = &[
 /// Adds what `/jsz` shows.
 pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serialize) {
     let page = serde_json::to_value(page).unwrap_or_default();
+    // Without a cluster, no leader is named, and this server leads.
+    let leads = |json: &Json, group: &str| {
+        json.get(group)
+            .is_none_or(|group| group["leader"] == info.server_name)
+            .to_string()
+    };
     let labels = vec![
         ("server_id", info.server_id.clone()),
         ("server_name", info.server_name.clone()),
-        ("cluster", String::new()),
+        ("cluster", text(&page, "/meta_cluster/name")),
         ("domain", info.domain.clone()),
-        ("meta_leader", String::new()),
-        ("is_meta_leader", "true".to_owned()),
+        ("meta_leader", text(&page, "/meta_cluster/leader")),
+        ("is_meta_leader", leads(&page, "meta_cluster")),
     ];
     add_all(families, "server", OF_SERVER, &labels, &page);
     let mut consumers = 0;
@@ -107,9 +113,12 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
             ("account", text(account, "/name")),
             ("account_id", text(account, "/id")),
             ("stream_name", text(stream, "/name")),
-            ("stream_leader", info.server_name.clone()),
-            ("is_stream_leader", "true".to_owned()),
+            ("stream_leader", text(stream, "/cluster/leader")),
+            ("is_stream_leader", leads(stream, "cluster")),
         ]);
+        if page.get("meta_cluster").is_some() {
+            labels.push(("stream_raft_group", text(stream, "/stream_raft_group")));
+        }
         add_all(families, "stream", OF_STREAM, &labels, stream);
         let left = CONSUMERS_MAX - consumers;
         for consumer in list(stream, "consumer_detail").take(left) {
@@ -117,8 +126,8 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
             let mut labels = labels.clone();
             labels.extend([
                 ("consumer_name", text(consumer, "/name")),
-                ("consumer_leader", String::new()),
-                ("is_consumer_leader", "true".to_owned()),
+                ("consumer_leader", text(consumer, "/cluster/leader")),
+                ("is_consumer_leader", leads(stream, "cluster")),
                 ("consumer_desc", text(consumer, "/config/description")),
                 ("consumer_created", text(consumer, "/created")),
             ]);

@@ -1,0 +1,36 @@
+//! The replicas that live on a shard, some at a time. *Control path, between the steps of a turn.*
+
+use super::{StreamCursor, Survey, SurveyPage};
+use trunkline_configuration::base::limits::SURVEYED_STREAMS;
+
+impl Survey<'_> {
+    /// An account without replicas counts as one, so that the page stays short.
+    pub(super) fn replicas(&self, from: &StreamCursor) -> SurveyPage {
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        let (mut replicas, mut next, mut room) = (Vec::new(), None, SURVEYED_STREAMS);
+        for (account, home) in homes.all_from(from.account, slots) {
+            if room == 0 {
+                let after = String::new();
+                next = Some(StreamCursor { account, after });
+                break;
+            }
+            let after = if account == from.account {
+                &*from.after
+            } else {
+                ""
+            };
+            let found = home.replicas_after(after, room, self.moment());
+            let last = found.last().filter(|_| found.len() == room);
+            next = last.map(|last| StreamCursor {
+                account,
+                after: last.stream.clone(),
+            });
+            room -= found.len().max(1);
+            replicas.extend(found.into_iter().map(|replica| (account, replica)));
+            if next.is_some() {
+                break;
+            }
+        }
+        SurveyPage::Replicas { replicas, next }
+    }
+}
