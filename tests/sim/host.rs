@@ -34,6 +34,8 @@ pub(crate) struct Host {
     connections: u64,
     /// Connections that have moved.
     pub(crate) moves: u64,
+    /// What the shards have logged, if that is kept.
+    pub(crate) log: Option<Vec<String>>,
     is_stopping: bool,
 }
 
@@ -236,7 +238,10 @@ impl Host {
         self.hand_over(index, rngs);
         self.send_all(index);
         self.obey(index);
-        self.shards[index].take_log();
+        let records = self.shards[index].take_log();
+        if let Some(log) = &mut self.log {
+            log.extend(records.into_iter().map(|record| record.text));
+        }
     }
 
     fn open_mail(&mut self, index: usize) {

@@ -17,6 +17,7 @@
 //! | `flood` | publishers that are faster than the disk |
 //! | `picture` | what the server shows at rest, compared with that |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
+//! | `replicas` | the same disks in a cluster, with a simulator of its own |
 
 #[path = "streams/client.rs"]
 mod client;
@@ -46,6 +47,8 @@ mod other;
 mod picture;
 #[path = "streams/plan.rs"]
 mod plan;
+#[path = "streams/replicas.rs"]
+mod replicas;
 #[path = "streams/rules.rs"]
 mod rules;
 #[path = "streams/server.rs"]

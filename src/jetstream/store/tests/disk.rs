@@ -305,6 +305,23 @@ impl Disk {
         self.chains.clear();
     }
 
+    /// All that is written comes to the disk, as a start sees to.
+    #[allow(dead_code, reason = "for the simulator of a cluster")]
+    pub(super) fn sync_all(&mut self) {
+        self.files.retain(|_, file| file.is_there);
+        for file in self.files.values_mut() {
+            file.sync();
+            (file.is_there_after_crash, file.replaces) = (true, None);
+        }
+    }
+
+    /// The power goes, and no sector that was not synced has come to the disk.
+    #[allow(dead_code, reason = "for the simulator of a cluster")]
+    pub(super) fn lose_all_unsynced(&mut self) {
+        self.files.values_mut().for_each(|file| file.dirty.clear());
+        self.crash();
+    }
+
     /// The power goes.
     pub(super) fn crash(&mut self) {
         self.chains.clear();

@@ -1,0 +1,149 @@
+//! Replicated JetStream on three to five servers, with real shards, real links and disks that lose
+//! what was not synced. One seed is one run.
+//!
+//! - `cargo test --test sim -- replicas` runs some seeds, and the mutants.
+//! - `SIM_SEED`, `SIM_SEEDS` and `SIM_SECONDS` choose other seeds, as for `streams`. `SIM_TRACE=1`
+//!   shows faults, logs and what clients hear; `SIM_TRACE=2` also the frames.
+//!
+//! A round has a storm and a calm. In the calm a majority must serve, and then all must rest.
+//!
+//! | file | what |
+//! |---|---|
+//! | `plan` | what kind of run a seed is; the rules and the mutants |
+//! | `server`, `store` | a server that can end at any step; its files |
+//! | `links`, `wiretap` | the links; what the frames on them must keep to |
+//! | `cluster` | all of these, and the time |
+//! | `clients`, `ledger` | what clients ask; what they know, and what follows from it |
+//! | `faults` | the storm |
+//! | `world` | the run, and what is compared at its end |
+
+#[path = "replicas/clients.rs"]
+mod clients;
+#[path = "replicas/cluster.rs"]
+mod cluster;
+#[path = "replicas/faults.rs"]
+mod faults;
+#[path = "replicas/ledger.rs"]
+mod ledger;
+#[path = "replicas/links.rs"]
+mod links;
+#[path = "replicas/plan.rs"]
+mod plan;
+#[path = "replicas/server.rs"]
+mod server;
+#[path = "replicas/store.rs"]
+mod store;
+#[path = "replicas/wiretap.rs"]
+mod wiretap;
+#[path = "replicas/world.rs"]
+mod world;
+
+use plan::{Mutant, Rule, Seen};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+use world::World;
+
+/// Seeds of the quick run.
+const SEEDS: u64 = 30;
+/// A mutant must be noticed within so many.
+const MUTANT_SEEDS: u64 = 200;
+
+#[test]
+fn replicas_keep_their_promises() {
+    let seconds = std::env::var("SIM_SECONDS")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    let (began, mut seen, mut failed) = (Instant::now(), Seen::default(), Vec::new());
+    for seed in crate::seeds(SEEDS) {
+        let mut world = World::new(seed, Mutant::None);
+        match catch_unwind(AssertUnwindSafe(|| world.run())) {
+            Ok(Ok(())) => seen.add(&world.seen()),
+            outcome => {
+                let why = outcome.map_or_else(|_| "a panic".to_owned(), |it| format!("{it:?}"));
+                println!(
+                    "SIM_SEED={seed} at {:?}: {why:.600}\n  {:?}",
+                    world.age(),
+                    world.plan
+                );
+                failed.push(seed);
+            }
+        }
+        if seconds.is_some_and(|most| began.elapsed() >= Duration::from_secs(most)) {
+            break;
+        }
+    }
+    println!("{seen:?}");
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    if crate::seeds(SEEDS) == (0..SEEDS) {
+        let kinds = [
+            "acks",
+            "swaps",
+            "reads",
+            "confirmed acks",
+            "elections",
+            "copies",
+            "scalings",
+        ];
+        for kind in kinds
+            .into_iter()
+            .chain(["kills", "power cuts", "partitions", "damage"])
+        {
+            assert!(seen.has(kind), "no run has {kind}");
+        }
+    }
+}
+
+fn is_noticed(mutant: Mutant, rules: &[Rule]) {
+    let mut broken = (0..MUTANT_SEEDS).filter_map(|seed| World::new(seed, mutant).run().err());
+    assert!(
+        broken.any(|it| rules.contains(&it.rule)),
+        "{mutant:?} breaks none of {rules:?}"
+    );
+}
+
+#[test]
+fn an_ack_before_the_flush_is_noticed() {
+    is_noticed(
+        Mutant::AckAtWritten,
+        &[Rule::NothingLost, Rule::CommittedStays],
+    );
+}
+
+#[test]
+fn an_unwritten_vote_is_noticed() {
+    is_noticed(Mutant::UnwrittenVote, &[Rule::VotesStay]);
+}
+
+#[test]
+fn compaction_before_the_stream_has_stored_is_noticed() {
+    is_noticed(
+        Mutant::EarlyCompaction,
+        &[Rule::NothingLost, Rule::Progress],
+    );
+}
+
+#[test]
+fn a_copy_of_what_is_not_committed_is_noticed() {
+    is_noticed(
+        Mutant::UncommittedCopy,
+        &[Rule::OneHistory, Rule::ReplicasAgree],
+    );
+}
+
+#[test]
+fn a_wiped_member_under_its_old_id_is_noticed() {
+    is_noticed(
+        Mutant::OldId,
+        &[Rule::NothingLost, Rule::CommittedStays, Rule::OneHistory],
+    );
+}
+
+#[test]
+fn message_ids_that_survive_a_rollback_are_noticed() {
+    is_noticed(Mutant::IdsSurvive, &[Rule::OneHistory, Rule::NothingLost]);
+}
+
+#[test]
+fn a_read_without_a_majority_is_noticed() {
+    is_noticed(Mutant::NoReadIndex, &[Rule::Linearizable]);
+}

@@ -1,0 +1,123 @@
+//! What clients have been told, and what follows from it.
+//!
+//! The stream `S` has a consumer. The stream `K` is a bucket: its sequences order the writes of a
+//! key, so an answer is linearizable if it is no older than what was known when it was asked for.
+
+use super::plan::{Checked, Plan, Rule};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// By stream and sequence, as anybody has seen them.
+    values: BTreeMap<(char, u64), String>,
+    /// The sequences of `S` whose removal has been asked for, and confirmed.
+    pub(super) doomed: BTreeSet<u64>,
+    removed: BTreeSet<u64>,
+    /// By sequence: the number of the first request after the confirmation of its ack.
+    confirmed: BTreeMap<u64, u64>,
+    pub(super) delivered: BTreeSet<u64>,
+    /// By key: its newest sequence, and the sequence that has followed each one.
+    pub(super) newest: [u64; KEYS],
+    successors: BTreeMap<(usize, u64), u64>,
+}
+
+pub(super) const KEYS: usize = 2;
+
+impl Ledger {
+    /// An answer, a delivery or a direct get shows a message.
+    pub(super) fn see(&mut self, stream: char, sequence: u64, value: &str) -> Checked {
+        let value = value.trim_end();
+        let known = self
+            .values
+            .entry((stream, sequence))
+            .or_insert_with(|| value.to_owned());
+        Rule::OneHistory.check(known == value, || {
+            format!("{stream} has {known:?} and {value:?} at {sequence}")
+        })
+    }
+
+    pub(super) fn last_of_s(&self) -> u64 {
+        self.values
+            .range(('S', 0)..)
+            .next_back()
+            .map_or(0, |((_, sequence), _)| *sequence)
+    }
+
+    /// A key has this sequence. `floor` was known before the request.
+    pub(super) fn read(&mut self, key: usize, floor: u64, sequence: u64) -> Checked {
+        self.newest[key] = self.newest[key].max(sequence);
+        Rule::Linearizable.check(sequence >= floor, || {
+            format!("key {key} is at {sequence} after {floor}")
+        })
+    }
+
+    /// A compare-and-set has succeeded.
+    pub(super) fn swap(
+        &mut self,
+        key: usize,
+        (floor, expected): (u64, u64),
+        sequence: u64,
+    ) -> Checked {
+        self.read(key, floor, expected)?;
+        self.newest[key] = self.newest[key].max(sequence);
+        let first = *self.successors.entry((key, expected)).or_insert(sequence);
+        Rule::Linearizable.check(first == sequence, || {
+            format!("{first} and {sequence} follow {expected}")
+        })
+    }
+
+    /// The pull with this number has got a message.
+    pub(super) fn deliver(&mut self, request: u64, sequence: u64, value: &str) -> Checked {
+        self.delivered.insert(sequence);
+        let is_open = self
+            .confirmed
+            .get(&sequence)
+            .is_none_or(|next| request < *next);
+        Rule::NothingComesBack
+            .check(is_open, || format!("{sequence} is delivered after its ack"))?;
+        self.see('S', sequence, value)
+    }
+
+    pub(super) fn confirm_ack(&mut self, sequence: u64, next_request: u64) {
+        self.confirmed.entry(sequence).or_insert(next_request);
+    }
+
+    pub(super) fn confirm_removal(&mut self, sequence: u64) {
+        self.removed.insert(sequence);
+    }
+
+    /// Compares all messages of `S` with what is known.
+    pub(super) fn judge(&mut self, plan: &Plan, messages: &BTreeMap<u64, String>) -> Checked {
+        let mut sequences = BTreeMap::new();
+        for (sequence, value) in messages {
+            self.see('S', *sequence, value)?;
+            let is_gone = self.removed.contains(sequence)
+                || plan.is_work_queue && self.confirmed.contains_key(sequence);
+            Rule::NothingComesBack.check(!is_gone, || format!("{sequence} is there again"))?;
+            let before = sequences.insert(value, sequence);
+            Rule::OneHistory.check(before.is_none(), || {
+                format!("{value:?} is at {before:?} and {sequence}")
+            })?;
+        }
+        for ((_, sequence), value) in self.values.range(('S', 0)..) {
+            let may_go = self.doomed.contains(sequence)
+                || plan.is_work_queue && self.delivered.contains(sequence);
+            Rule::NothingLost.check(may_go || messages.contains_key(sequence), || {
+                format!("{value:?} at {sequence}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The consumer says that it has nothing left.
+    pub(super) fn judge_consumer(&self) -> Checked {
+        let mut all = self
+            .values
+            .range(('S', 0)..)
+            .map(|((_, sequence), _)| sequence);
+        let missed = all.find(|at| !self.delivered.contains(at) && !self.doomed.contains(at));
+        Rule::NothingLost.check(missed.is_none(), || {
+            format!("the consumer has skipped {missed:?}")
+        })
+    }
+}

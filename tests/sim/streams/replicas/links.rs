@@ -1,0 +1,241 @@
+//! The links between the servers. Two servers have one for the system account, and one for all
+//! others. A link keeps its order, and loses bytes only when it breaks.
+
+use super::plan::{Checked, Mutant};
+use super::server::Server;
+use super::wiretap::{self, Wiretap};
+use crate::chance::{Rngs, chance};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline::base::clock::Now;
+use trunkline::base::ids::{ClientNumber, ShardId};
+use trunkline::cluster::{Link, LinkFacts, RouteSlot, Share};
+use trunkline::config::cluster::Compression;
+
+#[derive(Debug)]
+pub(super) struct Links {
+    cables: Vec<Cable>,
+    made: u64,
+    pub(super) wiretap: Wiretap,
+    mutant: Mutant,
+}
+
+/// A slot between two servers. It has one connection after another.
+#[derive(Debug)]
+struct Cable {
+    slot: RouteSlot,
+    ends: [End; 2],
+    is_cut: bool,
+    /// No new connection is made before.
+    cut_until: Now,
+}
+
+#[derive(Debug, Default)]
+struct End {
+    server: usize,
+    /// The start of the server that has the connection, and its socket.
+    plug: Option<(u32, usize)>,
+    /// What it has sent: a part of a line or message, and whole ones.
+    partial: Vec<u8>,
+    whole: VecDeque<Vec<u8>>,
+    /// Nothing that it sends arrives before.
+    stalled_until: Now,
+}
+
+const SYSTEM: &str = "$SYS";
+
+impl Links {
+    pub(super) fn new(servers: usize, mutant: Mutant) -> Links {
+        let pairs = (0..servers).flat_map(|one| (0..one).map(move |other| [one, other]));
+        let cables = pairs.flat_map(|pair| {
+            [RouteSlot::Pooled(0), RouteSlot::Pinned(SYSTEM.to_owned())].map(|slot| Cable {
+                slot,
+                ends: pair.map(|server| End {
+                    server,
+                    ..End::default()
+                }),
+                is_cut: true,
+                cut_until: Now::ZERO,
+            })
+        });
+        Links {
+            cables: cables.collect(),
+            made: 0,
+            wiretap: Wiretap::default(),
+            mutant,
+        }
+    }
+
+    /// Holds up what `from` sends to `to`.
+    pub(super) fn stall(&mut self, from: usize, to: usize, until: Now) {
+        for cable in self.cables.iter_mut().filter(|it| it.joins(from, to)) {
+            let end = cable
+                .ends
+                .iter_mut()
+                .find(|end| end.server == from)
+                .expect("one of two");
+            end.stalled_until = until;
+        }
+    }
+
+    /// Breaks one or both links of two servers.
+    pub(super) fn cut(&mut self, one: usize, other: usize, until: Now, rngs: &mut Rngs) {
+        for cable in self.cables.iter_mut().filter(|it| it.joins(one, other)) {
+            if chance(&mut rngs.faults, 80) {
+                (cable.is_cut, cable.cut_until) = (true, until);
+            }
+        }
+    }
+
+    pub(super) fn heal(&mut self) {
+        for cable in &mut self.cables {
+            cable.cut_until = Now::ZERO;
+            cable
+                .ends
+                .iter_mut()
+                .for_each(|end| end.stalled_until = Now::ZERO);
+        }
+    }
+
+    /// Carries some bytes on each link. Returns whether any can move.
+    pub(super) fn step(
+        &mut self,
+        servers: &mut [Server],
+        now: Now,
+        rngs: &mut Rngs,
+    ) -> Checked<bool> {
+        let mut is_busy = false;
+        for index in 0..self.cables.len() {
+            for side in 0..2 {
+                self.take_sent(index, side, servers, now)?;
+                is_busy |= self.cables[index].carry(side, servers, now, rngs);
+            }
+            let cable = &mut self.cables[index];
+            let is_free = |end: &End| {
+                end.plug.is_none() && servers[end.server].is_up() && end.stalled_until <= now
+            };
+            if cable.cut_until <= now
+                && cable.ends.iter().all(is_free)
+                && chance(&mut rngs.kernel, 30)
+            {
+                self.made += 1;
+                cable.connect(ClientNumber(u64::MAX - self.made), servers, rngs);
+                is_busy = true;
+            }
+        }
+        Ok(is_busy)
+    }
+
+    fn take_sent(
+        &mut self,
+        index: usize,
+        side: usize,
+        servers: &mut [Server],
+        now: Now,
+    ) -> Checked {
+        let end = &mut self.cables[index].ends[side];
+        let server = &mut servers[end.server];
+        let Some((boot, socket)) = end
+            .plug
+            .filter(|(boot, _)| *boot == server.boot && server.is_up())
+        else {
+            return Ok(());
+        };
+        end.partial
+            .append(&mut server.host.sockets[socket].to_client);
+        while let Some(length) = wiretap::whole(&end.partial) {
+            let mut sent: Vec<u8> = end.partial.drain(..length).collect();
+            self.wiretap.hear(&sent, (end.server, boot), now)?;
+            if self.mutant == Mutant::UncommittedCopy {
+                wiretap::falsify_copy(&mut sent);
+            }
+            if self.mutant == Mutant::NoReadIndex && end.stalled_until > now {
+                server.host.sockets[socket]
+                    .to_server
+                    .extend(wiretap::confirmation(&sent).unwrap_or_default());
+            }
+            end.whole.push_back(sent);
+        }
+        Ok(())
+    }
+}
+
+impl Cable {
+    fn joins(&self, one: usize, other: usize) -> bool {
+        let ends = [self.ends[0].server, self.ends[1].server];
+        ends == [one, other] || ends == [other, one]
+    }
+
+    /// Takes what one side has sent to the other one, and then the news that it has gone.
+    fn carry(&mut self, side: usize, servers: &mut [Server], now: Now, rngs: &mut Rngs) -> bool {
+        let [first, second] = &mut self.ends;
+        let (from, to) = if side == 0 {
+            (first, second)
+        } else {
+            (second, first)
+        };
+        let is_gone = |end: &End| {
+            let server = &servers[end.server];
+            end.plug.is_none_or(|(boot, socket)| {
+                boot != server.boot || !server.is_up() || server.host.sockets[socket].is_closed()
+            })
+        };
+        let (has_left, is_dark) = (is_gone(from), servers[from.server].is_dark);
+        to.plug = to.plug.filter(|_| !is_gone(to));
+        let Some((_, socket)) = to.plug else {
+            from.whole.clear();
+            return false;
+        };
+        let socket = &mut servers[to.server].host.sockets[socket];
+        if socket.has_ended || from.stalled_until > now && !self.is_cut {
+            return false;
+        }
+        if self.is_cut || has_left && !is_dark && from.whole.is_empty() {
+            socket.has_ended = chance(&mut rngs.kernel, 30);
+            return true;
+        }
+        let is_busy = !from.whole.is_empty();
+        while chance(&mut rngs.kernel, 85)
+            && let Some(sent) = from.whole.pop_front()
+        {
+            socket.to_server.extend(sent);
+        }
+        is_busy
+    }
+
+    fn connect(&mut self, number: ClientNumber, servers: &mut [Server], rngs: &mut Rngs) {
+        self.is_cut = false;
+        for side in 0..2 {
+            let other = servers[self.ends[1 - side].server].name.clone();
+            let end = &mut self.ends[side];
+            let server = &mut servers[end.server];
+            let shards = u32::try_from(server.host.shards.len()).expect("few");
+            let shard = ShardId(u8::try_from(rngs.faults.below(shards)).expect("few"));
+            let socket = server.host.sockets.len();
+            (end.plug, end.partial, end.whole) =
+                (Some((server.boot, socket)), Vec::new(), VecDeque::new());
+            let facts = LinkFacts {
+                link: Link { number, shard },
+                address: ([127, 0, 0, 1], 6222).into(),
+                server_id: format!("SIM{other}"),
+                server_name: other,
+                version: String::new(),
+                share: Share {
+                    slot: self.slot.clone(),
+                    pool_size: 1,
+                    pinned: [SYSTEM.to_owned()].into(),
+                },
+                has_headers: true,
+                has_traces: true,
+                is_trunkline: true,
+                is_dialled: side == 0,
+                is_configured: true,
+                compression: Compression::Off,
+                round_trip: Duration::ZERO,
+                import: None,
+                export: None,
+            };
+            server.host.adopt(socket, facts);
+        }
+    }
+}

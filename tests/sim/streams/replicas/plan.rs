@@ -1,0 +1,166 @@
+//! What kind of run a seed is, what it must keep to, and what it has met.
+
+use crate::chance::{chance, pick, range};
+use std::collections::BTreeMap;
+use trunkline::base::rng::Rng;
+
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub(super) servers: usize,
+    /// Of the stream `S` at its creation.
+    pub(super) replicas: usize,
+    pub(super) in_memory: bool,
+    pub(super) is_work_queue: bool,
+    /// The only server that may lose data. No stream then has fewer than three replicas.
+    pub(super) victim: Option<usize>,
+    /// Clients scale and move the stream `S`.
+    pub(super) reshapes: bool,
+    pub(super) erases: bool,
+    pub(super) payload_max: u32,
+    pub(super) rounds: u32,
+    /// The mean time between two faults.
+    pub(super) fault_millis: u32,
+    pub(super) mutant: Mutant,
+}
+
+/// Deliberate mistakes. Each is made where it would show: on a disk, on a link, or in an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mutant {
+    None,
+    /// No sync does anything.
+    AckAtWritten,
+    /// A Raft log does not keep what it has written about a vote.
+    UnwrittenVote,
+    /// The Raft log lets entries go that the stream has only written.
+    EarlyCompaction,
+    /// A copy has messages that are none of the committed ones.
+    UncommittedCopy,
+    /// A member loses its newest entries, and goes on under its id.
+    OldId,
+    /// A message that was rolled back counts as stored when it comes again.
+    IdsSurvive,
+    /// A leader that is cut off believes that the others confirm its reads.
+    NoReadIndex,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// A term has one leader.
+    OneLeader,
+    /// A member votes once in a term, and knows that after any crash.
+    VotesStay,
+    /// A committed entry never changes.
+    CommittedStays,
+    /// A sequence has one message for all who see it, direct gets too. An id has one sequence.
+    OneHistory,
+    /// What is acknowledged stays, and reaches the consumer.
+    NothingLost,
+    /// A confirmed ack or removal holds.
+    NothingComesBack,
+    /// Compare-and-set, `MSG.GET` and the requests of the catalog.
+    Linearizable,
+    /// The files of a stream go only after its deletion, a move or damage.
+    FilesStay,
+    /// A majority serves soon after the faults have ended, and changes finish.
+    Progress,
+    /// Without clients, no frames are sent.
+    Rest,
+    ReplicasAgree,
+}
+
+#[derive(Debug)]
+pub(super) struct Broken {
+    pub(super) rule: Rule,
+    #[expect(dead_code, reason = "it is printed")]
+    text: String,
+}
+
+pub(super) type Checked<T = ()> = Result<T, Broken>;
+
+/// How often the runs have met each kind of event.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Seen(BTreeMap<&'static str, u64>);
+
+impl Plan {
+    pub(super) fn new(mutant: Mutant, rng: &mut Rng) -> Plan {
+        let is_plain = mutant != Mutant::None;
+        let servers = if is_plain {
+            3
+        } else {
+            *pick(rng, &[3, 3, 3, 4, 5])
+        };
+        let in_memory = !is_plain && chance(rng, 20);
+        let has_victim =
+            in_memory || mutant == Mutant::UncommittedCopy || !is_plain && chance(rng, 40);
+        let reshapes = !is_plain && chance(rng, 50);
+        let replicas = match rng.below(4) {
+            0 if servers == 5 => 5,
+            1 if reshapes && !has_victim => 1,
+            _ => 3,
+        };
+        let is_large = mutant == Mutant::EarlyCompaction || chance(rng, 15);
+        Plan {
+            servers,
+            replicas,
+            in_memory,
+            is_work_queue: !is_plain && chance(rng, 25),
+            victim: has_victim.then(|| rng.below(3) as usize),
+            reshapes,
+            erases: !is_plain && chance(rng, 40),
+            payload_max: if is_large { 30_000 } else { 300 },
+            rounds: range(rng, 1, 3),
+            fault_millis: *pick(rng, &[100, 300, 800]),
+            mutant,
+        }
+    }
+}
+
+impl Rule {
+    /// An error unless `holds`.
+    pub(super) fn check(self, holds: bool, text: impl FnOnce() -> String) -> Checked {
+        if holds {
+            Ok(())
+        } else {
+            Err(self.broken(text()))
+        }
+    }
+
+    pub(super) fn broken(self, text: String) -> Broken {
+        Broken { rule: self, text }
+    }
+}
+
+impl Seen {
+    pub(super) fn count(&mut self, kind: &'static str) {
+        *self.0.entry(kind).or_default() += 1;
+    }
+
+    pub(super) fn add(&mut self, other: &Seen) {
+        for (kind, count) in &other.0 {
+            *self.0.entry(kind).or_default() += count;
+        }
+    }
+
+    pub(super) fn has(&self, kind: &str) -> bool {
+        self.0.contains_key(kind)
+    }
+}
+
+/// What `SIM_TRACE` says; 0 without it.
+pub(super) fn trace_level() -> u8 {
+    static LEVEL: std::sync::LazyLock<u8> = std::sync::LazyLock::new(|| {
+        std::env::var("SIM_TRACE").map_or(0, |it| it.parse().unwrap_or(1))
+    });
+    *LEVEL
+}
+
+/// Prints a line, with `SIM_TRACE`.
+pub(super) fn trace(now: trunkline::base::clock::Now, text: impl FnOnce() -> String) {
+    if trace_level() > 0 {
+        println!(
+            "{:9.4} {:.400}",
+            now.since(trunkline::base::clock::Now::ZERO).as_secs_f64(),
+            text()
+        );
+    }
+}

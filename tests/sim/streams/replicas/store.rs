@@ -1,0 +1,351 @@
+//! The files of one server. Each directory has a disk of its own, which outlives the server.
+
+use super::super::disk::Disk;
+use super::plan::Mutant;
+use crate::chance::{chance, pick};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline::base::ids::ConnectionId;
+use trunkline::base::rng::Rng;
+use trunkline::config::RAFT_ACCOUNT;
+use trunkline::jetstream::catalog::Entry;
+use trunkline::jetstream::home::{Outage, Restored, StreamId, Unopened};
+use trunkline::jetstream::store::{
+    Change, Checkpoint, Copied, FileNumber, FileOp, Fit, MARK_STATE, Opened, Opening, Report, Step,
+    StreamDirectory, Work,
+};
+use trunkline::jetstream::stream::Resting;
+use trunkline::session::role::{FileDone, FileWork};
+
+#[derive(Debug)]
+pub(super) struct Store {
+    folders: BTreeMap<u64, Folder>,
+    rng: Rng,
+    /// One order in so many fails. 0: none.
+    pub(super) failures: u32,
+    pub(super) mutant: Mutant,
+    /// The streams whose directories have been removed.
+    pub(super) removed: Vec<String>,
+    /// The streams of the run exist. A creation that fails removes files, too.
+    pub(super) is_watched: bool,
+}
+
+#[derive(Debug)]
+struct Folder {
+    directory: Arc<StreamDirectory>,
+    disk: Disk,
+    /// Who waits for results.
+    owner: Option<(usize, ConnectionId, StreamId)>,
+    /// Linked orders of which the last one is still to come.
+    linked: Vec<FileOp>,
+}
+
+/// All files of a store at one time.
+pub(super) type Backup = Vec<(Arc<StreamDirectory>, Vec<(FileNumber, Vec<u8>)>)>;
+
+/// What the files of a replica say.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Content {
+    pub(super) messages: BTreeMap<u64, Vec<u8>>,
+    next: u64,
+    /// By name: the value, and its changes.
+    states: BTreeMap<String, Vec<Vec<u8>>>,
+}
+
+const CATALOG: u64 = 1;
+
+impl Store {
+    pub(super) fn new(seed: u64) -> Store {
+        Store {
+            folders: BTreeMap::new(),
+            rng: Rng::from_seed(seed),
+            failures: 0,
+            mutant: Mutant::None,
+            removed: Vec::new(),
+            is_watched: false,
+        }
+    }
+
+    fn folder(&mut self, directory: &Arc<StreamDirectory>) -> &mut Folder {
+        self.folders
+            .entry(directory.number)
+            .or_insert_with(|| Folder {
+                directory: Arc::clone(directory),
+                disk: Disk::new(self.rng.next_u64()),
+                owner: None,
+                linked: Vec::new(),
+            })
+    }
+
+    pub(super) fn submit(
+        &mut self,
+        shard: usize,
+        FileWork {
+            home,
+            stream,
+            order,
+        }: FileWork,
+    ) {
+        if matches!(order.work, Work::RemoveStream) {
+            self.removed.push(order.directory.stream.clone());
+        }
+        let (folder, is_last) = (self.folder(&order.directory), !order.is_linked);
+        folder.owner = Some((shard, home, stream));
+        folder.linked.push(order);
+        if is_last {
+            folder.disk.submit(std::mem::take(&mut folder.linked));
+        }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.folders.values().any(|folder| folder.disk.is_busy())
+    }
+
+    /// Does one order of a random directory. Returns the shard that waits for it.
+    pub(super) fn work(&mut self) -> Option<(usize, FileDone)> {
+        let mut busy: Vec<_> = self
+            .folders
+            .values_mut()
+            .filter(|it| it.disk.is_busy())
+            .collect();
+        let count = u32::try_from(busy.len()).expect("few");
+        let folder = busy.get_mut(self.rng.below(count.max(1)) as usize)?;
+        let is_raft = folder.directory.account == RAFT_ACCOUNT;
+        let lies = match self.mutant {
+            Mutant::AckAtWritten => folder.directory.stream != "catalog",
+            Mutant::UnwrittenVote => is_raft,
+            Mutant::EarlyCompaction => !is_raft,
+            _ => false,
+        };
+        (folder.disk.failures, folder.disk.lies) = (self.failures, lies.into());
+        let ((ticket, result), (shard, home, stream)) = (folder.disk.work()?, folder.owner?);
+        Some((
+            shard,
+            FileDone {
+                home,
+                stream,
+                ticket,
+                result,
+            },
+        ))
+    }
+
+    /// The server has ended. Without power, what was not synced may be lost.
+    pub(super) fn end(&mut self, has_power: bool) {
+        for folder in self.folders.values_mut() {
+            folder.linked.clear();
+            match has_power {
+                true => folder.disk.kill(),
+                false if self.mutant == Mutant::None => folder.disk.crash(),
+                // Damage would show, and the server would mend it.
+                false => folder.disk.lose_all_unsynced(),
+            }
+        }
+    }
+
+    /// What a start finds, as `runtime::store::recovery` does it with files.
+    pub(super) fn recover(&mut self) -> Vec<(Arc<StreamDirectory>, Restored)> {
+        self.folders
+            .retain(|_, folder| !folder.disk.list().is_empty());
+        let mut found = Vec::new();
+        for folder in self.folders.values_mut() {
+            let restored = folder.recover(&mut self.rng);
+            found.extend(restored.map(|restored| (Arc::clone(&folder.directory), restored)));
+            folder.disk.sync_all();
+        }
+        let numbers: Vec<u64> = found
+            .iter()
+            .map(|(directory, _)| directory.number)
+            .collect();
+        found.retain(|(directory, _)| {
+            let is_catalog = [CATALOG, !CATALOG].contains(&directory.number);
+            directory.account != RAFT_ACCOUNT || is_catalog || numbers.contains(&!directory.number)
+        });
+        self.folders
+            .retain(|number, _| found.iter().any(|(it, _)| it.number == *number));
+        found
+    }
+
+    pub(super) fn backup(&self) -> Backup {
+        let files = |disk: &Disk| {
+            let all = disk.list().into_iter();
+            all.filter_map(|(file, _)| Some((file, disk.content(file)?.to_vec())))
+                .collect()
+        };
+        self.folders
+            .values()
+            .map(|it| (Arc::clone(&it.directory), files(&it.disk)))
+            .collect()
+    }
+
+    /// An empty backup wipes the store.
+    pub(super) fn put_back(&mut self, backup: &Backup) {
+        self.folders.clear();
+        for (directory, files) in backup {
+            for (file, content) in files {
+                self.folder(directory)
+                    .disk
+                    .put(*file, Some(content.clone()));
+            }
+        }
+    }
+
+    /// Changes a bit, or shortens or removes a file or a directory. Says which.
+    pub(super) fn damage(&mut self) -> Option<String> {
+        let numbers: Vec<u64> = self.folders.keys().copied().collect();
+        let number = numbers.first().map(|_| *pick(&mut self.rng, &numbers))?;
+        let folder = self.folders.get_mut(&number)?;
+        let files = folder.disk.list();
+        let (file, bytes) = files.first().map(|_| *pick(&mut self.rng, &files))?;
+        let what = match self.rng.below(6) {
+            0 => {
+                let at = self
+                    .rng
+                    .below(u32::try_from(bytes).expect("small").clamp(1, 4_000));
+                folder.disk.cut(file, at as usize);
+                format!("{} is cut at {at}", file.name())
+            }
+            1 => {
+                folder.disk.put(file, None);
+                format!("{} is removed", file.name())
+            }
+            2 => {
+                folder.disk = Disk::new(number);
+                "it is removed".to_owned()
+            }
+            _ => format!("a bit changes at {:?}", folder.disk.flip_used()?),
+        };
+        Some(format!("{:?}: {what}", folder.directory))
+    }
+
+    /// Reads the files of a stream, after the server has stopped. `Err`: they are damaged.
+    pub(super) fn content(&mut self, stream: &str) -> Option<Result<Content, String>> {
+        let folder = self.folders.values_mut().find(|it| {
+            it.directory.stream == stream
+                && it.directory.account != RAFT_ACCOUNT
+                && !it.disk.list().is_empty()
+        })?;
+        let Opened {
+            mut log,
+            states,
+            report,
+        } = folder.open(Fit::Behind, &mut self.rng);
+        let (mut from, next, mut bytes) = (1, log.next_sequence(), Vec::new());
+        loop {
+            match log.copy_messages(&mut from, next, 1 << 20, &mut bytes) {
+                Copied::All => break,
+                Copied::Damaged => return Some(Err(format!("{from} is damaged: {report:?}"))),
+                Copied::More | Copied::Reading => {}
+            }
+            let mut orders = Vec::new();
+            log.take_orders(&mut orders);
+            folder.disk.submit(orders);
+            while let Some((ticket, result)) = folder.disk.work() {
+                log.completed(ticket, result);
+            }
+        }
+        let mut rest = &bytes[..];
+        let messages =
+            std::iter::from_fn(|| Change::read(&mut rest)).filter_map(|change| match change {
+                Change::Append(sequence, message) => Some((sequence, message.payload.to_vec())),
+                _ => None,
+            });
+        let states = states
+            .into_iter()
+            .filter(|(name, _)| **name != *MARK_STATE)
+            .map(|(name, state)| {
+                (
+                    String::from_utf8_lossy(&name).into_owned(),
+                    [vec![state.value], state.changes].concat(),
+                )
+            });
+        Some(Ok(Content {
+            messages: messages.collect(),
+            next,
+            states: states.collect(),
+        }))
+    }
+}
+
+impl Content {
+    /// Names the first thing in which two replicas differ.
+    pub(super) fn difference(&self, other: &Content) -> Option<String> {
+        let differs = |at: &&u64| self.messages.get(*at) != other.messages.get(*at);
+        let message = self
+            .messages
+            .keys()
+            .chain(other.messages.keys())
+            .find(differs);
+        let differs = |name: &&String| self.states.get(*name) != other.states.get(*name);
+        let state = self.states.keys().chain(other.states.keys()).find(differs);
+        (self != other).then(|| {
+            format!(
+                "message {message:?}, state {state:?}, next {}, {}",
+                self.next, other.next
+            )
+        })
+    }
+}
+
+impl Folder {
+    /// `None` if it is set aside.
+    fn recover(&mut self, rng: &mut Rng) -> Option<Restored> {
+        let (files, is_raft) = (self.disk.list(), self.directory.account == RAFT_ACCOUNT);
+        let checkpoint = self
+            .disk
+            .content(FileNumber::CHECKPOINT)
+            .filter(|_| !is_raft);
+        let checkpoint =
+            checkpoint.and_then(|file| Checkpoint::from_bytes(file, self.directory.number));
+        let fit = match checkpoint.as_ref().is_some_and(|it| it.fits(&files)) {
+            true => Fit::Exact,
+            false => Fit::Behind,
+        };
+        if let Some(mut checkpoint) = checkpoint
+            && let Some(resting) = Resting::at_start(&checkpoint, fit, chance(rng, 50))
+        {
+            checkpoint.files = files;
+            return Some(Restored::Unread(checkpoint, Box::new(resting)));
+        }
+        let opened = self.open(fit, rng);
+        if is_raft || Entry::read(&opened.states).is_some() {
+            return Some(Restored::Read(Box::new(opened)));
+        }
+        let is_unfinished = opened.states.is_empty()
+            && opened.report == Report::default()
+            && self.disk.list().is_empty();
+        let unopened = Unopened {
+            entry: None,
+            bytes: 0,
+            outage: Outage::LostConfig,
+        };
+        (!is_unfinished).then(|| Restored::Offline(Box::new(unopened)))
+    }
+
+    fn open(&mut self, fit: Fit, rng: &mut Rng) -> Opened {
+        (self.disk.failures, self.disk.lies) = (0, 0);
+        let opening = Opening::new(
+            Arc::clone(&self.directory),
+            self.disk.list(),
+            1,
+            rng.next_u64(),
+        );
+        let mut opening = match self.directory.account == RAFT_ACCOUNT {
+            true => opening.without_checkpoint(),
+            false => opening.with_fit(fit),
+        };
+        loop {
+            let mut orders = Vec::new();
+            opening.take_orders(&mut orders);
+            self.disk.submit(orders);
+            if let Some((ticket, result)) = self.disk.work() {
+                opening.completed(ticket, result);
+            }
+            match opening.step() {
+                Step::More | Step::Waiting => {}
+                Step::Done(opened) => return *opened,
+                Step::Failed(error) => panic!("a sound disk cannot be read: {error:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads the frames on the links, and checks the promises of Raft with them.
+
+use super::plan::{Checked, Rule, Seen, trace, trace_level};
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use trunkline::base::clock::Now;
+use trunkline::jetstream::cluster::PREFIX;
+use trunkline::jetstream::consensus::{Body, CopyStep, Frame, Peer};
+
+#[derive(Debug, Default)]
+pub(super) struct Wiretap {
+    /// By the cluster, the stream and the number of the group.
+    groups: BTreeMap<(String, String, u64), Group>,
+    /// Members whose disks were damaged may have forgotten anything.
+    pub(super) victim: Option<usize>,
+    pub(super) last_frame_at: Now,
+    pub(super) seen: Seen,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    /// By term: the leader, and the entries that it has sent and not named as committed.
+    terms: BTreeMap<u64, (u64, BTreeMap<u64, u64>)>,
+    /// By index: a hash of the entry, and the term in which it was committed.
+    committed: BTreeMap<u64, (u64, u64)>,
+    /// By member: its last vote as term and candidate, and the start of its server then.
+    votes: BTreeMap<u64, (u64, u64, u32)>,
+}
+
+/// The second byte of a frame.
+const APPEND: u8 = 0;
+const HEARTBEAT: u8 = 2;
+const HEARTBEAT_RESPONSE: u8 = 3;
+const PRE_VOTE: u8 = 4;
+const PRE_VOTE_RESPONSE: u8 = 5;
+const VOTE_RESPONSE: u8 = 7;
+const REST: u8 = 16;
+
+/// The length of the first line or message of a link, if all of it is there.
+pub(super) fn whole(bytes: &[u8]) -> Option<usize> {
+    let end = bytes.iter().position(|byte| *byte == b'\n')? + 1;
+    if !matches!(bytes.get(..5), Some(b"RMSG " | b"HMSG ")) {
+        return Some(end);
+    }
+    let line = String::from_utf8_lossy(&bytes[..end]);
+    let size: usize = line
+        .split_whitespace()
+        .next_back()?
+        .parse()
+        .expect("a size");
+    Some(end + size + 2).filter(|length| *length <= bytes.len())
+}
+
+/// The tokens of a frame's subject behind the prefix, and its bytes.
+fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame<'_>)> {
+    let end = sent
+        .strip_prefix(b"RMSG ")?
+        .iter()
+        .position(|byte| *byte == b'\n')?
+        + 6;
+    let line = std::str::from_utf8(&sent[..end]).ok()?;
+    let subject = line.split(' ').find_map(|word| word.strip_prefix(PREFIX))?;
+    let bytes = &sent[end..sent.len() - 2];
+    Some((subject.split('.').collect(), bytes, Frame::read(bytes)?))
+}
+
+/// Changes the last message in a piece of a copy.
+pub(super) fn falsify_copy(sent: &mut [u8]) {
+    let is_piece = |(_, _, frame): (_, _, Frame<'_>)| {
+        matches!(frame.body, Body::Copy(_, CopyStep::Piece { .. }))
+    };
+    if frame_in(sent).is_some_and(is_piece)
+        && let Some(at) = sent.windows(6).rposition(|it| it == b"value ")
+    {
+        sent[at] = b'V';
+    }
+}
+
+/// What the receiver of a heartbeat would answer.
+pub(super) fn confirmation(sent: &[u8]) -> Option<Vec<u8>> {
+    let (tokens, _, frame) = frame_in(sent).filter(|(_, bytes, _)| bytes[1] == HEARTBEAT)?;
+    let (peer, stream) = (
+        Peer(u64::from_str_radix(tokens[1], 16).ok()?),
+        tokens.get(2)?,
+    );
+    let subject = format!("{PREFIX}{}.{:x}.{stream}", tokens[0], frame.peer.0);
+    let mut bytes = Frame {
+        peer,
+        from: frame.to,
+        to: frame.from,
+        ..frame
+    }
+    .write()?;
+    bytes[1] = HEARTBEAT_RESPONSE;
+    Some(
+        [
+            format!("RMSG {subject} {}\r\n", bytes.len()).as_bytes(),
+            &bytes,
+            b"\r\n",
+        ]
+        .concat(),
+    )
+}
+
+impl Wiretap {
+    /// Takes a line or a message that a start of a server has sent.
+    pub(super) fn hear(&mut self, sent: &[u8], (server, boot): (usize, u32), now: Now) -> Checked {
+        let Some((tokens, bytes, frame)) = frame_in(sent) else {
+            return Ok(());
+        };
+        self.last_frame_at = now;
+        let (kind, stream) = (bytes[1], tokens.get(2).copied().unwrap_or("catalog"));
+        if trace_level() > 1 {
+            trace(now, || {
+                format!("n{server} > {stream:.7} {}", describe(&frame))
+            });
+        }
+        let message = match &frame.body {
+            Body::Raft(message) | Body::Rest(message) => message,
+            Body::Copy(_, CopyStep::Piece { number: 1, .. }) => {
+                self.seen.count("copies");
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        let key = (tokens[0].to_owned(), stream.to_owned(), frame.group);
+        let (group, term) = (self.groups.entry(key).or_default(), message.term);
+        if self.victim != Some(server) && ![PRE_VOTE, PRE_VOTE_RESPONSE].contains(&kind) {
+            let is_vote = kind == VOTE_RESPONSE && !message.reject;
+            if let Some((before, candidate, then)) = group.votes.get(&frame.from).copied() {
+                let is_kept = (before <= term || then >= boot)
+                    && (!is_vote || before != term || candidate == frame.to);
+                Rule::VotesStay.check(is_kept, || {
+                    format!("n{server} has voted in term {before} of {stream}, and now has {term}")
+                })?;
+            }
+            if is_vote {
+                group.votes.insert(frame.from, (term, frame.to, boot));
+            }
+        } else if kind == PRE_VOTE && self.victim != Some(server) {
+            // It asks for the term after its own.
+            let is_kept = group
+                .votes
+                .get(&frame.from)
+                .is_none_or(|(before, _, then)| *before < term || *then >= boot);
+            Rule::VotesStay.check(is_kept, || {
+                format!("n{server} asks for term {term} of {stream} again")
+            })?;
+        }
+        if ![APPEND, HEARTBEAT, REST].contains(&kind) {
+            return Ok(());
+        }
+        let (leader, open) = group.terms.entry(term).or_insert_with(|| {
+            self.seen.count("elections");
+            (frame.from, BTreeMap::new())
+        });
+        Rule::OneLeader.check(*leader == frame.from, || format!("term {term} of {stream}"))?;
+        for entry in &message.entries {
+            let mut hasher = DefaultHasher::new();
+            (entry.term, &entry.data[..]).hash(&mut hasher);
+            let (index, hash) = (entry.index, hasher.finish());
+            let is_kept = group
+                .committed
+                .get(&index)
+                .is_none_or(|(known, then)| *known == hash || term < *then);
+            Rule::CommittedStays.check(is_kept, || {
+                format!("entry {index} of {stream} in term {term}")
+            })?;
+            open.insert(index, hash);
+        }
+        while let Some(first) = open
+            .first_entry()
+            .filter(|first| *first.key() <= message.commit)
+        {
+            let (index, hash) = first.remove_entry();
+            let (known, _) = *group.committed.entry(index).or_insert((hash, term));
+            Rule::CommittedStays.check(known == hash, || {
+                format!("entry {index} of {stream} is committed twice")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn describe(frame: &Frame<'_>) -> String {
+    let body = match &frame.body {
+        Body::Raft(it) | Body::Rest(it) => format!(
+            "{:?} term {} index {} +{} commit {} reject {}",
+            it.msg_type,
+            it.term,
+            it.index,
+            it.entries.len(),
+            it.commit,
+            it.reject
+        ),
+        other => format!("{other:?}"),
+    };
+    format!(
+        "group {} {:04x} > {:04x}: {body:.90}",
+        frame.group,
+        frame.from >> 48,
+        frame.to >> 48
+    )
+}

@@ -1,0 +1,341 @@
+//! One run: the founding of a cluster, rounds of storm and calm, and a comparison of all replicas.
+
+use super::clients::{Clients, Request, config_of_s, data_of};
+use super::cluster::Cluster;
+use super::faults::Faults;
+use super::ledger::KEYS;
+use super::plan::{Checked, Mutant, Plan, Rule, Seen, trace};
+use super::server::End;
+use crate::chance::{Rngs, chance, range};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline::base::clock::Now;
+use trunkline::base::keyed;
+
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) plan: Plan,
+    cluster: Cluster,
+    clients: Clients,
+    faults: Faults,
+}
+
+/// How long anything may take in a calm.
+const CALM_MAX: Duration = Duration::from_secs(20);
+const QUIET_FOR: Duration = Duration::from_millis(1_200);
+/// By then the background check has read everything.
+const SCRUBBED_AFTER: Duration = Duration::from_secs(65);
+
+impl World {
+    pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+        keyed::make_repeatable();
+        let mut rngs = Rngs::new(seed);
+        let plan = Plan::new(mutant, &mut rngs.workload);
+        World {
+            cluster: Cluster::new(&plan, rngs),
+            clients: Clients::new(&plan),
+            faults: Faults::default(),
+            plan,
+        }
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.cluster.now.since(Now::ZERO)
+    }
+
+    pub(super) fn seen(&self) -> Seen {
+        let mut seen = self.clients.seen.clone();
+        seen.add(&self.faults.seen);
+        seen.add(&self.cluster.links.wiretap.seen);
+        seen.count("runs");
+        seen
+    }
+
+    pub(super) fn run(&mut self) -> Checked {
+        self.found()?;
+        for _ in 0..self.plan.rounds {
+            self.storm()?;
+            self.calm()?;
+        }
+        self.compare()
+    }
+
+    fn step(&mut self) -> Checked {
+        self.cluster.step()?;
+        self.clients.step(&mut self.cluster)
+    }
+
+    fn wait(&mut self, time: Duration) -> Checked {
+        let end = self.cluster.now.after(time);
+        while self.cluster.now < end {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn wait_for_answers(&mut self) -> Checked {
+        while self.clients.is_waiting() {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// Repeats a request until its answer suits.
+    fn ask(
+        &mut self,
+        subject: &str,
+        body: &Value,
+        suits: impl Fn(&Value) -> bool,
+    ) -> Checked<Value> {
+        let (end, subject) = (
+            self.cluster.now.after(CALM_MAX),
+            format!("$JS.API.{subject}"),
+        );
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        loop {
+            self.clients
+                .send(&mut self.cluster, Request::Plain, &subject, "", &body);
+            self.wait_for_answers()?;
+            match self.clients.answer.take() {
+                Some(answer) if suits(&answer) => return Ok(answer),
+                answer if self.cluster.now >= end => {
+                    let shown = answer.map(|it| {
+                        [&it["error"], &it["cluster"], &it["num_ack_pending"]].map(Value::to_string)
+                    });
+                    return Err(Rule::Progress.broken(format!("{subject}: {shown:?}")));
+                }
+                _ => self.wait(Duration::from_millis(200))?,
+            }
+        }
+    }
+
+    fn insist(&mut self, subject: &str, body: &Value) -> Checked<Value> {
+        self.ask(subject, body, |answer| answer.get("error").is_none())
+    }
+
+    fn found(&mut self) -> Checked {
+        let plan = self.plan.clone();
+        if plan.mutant == Mutant::None && chance(&mut self.cluster.rngs.faults, 40) {
+            // Nobody loses data before the catalog has all servers.
+            let early = Plan {
+                victim: None,
+                in_memory: false,
+                ..plan.clone()
+            };
+            for _ in 0..4 {
+                let millis = self.cluster.rngs.faults.below(300);
+                self.wait(Duration::from_millis(millis.into()))?;
+                self.faults.strike(&early, &mut self.cluster);
+            }
+            self.cluster.heal(None);
+        }
+        let bucket = json!({"name": "K", "subjects": ["k.*"], "num_replicas": 3, "max_msgs_per_subject": 2, "allow_direct": true});
+        self.insist("STREAM.CREATE.S", &config_of_s(&plan, plan.replicas))?;
+        self.insist("STREAM.CREATE.K", &bucket)?;
+        let consumer =
+            json!({"durable_name": "C", "ack_policy": "explicit", "ack_wait": 700_000_000});
+        self.insist(
+            "CONSUMER.CREATE.S.C",
+            &json!({"stream_name": "S", "config": consumer}),
+        )?;
+        for _ in 0..self.cluster.rngs.workload.below(30) {
+            self.clients.publish(&mut self.cluster);
+        }
+        self.settle()?;
+        for server in &mut self.cluster.servers {
+            (server.store.is_watched, server.store.mutant) = (true, plan.mutant);
+        }
+        Ok(())
+    }
+
+    fn storm(&mut self) -> Checked {
+        trace(self.cluster.now, || "STORM".to_owned());
+        self.faults.strike_at_rest(&self.plan, &mut self.cluster);
+        let after = |cluster: &mut Cluster, least: u32, most: u32| {
+            cluster.now.after(Duration::from_millis(
+                range(&mut cluster.rngs.clock, least, most).into(),
+            ))
+        };
+        let (end, mut act_at) = (after(&mut self.cluster, 2_000, 5_000), Now::ZERO);
+        let mut strike_at = after(&mut self.cluster, 0, 2 * self.plan.fault_millis);
+        while self.cluster.now < end {
+            // A fault strikes while requests are under way.
+            if strike_at <= self.cluster.now && chance(&mut self.cluster.rngs.faults, 10) {
+                self.faults.strike(&self.plan, &mut self.cluster);
+                strike_at = after(&mut self.cluster, 0, 2 * self.plan.fault_millis);
+            }
+            if act_at <= self.cluster.now {
+                (0..range(&mut self.cluster.rngs.workload, 1, 5))
+                    .for_each(|_| self.clients.act(&mut self.cluster));
+                act_at = after(&mut self.cluster, 0, 100);
+            }
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn calm(&mut self) -> Checked {
+        trace(self.cluster.now, || "CALM".to_owned());
+        // A wiped replica is no part of a majority, so with a victim no other server may stay down.
+        let left_out = self
+            .plan
+            .victim
+            .unwrap_or_else(|| self.cluster.rngs.faults.below(3) as usize);
+        if chance(&mut self.cluster.rngs.faults, 40) {
+            let Cluster {
+                servers, now, rngs, ..
+            } = &mut self.cluster;
+            servers[left_out].end(End::Killed, *now, rngs);
+            self.cluster.heal(Some(left_out));
+            self.insist("STREAM.PURGE.K", &json!({"filter": "k.none"}))?;
+        }
+        self.cluster.heal(None);
+        self.settle()?;
+        let messages = self.messages()?;
+        self.clients.ledger.judge(&self.plan, &messages)?;
+        (0..KEYS).for_each(|key| self.clients.get(&mut self.cluster, key));
+        self.wait_for_answers()
+    }
+
+    /// Waits until the streams have all their replicas, and no frames are sent any more.
+    fn settle(&mut self) -> Checked {
+        self.wait_for_answers()?;
+        let end = self.cluster.now.after(CALM_MAX);
+        for stream in ["S", "K"] {
+            self.ask(&format!("STREAM.INFO.{stream}"), &Value::Null, |info| {
+                let others = info["cluster"]["replicas"]
+                    .as_array()
+                    .map_or(&[][..], Vec::as_slice);
+                info["cluster"]["leader"].is_string()
+                    && info["config"]["num_replicas"] == others.len() + 1
+                    && others.iter().all(|it| it["current"] == true)
+            })?;
+        }
+        while self
+            .cluster
+            .now
+            .since(self.cluster.links.wiretap.last_frame_at)
+            < QUIET_FOR
+        {
+            Rule::Rest.check(self.cluster.now < end.after(CALM_MAX), || {
+                "frames are still sent".to_owned()
+            })?;
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// All messages of `S`, as its leader has them.
+    fn messages(&mut self) -> Checked<BTreeMap<u64, String>> {
+        let (mut messages, mut from) = (BTreeMap::new(), 1);
+        let suits =
+            |answer: &Value| answer["message"].is_object() || answer["error"]["code"] == 404;
+        loop {
+            let answer = self.ask(
+                "STREAM.MSG.GET.S",
+                &json!({"seq": from, "next_by_subj": "s.>"}),
+                suits,
+            )?;
+            let Some(sequence) = answer["message"]["seq"].as_u64() else {
+                return Ok(messages);
+            };
+            messages.insert(sequence, data_of(&answer));
+            from = sequence + 1;
+        }
+    }
+
+    /// The consumer gets all that it lacks.
+    fn drain(&mut self) -> Checked {
+        self.clients.is_draining = true;
+        for _ in 0..30 {
+            self.clients.pull(&mut self.cluster);
+            self.wait_for_answers()?;
+            let info = self.insist("CONSUMER.INFO.S.C", &Value::Null)?;
+            if info["num_pending"] == 0 && info["num_ack_pending"] == 0 {
+                return self.clients.ledger.judge_consumer();
+            }
+        }
+        Err(Rule::Progress.broken("the consumer does not finish".to_owned()))
+    }
+
+    fn compare(&mut self) -> Checked {
+        self.drain()?;
+        if self.faults.has_damaged {
+            self.wait(SCRUBBED_AFTER)?;
+        }
+        self.settle()?;
+        let messages = self.messages()?;
+        self.clients.ledger.judge(&self.plan, &messages)?;
+        let info = self.insist("STREAM.INFO.S", &Value::Null)?;
+        let others = info["cluster"]["replicas"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        // A replica in memory shows what it has when it leads.
+        for name in others
+            .iter()
+            .map(|it| &it["name"])
+            .filter(|_| self.plan.in_memory)
+            .collect::<Vec<_>>()
+        {
+            let leads = |info: &Value| info["cluster"]["leader"] == *name;
+            self.ask(
+                "STREAM.LEADER.STEPDOWN.S",
+                &json!({"placement": {"preferred": name}}),
+                |_| true,
+            )?;
+            let shown = self.ask("STREAM.INFO.S", &Value::Null, |it| {
+                it["cluster"]["leader"].is_string()
+            })?;
+            let agrees = self.messages()? == messages && shown["state"] == info["state"];
+            Rule::ReplicasAgree.check(agrees, || {
+                format!("{name} leads: {}; {}", leads(&shown), shown["state"])
+            })?;
+        }
+        let Cluster {
+            servers, now, rngs, ..
+        } = &mut self.cluster;
+        servers
+            .iter_mut()
+            .for_each(|server| server.end(End::Stopped, *now, rngs));
+        for (stream, replicas) in [
+            ("K", 3),
+            (
+                "S",
+                if self.plan.in_memory {
+                    0
+                } else {
+                    others.len() + 1
+                },
+            ),
+        ] {
+            let found = servers
+                .iter_mut()
+                .filter_map(|server| server.store.content(stream));
+            let found = found
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(|why| Rule::ReplicasAgree.broken(why))?;
+            Rule::ReplicasAgree.check(found.len() == replicas, || {
+                format!("{} servers have {stream}", found.len())
+            })?;
+            let difference = found
+                .windows(2)
+                .find_map(|pair| pair[0].difference(&pair[1]));
+            Rule::ReplicasAgree
+                .check(difference.is_none(), || format!("{stream}: {difference:?}"))?;
+            let has_all = stream == "K"
+                || found
+                    .iter()
+                    .all(|it| it.messages.keys().eq(messages.keys()));
+            Rule::ReplicasAgree.check(has_all, || {
+                "the files differ from what the leader shows".to_owned()
+            })?;
+        }
+        Ok(())
+    }
+}
