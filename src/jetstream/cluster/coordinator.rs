@@ -272,12 +272,17 @@ impl Coordinator {
             News::Figures(figures) => self.take_own_figures(home, figures),
             News::Resigned(number) => self.take_resignation(number),
             News::Removed(number) => self.take_removal(number),
+            News::Leads(account, stream) => self.log(
+                Level::Info,
+                format!("JetStream cluster new stream leader for '{account} > {stream}'"),
+            ),
         }
     }
 
     /// Does one slice of the work that is due.
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
         (self.time, self.has_work) = (time, false);
+        self.servers.note_run(time.now);
         self.review_servers(network);
         self.run_membership(network);
         self.run_seat();

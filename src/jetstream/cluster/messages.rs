@@ -150,6 +150,8 @@ pub(crate) enum News {
     Resigned(u64),
     /// The files of this stream are gone.
     Removed(u64),
+    /// The host has begun to lead the replicated stream of this account and name.
+    Leads(String, String),
 }
 
 /// A letter from the coordinator for a home.

@@ -3,7 +3,7 @@
 use super::catalog::{Load, place_of};
 use crate::catalog::reservation;
 use crate::config::StreamConfig;
-use crate::consensus::{Peer, Presence};
+use crate::consensus::{Peer, Presence, majority};
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use std::collections::BTreeSet;
 
@@ -25,6 +25,8 @@ pub(super) struct Rules<'a> {
     pub(super) unique_tag: &'a str,
     /// Replicated streams on one server. 0: any number.
     pub(super) replicated_max: u64,
+    /// A minority of the servers may be down. They get their copies when they return.
+    pub(super) takes_offline: bool,
 }
 
 /// A server with this tag gets no stream.
@@ -83,18 +85,20 @@ pub(super) fn choose(
     new.sort_by_key(|it: &&Candidate<'_>| {
         let replicated = if count > 1 { it.load.replicated } else { 0 };
         (
+            !it.presence.is_up,
             it.presence.is_leaving,
             replicated,
             it.load.streams,
             std::cmp::Reverse(it.free(config)),
         )
     });
+    let mut up = old.iter().filter(|it| it.presence.is_up).count();
     let (mut chosen, mut reasons, mut lacked) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for it in new {
         let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
         let reason = if kept.len() + chosen.len() >= count {
             break;
-        } else if !it.presence.is_up {
+        } else if !(it.presence.is_up || rules.takes_offline && up >= majority(count)) {
             (0, "peer offline")
         } else if it.presence.has_tag(EXCLUDED) {
             (1, "exclude tag set")
@@ -108,6 +112,7 @@ pub(super) fn choose(
         } else if prefix.is_some() && !tag_of(&it).is_some_and(|tag| taken.insert(tag)) {
             (3, "server tag not unique")
         } else {
+            up += usize::from(it.presence.is_up);
             chosen.push(it);
             continue;
         };
@@ -124,7 +129,7 @@ pub(super) fn choose(
         }
         return Err(CLUSTER_NO_PEERS.with(text));
     }
-    chosen.sort_by_key(|it| (it.presence.is_leaving, it.load.first));
+    chosen.sort_by_key(|it| (!it.presence.is_up, it.presence.is_leaving, it.load.first));
     Ok(kept
         .iter()
         .copied()

@@ -43,6 +43,7 @@ impl Placing {
                 cluster_name: "C",
                 unique_tag: "",
                 replicated_max: 0,
+                takes_offline: false,
             },
             count: 3,
             kept: Vec::new(),
@@ -88,6 +89,10 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
     case(&[1, 3, 4], |it| it.load(2).reserved = [0, 1]);
     case(&[1, 3, 4], |it| it.presence(2).is_up = false);
     case(&[1, 3, 4], |it| it.presence(2).is_leaving = true);
+    // A server that is down comes last, and never leads.
+    case(&[2, 3, 4, 1], |it| {
+        (it.count, it.rules.takes_offline, it.presence(1).is_up) = (4, true, false);
+    });
     case(&[1, 3, 4], |it| {
         it.presence(2).tags = texts(&["!jetstream"])
     });

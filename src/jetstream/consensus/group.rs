@@ -94,7 +94,7 @@ const LACKED_BYTES: usize = 32 << 20;
 const SPARE_BYTES: usize = 1 << 20;
 /// Senders that are remembered beside the members.
 const STRANGERS_MAX: usize = 8;
-pub(super) const ELECTION_TICKS: usize = 10;
+pub(super) const ELECTION_TICKS: usize = 15;
 
 static NO_LOGGER: LazyLock<slog::Logger> =
     LazyLock::new(|| slog::Logger::root(slog::Discard, slog::o!()));

@@ -2,7 +2,7 @@
 //!
 //! A group in which all members that are up have all entries *rests*: it has no timer. The roster
 //! tells its members when the server of their leader is gone, and they campaign one after the
-//! other. A leader that is silent although its server is up is replaced after 1 to 2 s.
+//! other. A leader that is silent although its server is up is replaced after 1.5 to 2 s.
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
@@ -140,7 +140,7 @@ impl Group {
             // The library would draw its timeout from a generator that no seed controls.
             let raft = &mut self.node.raft;
             raft.election_elapsed += 1;
-            if raft.election_elapsed >= ELECTION_TICKS + self.timing.rng.below(10) as usize {
+            if raft.election_elapsed >= ELECTION_TICKS + self.timing.rng.below(5) as usize {
                 self.forget_leader(self.node.raft.leader_id);
                 self.seek_leader(roster, others, is_fit, now);
             }

@@ -51,9 +51,14 @@ impl Coordinator {
         excluded: &[Peer],
     ) -> Result<Vec<Peer>, ApiError> {
         let count = usize::try_from(config.num_replicas).unwrap_or(1);
-        self.place_some(config, count, kept, excluded)
+        let rules = Rules {
+            takes_offline: true,
+            ..self.rules()
+        };
+        placement::choose(config, count, kept, &self.candidates(excluded), &rules)
     }
 
+    /// The same for `count` servers, of which the new ones are up.
     pub(super) fn place_some(
         &self,
         config: &StreamConfig,
@@ -61,12 +66,22 @@ impl Coordinator {
         kept: &[Peer],
         excluded: &[Peer],
     ) -> Result<Vec<Peer>, ApiError> {
-        let rules = Rules {
+        placement::choose(
+            config,
+            count,
+            kept,
+            &self.candidates(excluded),
+            &self.rules(),
+        )
+    }
+
+    fn rules(&self) -> Rules<'_> {
+        Rules {
             cluster_name: &self.setup.cluster_name,
             unique_tag: &self.setup.unique_tag,
             replicated_max: self.setup.max_ha_assets,
-        };
-        placement::choose(config, count, kept, &self.candidates(excluded), &rules)
+            takes_offline: false,
+        }
     }
 
     /// A stream with the servers that it needs for a new configuration.

@@ -59,12 +59,22 @@ pub(super) struct Servers {
     pub(super) heard: BTreeMap<Peer, Heard>,
     /// `None`: at once.
     beat_at: Option<Now>,
+    /// No server counts as silent before.
+    patient_until: Now,
 }
 
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
 
 impl Servers {
+    /// A beat that is much too late means that this server has stood still. The beats of the others
+    /// then wait in its sockets.
+    pub(super) fn note_run(&mut self, now: Now) {
+        if self.beat_at.is_some_and(|at| now.since(at) > BEAT_EVERY) {
+            self.patient_until = now.after(2 * BEAT_EVERY);
+        }
+    }
+
     pub(super) fn beat_soon(&mut self) {
         self.beat_at = None;
     }
@@ -77,7 +87,7 @@ impl Servers {
 
     pub(super) fn next_time(&self) -> Now {
         let heard = self.heard.values().filter(|one| one.is_heard);
-        let silences = heard.map(|one| one.at.after(SILENCE_MAX));
+        let silences = heard.map(|one| one.at.after(SILENCE_MAX).max(self.patient_until));
         silences.fold(self.beat_at.unwrap_or(Now::ZERO), Now::min)
     }
 }
@@ -132,9 +142,9 @@ impl Coordinator {
 
     /// Finds out which servers are up, and tells the hosts if that has changed.
     pub(super) fn review_servers(&mut self, network: &mut dyn Network) {
-        let (now, boot) = (self.time.now, self.boot);
+        let (now, boot, patient_until) = (self.time.now, self.boot, self.servers.patient_until);
         for one in self.servers.heard.values_mut().filter(|one| one.is_heard) {
-            one.is_heard = one.at.after(SILENCE_MAX) > now
+            one.is_heard = one.at.after(SILENCE_MAX).max(patient_until) > now
                 && network.has_receiver(&subjects::presence(one.beat.boot));
             let is_up = one.is_heard && one.beat.hears.contains(&boot);
             one.up_since = is_up.then(|| one.up_since.unwrap_or(now));

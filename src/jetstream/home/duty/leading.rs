@@ -427,6 +427,8 @@ impl Host {
         }
         duty.has_caught_up = true;
         let (cluster, name) = (&self.describe(duty), duty.assignment.name());
+        let news = News::Leads(duty.assignment.account.clone(), name.to_owned());
+        self.clustered().news.push_back(news);
         let stream = self.streams[key].open_stream().expect("it serves");
         let consumers: Vec<String> = stream
             .consumers()

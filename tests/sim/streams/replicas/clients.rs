@@ -49,7 +49,8 @@ pub(super) enum Request {
     Plain,
 }
 
-const CONNECT: &str = "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\nSUB r.* 0\r\n";
+const CONNECT: &str =
+    "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true,\"protocol\":1}\r\n";
 const PATIENCE: Duration = Duration::from_millis(2_500);
 const WAITING_MAX: usize = 24;
 const NO_STREAM: u64 = 10_059;
@@ -124,9 +125,9 @@ impl Clients {
             Request::Pull => {
                 format!("SUB p.{number} {number}\r\nPUB {subject} p.{number} {size}\r\n")
             }
-            _ if header.is_empty() => format!("PUB {subject} r.{number} {size}\r\n"),
+            _ if header.is_empty() => format!("PUB {subject} n{server}.{number} {size}\r\n"),
             _ => format!(
-                "HPUB {subject} r.{number} {} {}\r\n{head}",
+                "HPUB {subject} n{server}.{number} {} {}\r\n{head}",
                 head.len(),
                 head.len() + size
             ),
@@ -154,7 +155,8 @@ impl Clients {
             *plug = plug.filter(|(boot, _)| *boot == server.boot && server.is_up());
             if plug.is_none() && server.is_up() {
                 let socket = server.host.sockets.len();
-                server.host.connect(socket, CONNECT, &mut cluster.rngs);
+                let says = format!("{CONNECT}SUB {}.* 0\r\n", server.name);
+                server.host.connect(socket, &says, &mut cluster.rngs);
                 *plug = Some((server.boot, socket));
             }
         }
@@ -366,7 +368,7 @@ impl Clients {
             message.payload,
         ]
         .map(String::from_utf8_lossy);
-        let number: u64 = if sid == "0" { &subject[2..] } else { &sid }
+        let number: u64 = if sid == "0" { &subject[3..] } else { &sid }
             .parse()
             .expect("a number");
         trace(cluster.now, || {

@@ -231,8 +231,10 @@ impl Store {
             report,
         } = folder.open(Fit::Behind, &mut self.rng);
         let (mut from, next, mut bytes) = (1, log.next_sequence(), Vec::new());
-        loop {
-            match log.copy_messages(&mut from, next, 1 << 20, &mut bytes) {
+        for steps in 0.. {
+            assert!(steps < 100_000, "{from} is never read: {log:?}");
+            log.flush();
+            match log.copy_messages(&mut from, next, usize::MAX, &mut bytes) {
                 Copied::All => break,
                 Copied::Damaged => return Some(Err(format!("{from} is damaged: {report:?}"))),
                 Copied::More | Copied::Reading => {}
