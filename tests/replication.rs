@@ -55,6 +55,7 @@ mod cases {
     mod no_quorum;
     mod placement;
     mod requests;
+    mod samples;
     mod scaling;
     mod servers;
     mod shards;

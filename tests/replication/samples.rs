@@ -1,0 +1,175 @@
+//! The stores of a cluster that an earlier version has written: as a cluster, and each one alone
+//! after `trunkline store detach`.
+//!
+//! `tests/store/4.tar.gz` has the stores `s0` to `s2`. `WRITE_STORE=DIR` writes such stores with
+//! this version.
+
+use super::calls::{self, Call, Kind};
+use super::client::{Client, EMPTY, payload, sequences};
+use super::files;
+use crate::support::Folder;
+use crate::support::cluster::Cluster;
+use crate::trunkline;
+use serde_json::json;
+use std::path::Path;
+use std::process::Command;
+
+#[test]
+fn stores_of_format_4_are_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return write(Path::new(&folder));
+    }
+    let mut cluster = sample();
+    for member in &cluster.members {
+        let (code, report) = store_command("check", member.store());
+        assert_eq!(code, Some(0), "{report}");
+    }
+    cluster.start_all();
+    cluster.settled("ORDERS", 3);
+    verify(&mut cluster.client());
+}
+
+#[test]
+fn a_detached_store_has_the_entries_of_its_raft_logs() {
+    let mut cluster = sample();
+    for index in 0..2 {
+        let member = &mut cluster[index];
+        member.routes.clear();
+        let refused = member.try_start().expect_err("it belongs to a cluster");
+        assert!(refused.contains("trunkline store detach"), "{refused}");
+        for command in ["detach", "detach", "check"] {
+            let (code, report) = store_command(command, member.store());
+            assert_eq!(code, Some(0), "{report}");
+        }
+        assert!(!member.store().join("jetstream/$RAFT").exists());
+        member.start();
+        let mut client = member.client();
+        assert_eq!(client.info("ORDERS")["config"]["num_replicas"], 1);
+        client.update("ORDERS", json!({"max_msgs": 100}));
+        verify(&mut client);
+        let (code, report) = store_command("detach", member.store());
+        assert!(
+            code == Some(2) && report.contains("stop it first"),
+            "{report}"
+        );
+    }
+}
+
+/// From some write on, all writes fail. The files are then as after a kill.
+#[test]
+fn a_detach_that_ends_at_any_step_can_be_repeated() {
+    let original = sample();
+    let (_, report) = store_command("check", original[0].store());
+    assert!(
+        !report.contains("to 4,"),
+        "the last message is in the Raft log only: {report}"
+    );
+    for allowed in 0.. {
+        let mut alone = Cluster::plan(trunkline(), 1);
+        let member = &mut alone[0];
+        files::copy(original[0].store(), member.store());
+        let mut writes = 0;
+        let decide = |call: &Call| {
+            writes += usize::from(matches!(
+                call.kind,
+                Kind::Write | Kind::Rename | Kind::Remove
+            ));
+            (writes > allowed).then_some(libc::EIO)
+        };
+        let store = member.store();
+        calls::watch(decide, || store_command("detach", store));
+        if std::fs::read(store.join("jetstream/%server")).is_ok_and(|name| name == b"\n")
+            && files::contains(store, "trunkline store 4")
+        {
+            let refused = member.try_start().expect_err("it is half detached");
+            assert!(refused.contains("run it again"), "{refused}");
+        }
+        let (code, report) = store_command("detach", member.store());
+        assert_eq!(code, Some(0), "after {allowed} writes: {report}");
+        member.routes.clear();
+        member.start();
+        verify(&mut member.client());
+        if writes <= allowed {
+            return;
+        }
+    }
+}
+
+/// Three servers on the sample's stores. They do not run yet.
+fn sample() -> Cluster {
+    let (cluster, folder) = (
+        Cluster::plan(trunkline(), 3),
+        Folder::create().expect("a folder"),
+    );
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/4.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path());
+    assert!(tar.status().expect("tar runs").success());
+    for member in &cluster.members {
+        files::copy(&folder.path().join(&member.name), member.store());
+    }
+    cluster
+}
+
+/// The exit code and the output of a command of `trunkline store`.
+fn store_command(command: &str, store: &Path) -> (Option<i32>, String) {
+    let mut program = Command::new(trunkline().command().get_program());
+    let output = program.args(["store", command]).arg(store).output();
+    let output = output.expect("the program runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code(), text)
+}
+
+/// Checks all that [`write`] has stored, and goes on with it.
+fn verify(client: &mut Client) {
+    let state = client.info("ORDERS")["state"].take();
+    assert_eq!([&state["messages"], &state["first_seq"]], [3, 2], "{state}");
+    assert_eq!(client.get("ORDERS", json!({"seq": 2})), "second");
+    assert_eq!(client.get("KV", json!({"last_by_subj": "KV.one"})), "1");
+    let reader = client.consumer("ORDERS", "reader");
+    assert_eq!(reader["ack_floor"]["stream_seq"], 2, "{reader}");
+    assert_eq!(reader["num_ack_pending"], 1, "{reader}");
+    assert_eq!(payload(&client.fetch("ORDERS", "reader", 1)[0]), "fourth");
+    assert_eq!(client.store("ORDERS.a", &[], "fifth"), 5);
+}
+
+/// Writes the sample. `s2` has missed the last changes, and the others are killed right after them.
+fn write(folder: &Path) {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster[0].client();
+    client.add_stream("ORDERS", json!({}));
+    client.add_stream("KV", json!({"max_msgs_per_subject": 1}));
+    // The wait for an ack does not end within a century.
+    let ack_wait = super::client::seconds(100 * 366 * 86_400);
+    client.add_consumer(
+        "ORDERS",
+        "reader",
+        json!({"num_replicas": 3, "ack_wait": ack_wait}),
+    );
+    for (subject, body) in [
+        ("ORDERS.a", "first"),
+        ("ORDERS.b", "second"),
+        ("KV.one", "0"),
+    ] {
+        client.store(subject, &[], body);
+    }
+    for stream in ["ORDERS", "KV"] {
+        cluster.settled(stream, 3);
+        cluster.hand_over(stream, 1);
+    }
+    cluster[2].stop("INT");
+    client.insist("STREAM.NAMES", EMPTY);
+    client.store("KV.one", &[], "1");
+    client.store("ORDERS.a", &[], "third");
+    client.must("STREAM.MSG.DELETE.ORDERS", json!({"seq": 1}));
+    let deliveries = client.fetch("ORDERS", "reader", 2);
+    assert_eq!(sequences(&deliveries), [2, 3]);
+    client.ack(&deliveries[..1]);
+    client.store("ORDERS.a", &[], "fourth");
+    cluster.stop_all("KILL");
+    for member in &cluster.members {
+        let copy = folder.join(&member.name);
+        std::fs::create_dir_all(&copy).expect("a folder");
+        files::copy(member.store(), &copy);
+    }
+}
