@@ -1,6 +1,6 @@
 //! A client of the JetStream API whose requests may stay unanswered, and whose server may end.
 
-use crate::support::cluster::{PATIENCE, eventually, require};
+use crate::support::cluster::{eventually, require};
 use crate::support::{Message, RawClient};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ pub(super) struct Client {
     requests: u64,
     /// Messages of [`Client::listen`] that came during a request.
     heard: VecDeque<Message>,
-    /// nats-server drops or refuses requests for a moment after it has answered a change.
+    /// nats-server refuses requests for a moment after it has answered a change.
     pub(super) repeats_requests: bool,
 }
 
@@ -130,14 +130,11 @@ impl Client {
         self.try_json(&format!("$JS.API.{request}"), &[], &body, within)
     }
 
-    /// Asks a cluster that is at rest. The answer may be an error.
+    /// Asks until an answer comes that is not "temporarily unavailable": on a busy machine, an
+    /// election may begin at any time. The answer may be another error.
     #[track_caller]
     pub(super) fn api(&mut self, request: &str, body: Value) -> Value {
-        if self.repeats_requests {
-            return self.until(request, body, |answer| code(answer) != 10008);
-        }
-        let answer = self.try_api(request, &body, PATIENCE);
-        answer.unwrap_or_else(|instead| panic!("{request} {body}: {instead}"))
+        self.until(request, body, |answer| code(answer) != 10008)
     }
 
     /// [`Self::api`] that panics on an error.
@@ -225,13 +222,12 @@ impl Client {
         self.insist(&format!("CONSUMER.INFO.{stream}.{name}"), EMPTY)
     }
 
-    /// A request that is repeated while it has no responders, as client libraries do.
+    /// A request that is repeated while it has no responders or no answer, as applications do.
     #[track_caller]
     pub(super) fn request(&mut self, subject: &str, headers: &[&str], body: &str) -> Message {
         eventually(&format!("{subject} has a responder"), || {
             let reply = self.begin(subject, headers, body);
-            let answer = self.answer(&reply, PATIENCE);
-            let answer = answer.unwrap_or_else(|| panic!("no answer to {subject}"));
+            let answer = self.answer(&reply, ATTEMPT * 2).ok_or("no answer")?;
             match answer.status() {
                 Some(503) => Err(answer.headers()),
                 _ => Ok(answer),
@@ -242,7 +238,13 @@ impl Client {
     /// Publishes to a stream. Returns the acknowledgement, which may be an error.
     #[track_caller]
     pub(super) fn publish(&mut self, subject: &str, headers: &[&str], body: &str) -> Value {
-        self.request(subject, headers, body).json()
+        // With an id, a repeated message is stored once.
+        let id = format!("Nats-Msg-Id: {}.{}", self.inbox, self.requests);
+        let mut headers = headers.to_vec();
+        if !headers.iter().any(|line| line.starts_with("Nats-Msg-Id")) {
+            headers.push(&id);
+        }
+        self.request(subject, &headers, body).json()
     }
 
     /// Publishes to a stream. Returns the sequence.

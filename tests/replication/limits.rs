@@ -137,6 +137,7 @@ fn a_server_has_a_limit_of_replicated_streams(launch: Launch) {
             &format!("STREAM.CREATE.{name}"),
             stream_config(&name, json!({})),
         );
+        assert!(matches!(code(&answer), 0 | 10005 | 10023), "{answer}");
         code(&answer) != 0
     });
     assert_eq!(refused, Some(2));
