@@ -8,6 +8,7 @@ import pathlib
 import random
 import re
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -526,6 +527,57 @@ async def look_at_a_cluster(browser):
         await context.close()
 
 
+async def look_at_replicas(browser):
+    """Three servers with a replicated stream, which lose one server and then their majority."""
+    rows = "[...document.querySelectorAll('#replica_rows tr')].map(row => [...row.cells].map(cell => cell.textContent))"
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as brokers:
+        servers = {}
+        # A socket that is bound and does not listen keeps its port for the server.
+        sockets = [brokers.enter_context(socket.socket()) for _ in range(3)]
+        for one in sockets:
+            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            one.bind(("127.0.0.1", 0))
+        addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
+        routes = json.dumps([f"nats://{address}" for address in addresses])
+        for name, address in zip("abc", addresses, strict=True):
+            config = f'cluster {{ name: C, listen: "{address}", routes: {routes} }}'
+            servers[name] = await start(folder, config, ["-m", "-1", "-js", "-sd", f"{folder}/{name}"], name=name)
+            brokers.callback(stop, servers[name][0])
+        context = await browser.new_context(viewport={"width": 1440, "height": 900})
+
+        async def replicas_of(name):
+            page = await opened(context, servers[name][2], "replicas")
+            await page.locator("#replicas").scroll_into_view_if_needed()
+            await wait(page, "document.querySelector('#catalog_state').innerText.endsWith('leads the catalog of 3 servers.')")
+            return page
+
+        page = await replicas_of("a")
+        check(await page.is_visible("#no_replicas"), "replicas: no word about a server without streams")
+        client = await nats.connect(servers["a"][1], allow_reconnect=False)
+        for _ in range(PATIENCE_SECONDS):
+            with contextlib.suppress(nats.errors.Error):
+                await client.jetstream().add_stream(name="<S", subjects=["s"], num_replicas=3)
+                break
+            await asyncio.sleep(1)
+        leader = (await client.jetstream().stream_info("<S")).cluster.leader
+        await client.close()
+        await page.close()
+        page = await replicas_of(leader)
+        await wait(page, f"{rows}.join() == '<S,$G,3,{leader},0,,current'")
+        first, second = (name for name in servers if name != leader)
+        stop(servers[first][0])
+        await wait(page, f"{rows}[0][5] == '{first}' && document.querySelector('#catalog_lacks').innerText == 'Servers that are down: {first}.'")
+        stop(servers[second][0])
+        await wait(page, f"{rows}[0][3] == 'none' && document.querySelector('#catalog_lacks').innerText.startsWith('The catalog has no leader.')")
+        for name, width in [("replicas-desk", 1440), ("replicas-phone", 390)]:
+            await page.set_viewport_size({"width": width, "height": 900})
+            await page.locator("#replicas").scroll_into_view_if_needed()
+            check(not await page.evaluate("document.documentElement.scrollWidth > innerWidth"), f"{name}: wider than the screen")
+            await accessible(page, name)
+            await page.screenshot(path=f"{FOLDER}/{name}.png")
+        await context.close()
+
+
 async def fill_up(url):
     """Somebody else who watches."""
     place, path = url.removeprefix("https://").split("/", 1)
@@ -557,7 +609,7 @@ async def main():
                         await look(browser, monitor, f"{screen}-{scheme}", width, height, scheme)
 
                 screens = [in_turn(*screen) for screen in SCREENS]
-                await asyncio.gather(*screens, look_at_others(browser), look_at_a_cluster(browser))
+                await asyncio.gather(*screens, look_at_others(browser), look_at_a_cluster(browser), look_at_replicas(browser))
                 check(not busy.done(), "the clients have failed")
                 busy.cancel()
                 await look_at_the_end(browser, monitor, broker, folder)

@@ -123,6 +123,22 @@ fn look_at(launch: Launch) -> BTreeSet<String> {
         "stream": detail,
         "groups": [group, meta_group],
     });
+    // Tools tell streams apart by their groups, also those with one replica.
+    let mut client = ApiClient::join(stream.server(), "");
+    for name in ["A", "B"] {
+        client.add_stream(name, r#""num_replicas":1"#);
+    }
+    let groups = cluster.members.iter().flat_map(|member| {
+        let page = member.page("/jsz?streams=1&raft=1");
+        let streams = page["account_details"][0]["stream_detail"]
+            .as_array()
+            .cloned();
+        streams
+            .into_iter()
+            .flatten()
+            .map(|one| one["stream_raft_group"].to_string())
+    });
+    assert_eq!(groups.collect::<BTreeSet<_>>().len(), 3);
     let mut fields = BTreeSet::new();
     add_fields("", &parts, &mut fields);
     fields

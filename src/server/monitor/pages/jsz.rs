@@ -18,6 +18,7 @@ use trunkline_jetstream::api::{ApiCounts, Cluster, ConsumerInfo, StreamInfo, Str
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_jetstream::json;
+use trunkline_protocols::events::server_hash;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let page = Jsz::new(context, &Wanted::read(query)?).await?;
@@ -465,6 +466,19 @@ struct StreamDetail {
     consumer_raft_groups: Vec<ConsumerGroup>,
 }
 
+/// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
+/// and `nats server stream-check` tells the streams of an account apart by it.
+fn group_name(config: &StreamConfig, cluster: &Cluster) -> String {
+    if cluster.name.is_empty() || !cluster.raft_group.is_empty() {
+        return cluster.raft_group.clone();
+    }
+    let storage = match config.storage {
+        Storage::File => 'F',
+        Storage::Memory => 'M',
+    };
+    format!("S-R1{storage}-{}", server_hash(&config.name))
+}
+
 /// The Raft group of a consumer, which is that of its stream.
 #[derive(Debug, Serialize)]
 struct ConsumerGroup {
@@ -480,14 +494,14 @@ impl StreamDetail {
         wanted: &Wanted,
     ) -> StreamDetail {
         let group = if wanted.raft {
-            &*cluster.raft_group
+            group_name(&stream.config, &cluster)
         } else {
-            ""
+            String::new()
         };
         let grouped = consumers.iter().filter(|_| !group.is_empty());
         let grouped = grouped.map(|consumer| ConsumerGroup {
             name: consumer.name.clone(),
-            raft_group: group.to_owned(),
+            raft_group: group.clone(),
         });
         let consumer_raft_groups = grouped.collect();
         let details = consumers.into_iter().map(|consumer| match wanted.config {
@@ -497,7 +511,7 @@ impl StreamDetail {
         StreamDetail {
             name: stream.config.name.clone(),
             created: stream.created,
-            stream_raft_group: group.to_owned(),
+            stream_raft_group: group,
             consumer_raft_groups,
             cluster,
             config: wanted.config.then_some(stream.config),
