@@ -11,7 +11,7 @@
 //! | `COMPARE_SECONDS=n` | begins new seeds for so long |
 //! | `COMPARE_SCRIPT=file` | `scripts_agree` replays this script or folder, and prints each step |
 //! | `COMPARE_JOBS=n` | so many scripts run at a time |
-//! | `COMPARE_REPLICAS=3` | runs on clusters, with a replicated stream; see `comparison/servers.rs` |
+//! | `COMPARE_REPLICAS=3` | replicates the stream; see `comparison/servers.rs` |
 //! | `COMPARE_IGNORE=a,b` | does not compare values whose names contain one of these texts |
 //! | `COMPARE_WITHOUT=a,b` | leaves out the random steps that contain one of these texts |
 //!

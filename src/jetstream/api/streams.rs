@@ -138,6 +138,43 @@ pub struct Cluster {
     /// All but the leader, by name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<PeerInfo>,
+    /// During a move or a scaling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub desired: Option<Box<Desired>>,
+}
+
+/// Where a stream is going.
+#[derive(Clone, Debug, Serialize)]
+pub struct Desired {
+    pub created: Time,
+    pub name: String,
+    pub replicas: Vec<DesiredPeer>,
+    pub origin: Origin,
+    pub status: DesiredStatus,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct DesiredPeer {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub offline: bool,
+    pub peer: String,
+}
+
+/// What a cancellation goes back to.
+#[derive(Clone, Debug, Serialize)]
+pub struct Origin {
+    pub replicas: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<crate::config::Placement>,
+}
+
+/// What the leader waits for.
+#[derive(Clone, Debug, Serialize)]
+pub struct DesiredStatus {
+    pub description: &'static str,
+    #[serde(rename = "type")]
+    pub kind: &'static str,
 }
 
 /// A server that follows, or is meant to.

@@ -48,6 +48,9 @@ pub(super) struct ServerRecord {
     /// An operator has removed or evacuated it, during this start of it.
     pub(super) dismissed: Option<u64>,
     pub(super) is_removed: bool,
+    /// Streams of its time alone whose names or subjects were taken when it joined.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) declined: Vec<u64>,
 }
 
 /// What is placed on a server.

@@ -137,7 +137,7 @@ const RESCUE: InterestId = InterestId(4);
 const FIRST_INBOX: InterestId = InterestId(5);
 
 impl Coordinator {
-    /// `found` is all that the start has found in the store. `seed` is another one after each start.
+    /// `found` is all that is in the store. `seed` is another one after each start.
     pub fn new(
         setup: Setup,
         found: Vec<(Arc<StreamDirectory>, Restored)>,
@@ -190,7 +190,7 @@ impl Coordinator {
         coordinator
     }
 
-    /// Takes over the configuration after a reload or a change of accounts, or when lame duck mode begins.
+    /// Takes the configuration after a reload, a change of accounts, or in lame duck mode.
     pub fn set_up(&mut self, setup: Setup) {
         if setup.is_leaving != self.setup.is_leaving {
             self.servers.beat_soon();

@@ -83,6 +83,8 @@ pub(crate) enum Note {
     Gone(u64),
     /// The server has brought a stream from its time alone.
     Adopt(Box<Assignment>),
+    /// The cluster cannot take the stream with this number, and must not do so later.
+    Decline(u64),
 }
 
 /// What the leader of a stream has done about a revision of its assignment.

@@ -61,7 +61,8 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
     // Each committed entry is on a majority. If fewer than that are unknown, the newest log has it.
     let has_all = as_new(best) && best.is_whole && voters.len() - known < needed;
     // One replica has no more to lose than a server alone.
-    let was_alone = voters.len() <= 1 && best.applied > 0 && as_new(best);
+    let is_wiped = stream.active == [*founder];
+    let was_alone = voters.len() <= 1 && (best.applied > 0 || is_wiped) && as_new(best);
     match has_all || was_alone || stream.is_forced || stream.config.storage == Storage::Memory {
         true => Verdict::Found(*founder, stream.group.max(newest.group) + 1),
         false => Verdict::NeedsOperator,

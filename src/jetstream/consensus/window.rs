@@ -150,7 +150,7 @@ impl Window {
         }
     }
 
-    /// Drops entries up to `index`, as long as it has more than `bytes`. It ends behind a last part.
+    /// Drops entries up to `index`, while it has more than `bytes`. It ends behind a last part.
     pub(super) fn trim(&mut self, index: u64, bytes: usize) {
         let mut is_amid = false;
         while self.base.0 < index

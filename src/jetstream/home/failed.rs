@@ -95,7 +95,15 @@ impl Unopened {
     }
 }
 
+/// They take some eight seconds.
+const PASSING_ATTEMPTS_MAX: u32 = 6;
+
 impl Failure {
+    /// Whether further attempts are unlikely to open the files.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
+    }
+
     /// The failure of an attempt, after that of so many earlier ones, for a stream of this size.
     pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
         let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);

@@ -5,7 +5,7 @@
 //! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
 //! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
 //!
-//! In a cluster the catalog is the coordinator's (`cluster`). The front then only passes requests on,
+//! In a cluster the catalog is the coordinator's (`cluster`). The front only passes requests on,
 //! and a host has a duty for each stream (`duty`).
 //!
 //! The parts share nothing but counts of bytes (`capacity`). They send each other letters.

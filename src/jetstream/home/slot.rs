@@ -48,7 +48,7 @@ pub(super) struct StreamSlot {
     /// Whether it subscribes to pulls and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
-    /// In a cluster: its part there, whether it subscribes to its subjects, and whether it may answer
+    /// In a cluster: its part there, whether it has its subjects, and whether it may answer
     /// direct gets.
     pub(super) duty: Option<Box<Duty>>,
     pub(super) is_serving: bool,

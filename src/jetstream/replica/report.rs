@@ -30,6 +30,7 @@ impl Replica {
             system_account: true,
             traffic_account: roster.system_account.clone(),
             replicas,
+            desired: None,
         }
     }
 

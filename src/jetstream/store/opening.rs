@@ -955,21 +955,17 @@ impl Opening {
 }
 
 impl Report {
+    /// Whether a message or a state may be missing. A torn erasure damages only what is gone.
+    pub(crate) fn has_losses(&self) -> bool {
+        let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();
+        let has_holes = !self.lost.is_empty() || !self.gaps.is_empty() || !self.doubts.is_empty();
+        has_files || has_holes || self.misplaced > 0
+    }
+
     /// Whether the next start would find something of it again. Files in quarantine are out of its
     /// way, and any crash during the first wave of a segment can leave one.
     pub(super) fn is_lasting(&self) -> bool {
-        let Report {
-            lost,
-            damaged,
-            misplaced,
-            quarantined: _,
-            missing,
-            unexpected,
-            gaps,
-            doubts,
-        } = self;
-        let has_files = !damaged.is_empty() || !missing.is_empty() || !unexpected.is_empty();
-        has_files || !lost.is_empty() || *misplaced > 0 || !gaps.is_empty() || !doubts.is_empty()
+        self.has_losses() || !self.damaged.is_empty()
     }
 
     /// The sequences from `from` up to `next` may be lost.

@@ -46,6 +46,7 @@ mod liveness;
 mod member;
 pub mod moving;
 mod permissions;
+pub(crate) mod places;
 mod port;
 mod profile;
 pub mod record;

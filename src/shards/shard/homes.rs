@@ -17,8 +17,7 @@ use crate::session::settings::Settings;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_configuration::base::fnv::fnv_1a_64;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_jetstream::api::Server;
@@ -30,7 +29,7 @@ use trunkline_jetstream::home::{
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::store::{Log, StreamDirectory};
 
-pub(crate) use cluster::COORDINATOR_SHARD;
+pub use crate::session::places::home_of;
 pub use moving::HostedStream;
 
 /// The homes on this shard.
@@ -424,12 +423,4 @@ fn server_of(settings: &Settings) -> Option<Server> {
 /// What each shard gets of the streams of a store, for [`Shard::inherit`].
 pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
     spread(found, shards, |account| home_of(account, shards))
-}
-
-/// The shard of an account's front. All threads must find the same answer, so the hash has no
-/// secret. The default account has the first shard, where light load gathers.
-pub fn home_of(account: &str, shards: usize) -> ShardId {
-    let hash = fnv_1a_64(account.as_bytes()) ^ fnv_1a_64(b"$G");
-    let shard = (hash >> 32) % shards as u64;
-    ShardId(u8::try_from(shard).unwrap_or(0))
 }

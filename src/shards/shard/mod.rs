@@ -70,7 +70,6 @@ use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
-pub(crate) use homes::COORDINATOR_SHARD;
 use homes::Homes;
 pub use homes::{HostedStream, home_of, place};
 use lame_duck::LameDuck;

@@ -114,7 +114,7 @@ impl Streams<'_> {
         Ok(streams)
     }
 
-    /// Waits until all replicas are current. Returns the servers with the leader of the first stream
+    /// Waits for all replicas. Returns the servers with the leader of the first stream
     /// in front, where the publishers connect. Otherwise, chance would decide in each run whether
     /// their messages cross a route.
     pub(super) fn leader_first(&self, stop: &AtomicBool) -> Result<Target, LoadError> {

@@ -126,11 +126,16 @@ impl Coordinator {
         let Some(lead) = self.lead.take() else {
             return;
         };
-        let read = lead.round.into_iter().filter(|round| round.read > 0);
-        let read = read
-            .flat_map(|round| round.outcomes)
-            .map(|(asked, _)| asked);
-        for asked in read.chain(lead.requests.into_iter().map(|(asked, _)| asked)) {
+        let is_read = lead.round.as_ref().is_some_and(|round| round.read > 0);
+        for (asked, _) in lead.round.into_iter().flat_map(|round| round.outcomes) {
+            // The entry may be committed, or not. Only a creation can be made twice.
+            let call = Call::of(asked.subject.as_bytes());
+            match is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
+                true => self.hold(asked),
+                false => self.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
+            }
+        }
+        for (asked, _) in lead.requests {
             self.hold(asked);
         }
         for Awaited { asked, outcome, .. } in lead.awaited {

@@ -283,8 +283,14 @@ impl Coordinator {
         };
         let (directory, me) = (Arc::clone(&unclaimed.found.directory), self.roster.me);
         let (catalog, meter) = (&mut seat.catalog, Meter::default());
+        let is_declined = catalog
+            .servers
+            .get(&me)
+            .is_some_and(|it| it.declined.contains(&number));
+        let is_new = !unclaimed.has_been_in_cluster && unclaimed.entry.is_some();
         let why = match &unclaimed.entry {
-            _ if unclaimed.is_left => return,
+            _ if is_declined => "its name or its subjects were taken when this server joined",
+            _ if unclaimed.is_left => "",
             _ if unclaimed.has_been_in_cluster => {
                 "the catalog of the cluster does not place it here"
             }
@@ -326,8 +332,14 @@ impl Coordinator {
                 return self.look_again(number);
             }
         };
-        unclaimed.is_left = true;
-        self.leave(&directory, why);
+        if !std::mem::replace(&mut unclaimed.is_left, true) {
+            self.leave(&directory, why);
+        }
+        // Otherwise its old messages would come back when the other stream is deleted.
+        if is_new && !is_declined {
+            self.hosts.notes.push(Note::Decline(number));
+            self.look_again(number);
+        }
     }
 
     fn leave(&mut self, directory: &StreamDirectory, why: &str) {

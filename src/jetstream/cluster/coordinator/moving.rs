@@ -102,6 +102,9 @@ impl Coordinator {
         if (is_moved || is_scaled) && is_moving {
             return Err(errors::STREAM_MOVE_IN_PROGRESS);
         }
+        if is_moved && old.origin.is_some() {
+            return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
+        }
         let (all, mut kept) = (self.candidates(&[]), old.wanted.clone());
         let (more, kind) = (
             reservation(config).saturating_sub(reservation(&old.config)),

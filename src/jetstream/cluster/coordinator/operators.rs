@@ -314,6 +314,12 @@ impl Coordinator {
                 name,
                 dismissed: Some(self.boot_of(peer)),
                 is_removed,
+                declined: self
+                    .catalog()
+                    .servers
+                    .get(&peer)
+                    .map(|it| it.declined.clone())
+                    .unwrap_or_default(),
             },
         );
         Ok(())

@@ -37,7 +37,7 @@ struct Waiting {
 }
 
 /// How long a request waits for an election.
-pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 pub(super) const HELD_BYTES_MAX: usize = 32 << 20;
 /// Servers that disagree about a leader pass a request on so often at most.

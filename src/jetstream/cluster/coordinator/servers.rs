@@ -79,6 +79,10 @@ impl Servers {
         self.beat_at = None;
     }
 
+    pub(super) fn beat_within(&mut self, now: Now, wait: Duration) {
+        self.beat_at = self.beat_at.map(|at| at.min(now.after(wait)));
+    }
+
     /// The other servers that are up, of any cluster.
     pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
         let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
@@ -104,7 +108,7 @@ impl Coordinator {
         let known = self.servers.heard.get(&peer);
         let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
         if peer == self.roster.me || is_twin {
-            // After a crash of its machine, the beats of a server may overtake the end of its links.
+            // After a power cut, the beats of a server may overtake the end of its old links.
             if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
                 let name = &beat.name;
                 self.warn_once(&format!(

@@ -86,6 +86,10 @@ impl Coordinator {
                     *peer,
                     ServerRecord {
                         name: server.name.clone(),
+                        declined: records
+                            .get(peer)
+                            .map(|it| it.declined.clone())
+                            .unwrap_or_default(),
                         ..ServerRecord::default()
                     },
                 );
@@ -151,6 +155,19 @@ impl Coordinator {
                             ..it.clone()
                         }
                     })
+            }
+            Note::Decline(number) => {
+                let record = draft
+                    .servers
+                    .get(&from)
+                    .or_else(|| self.catalog().servers.get(&from));
+                if let Some(mut record) =
+                    record.filter(|it| !it.declined.contains(&number)).cloned()
+                {
+                    record.declined.push(number);
+                    draft.servers.insert(from, record);
+                }
+                None
             }
             Note::Standing(standing) => self.follow_standing(from, standing, draft),
             Note::Adopt(stream) => {

@@ -36,6 +36,7 @@ pub(super) struct Usage {
 }
 
 const FIGURES_A_BEAT: usize = 4096;
+const NEW_LEAD_TOLD_WITHIN: Duration = Duration::from_millis(1);
 /// How long a server has been up when it gets leads. Later, operators' choices stand.
 const SPREAD_WHILE: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(120);
 const SPREAD_EVERY: Duration = Duration::from_secs(1);
@@ -96,7 +97,16 @@ impl Coordinator {
             .as_ref()
             .and_then(|seat| seat.catalog.streams.get(&figures.number));
         let is_replicated = stream.is_some_and(|stream| stream.replicas() > 1);
-        self.usage.led.insert(figures.number, (home, is_replicated));
+        if self
+            .usage
+            .led
+            .insert(figures.number, (home, is_replicated))
+            .is_none()
+        {
+            // A scaling keeps the leader, so the catalog's leader must know it.
+            self.servers
+                .beat_within(self.time.now, NEW_LEAD_TOLD_WITHIN);
+        }
         self.usage.news.insert(figures.number);
         self.take_figures(self.roster.me, vec![figures]);
     }

@@ -14,6 +14,7 @@ use crate::home::host::Host;
 use crate::home::interests::{Place, Role};
 use crate::home::slot::State;
 use crate::home::{Restored, StreamId};
+use crate::json::Time;
 use crate::replica::Replica;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +92,9 @@ impl Host {
                 replica.group.invite(&stream.wanted);
             }
         }
+        if stream.wanted != duty.assignment.wanted {
+            duty.reshaped_at = Some(Time::since_epoch(self.responder.time.wall));
+        }
         (duty.assignment, duty.note_at) = (stream, Now::ZERO);
         if std::mem::take(&mut duty.is_abandoned) {
             self.by_name.insert(slot.name.clone(), key);
@@ -142,13 +146,9 @@ impl Host {
         let boot = roster.servers.get(&roster.me).map_or(0, |me| me.boot);
         let is_founder =
             stream.phase == Phase::Creating && stream.founder == Some((roster.me, boot));
-        let is_alone = stream.group == 0 && stream.config.storage == Storage::Memory;
-        if stream.group == 0 && !is_founder && !is_alone {
-            return self.miss(
-                stream,
-                STREAM_OFFLINE.with("its files are not on its server"),
-            );
-        }
+        let has_lost_all = stream.group == 0
+            && stream.phase == Phase::Ready
+            && stream.config.storage == Storage::File;
         self.by_name.remove(stream.name());
         let key = match self.create(StreamId(stream.number), stream.entry()) {
             Ok(key) => key,
@@ -172,6 +172,10 @@ impl Host {
                 return;
             }
         };
+        if has_lost_all {
+            let what = "begins again without messages and consumers: its only replica was on this server, and its files are not there";
+            self.responder.report(stream.name(), what);
+        }
         self.clustered().missing.remove(&stream.number);
         let mut duty = Duty::new(Arc::clone(&stream), Stage::Alone);
         if member.is_some() || !is_founder && stream.group > 0 {

@@ -56,7 +56,7 @@ impl Host {
             {
                 Some(Role::Following) => self.follow(key, duty, &roster),
                 Some(Role::Leading | Role::Leaving) => self.lead(key, duty, &roster, clients),
-                None => Rest::Idle,
+                None => self.pass_on_lead(key, duty, &roster),
             },
         );
         let Some(replica) = &mut duty.replica else {
@@ -78,15 +78,36 @@ impl Host {
         }
     }
 
+    /// A member whose files cannot be opened may win an election, and cannot serve.
+    fn pass_on_lead(&self, key: u32, duty: &mut Duty, roster: &Roster) -> Rest {
+        let (now, has_failed) = (
+            self.responder.time.now,
+            self.streams[key].failure().is_some(),
+        );
+        if let Some(Replica { group, .. }) = duty
+            .replica
+            .as_mut()
+            .filter(|it| has_failed && it.group.can_propose())
+            && let Some(next) = group.successor(roster, now, |_| true)
+        {
+            group.transfer(next.id, now);
+        }
+        Rest::Idle
+    }
+
     fn follow(&mut self, key: u32, duty: &mut Duty, roster: &Roster) -> Rest {
         let (time, wanted) = (self.responder.time, &duty.assignment.wanted);
         let stream = self.streams[key].open_stream().expect("it is open");
         let replica = duty.replica.as_mut().expect("a member has one");
         let rest = replica.follow(stream, time.now);
         let applied = stream.log().applied().index;
+        // Without a leader, no replica comes further than what it knows to be committed.
+        let group = &replica.group;
+        let is_left_alone =
+            group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
         duty.has_caught_up = applied > 0
             && !replica.is_receiving()
-            && (duty.has_caught_up || replica.trouble(applied).is_none());
+            && (duty.has_caught_up || is_left_alone || replica.trouble(applied).is_none());
         if !replica.group.can_propose() {
             return rest;
         }

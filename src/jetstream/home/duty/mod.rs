@@ -61,6 +61,8 @@ pub(super) struct Clustered {
 #[derive(Debug)]
 pub(super) struct Duty {
     assignment: Arc<Assignment>,
+    /// When the wanted servers have last changed.
+    reshaped_at: Option<Time>,
     /// The catalog does not know it here any more.
     is_abandoned: bool,
     stage: Stage,
@@ -144,6 +146,7 @@ impl Duty {
     fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<Duty> {
         Box::new(Duty {
             assignment,
+            reshaped_at: None,
             is_abandoned: false,
             stage,
             replica: None,

@@ -3,10 +3,12 @@
 use super::{Duty, Stage};
 use crate::advisory::ClusterEvent;
 use crate::api::{Cluster, StreamInfo};
+use crate::api::{Desired, DesiredPeer, DesiredStatus, Origin};
 use crate::catalog::reservation;
 use crate::cluster::report::ReplicaReport;
 use crate::cluster::{Assignment, Phase};
 use crate::config::Storage;
+use crate::consensus::Peer;
 use crate::consumer::{Interest, Moment};
 use crate::home::host::Host;
 use crate::home::slot::StreamSlot;
@@ -27,6 +29,7 @@ impl Host {
             return Cluster {
                 name: roster.cluster_name.clone(),
                 leader: roster.name(roster.me),
+                desired: self.desired(duty),
                 ..Cluster::default()
             };
         };
@@ -44,7 +47,36 @@ impl Host {
             now,
         );
         cluster.leader_since = duty.lead.since.map(|(_, since)| since);
+        cluster.desired = self.desired(duty);
         cluster
+    }
+
+    fn desired(&self, duty: &Duty) -> Option<Box<Desired>> {
+        let (roster, stream) = (self.roster(), &duty.assignment);
+        let (_, before) = stream.origin.as_ref()?;
+        let shown = |peer: &Peer| DesiredPeer {
+            name: roster.name(*peer),
+            offline: !roster.is_up(*peer),
+            peer: peer.to_string(),
+        };
+        let replicas: Vec<_> = stream.wanted.iter().map(shown).collect();
+        let (kind, description) = if replicas.iter().any(|it| it.offline) {
+            ("quorum", "a wanted server is down")
+        } else if stream.wanted.iter().all(|it| stream.voters.contains(it)) {
+            ("membership", "the earlier replicas leave")
+        } else {
+            ("catchup", "the new replicas get their copies")
+        };
+        Some(Box::new(Desired {
+            created: duty.reshaped_at.unwrap_or(stream.created),
+            name: roster.cluster_name.clone(),
+            replicas,
+            origin: Origin {
+                replicas: before.num_replicas,
+                placement: before.placement.clone(),
+            },
+            status: DesiredStatus { description, kind },
+        }))
     }
 
     /// A stream as lists show it.

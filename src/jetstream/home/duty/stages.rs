@@ -20,6 +20,7 @@ use crate::home::host::Host;
 use crate::home::slot::State;
 use crate::replica::Replica;
 use crate::store::Applied;
+use crate::store::Report;
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,8 +133,9 @@ impl Host {
         if group.is_broken() {
             return Some("it has lost entries that it had acknowledged");
         }
-        if slot.failure().is_some() {
-            return has_others().then_some("its files cannot be opened");
+        if let Some(failure) = slot.failure() {
+            // It goes on voting while the failure may pass.
+            return (failure.is_lasting() && has_others()).then_some("its files cannot be opened");
         }
         let log = slot
             .open_stream()
@@ -147,7 +149,9 @@ impl Host {
         if number != group.identity().group || index < group.window().0 {
             return Some("its files are older than its Raft log");
         }
-        (log.has_lasting_damage() && has_others()).then_some("its files are damaged")
+        // A power cut may tear the same erasure on all replicas, and costs nothing.
+        let has_lost = log.damage().is_some_and(Report::has_losses);
+        (has_lost && has_others()).then_some("its files are damaged")
     }
 
     /// Gives up the member, if there is one, and asks to join under a new id.

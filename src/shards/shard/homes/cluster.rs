@@ -4,16 +4,13 @@
 use super::server_of;
 use crate::session::Session;
 use crate::session::home::moment;
+use crate::session::places::COORDINATOR_SHARD;
 use crate::shard::sessions::Sessions;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::ShardId;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::cluster::{Coordinator, Setup, ToCoordinator};
 use trunkline_jetstream::home::Restored;
 use trunkline_jetstream::store::StreamDirectory;
-
-/// The shard of the coordinator.
-pub(crate) const COORDINATOR_SHARD: ShardId = ShardId(0);
 
 impl crate::shard::Shard {
     /// On the first shard of a server in a cluster: begins the coordinator, with all that the start

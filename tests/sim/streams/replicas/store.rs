@@ -44,12 +44,14 @@ struct Folder {
 pub(super) type Backup = Vec<(Arc<StreamDirectory>, Vec<(FileNumber, Vec<u8>)>)>;
 
 /// What the files of a replica say.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct Content {
     pub(super) messages: BTreeMap<u64, Vec<u8>>,
     next: u64,
     /// By name: the value, and its changes.
     states: BTreeMap<String, Vec<Vec<u8>>>,
+    /// Records of states are damaged. A start that reads them notices that, and gets a copy.
+    has_doubts: bool,
 }
 
 const CATALOG: u64 = 1;
@@ -265,6 +267,7 @@ impl Store {
             messages: messages.collect(),
             next,
             states: states.collect(),
+            has_doubts: !report.doubts.is_empty(),
         }))
     }
 }
@@ -280,7 +283,8 @@ impl Content {
             .find(differs);
         let differs = |name: &&String| self.states.get(*name) != other.states.get(*name);
         let state = self.states.keys().chain(other.states.keys()).find(differs);
-        (self != other).then(|| {
+        let state = state.filter(|_| !self.has_doubts && !other.has_doubts);
+        (message.is_some() || state.is_some() || self.next != other.next).then(|| {
             format!(
                 "message {message:?}, state {state:?}, next {}, {}",
                 self.next, other.next
