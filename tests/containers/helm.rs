@@ -4,6 +4,7 @@
 use super::image::runtime::{
     Container, Image, Network, PATIENCE, client, local, packaged_line, store_message,
 };
+use super::replicas;
 use crate::support::{Certificates, RawClient, http, tokens, wait_until};
 use nkeys::KeyPair;
 use rcgen::CertificateParams;
@@ -309,6 +310,26 @@ fn form_a_cluster(scheme: &str) {
     assert!(wait_until(PATIENCE, || interest().contains(r#""a""#)));
     join(2).publish("a", b"hello");
     assert_eq!(subscriber.message().expect("a message").body, b"hello");
+}
+
+#[test]
+fn pods_replicate_streams_in_their_claims() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let names = [0, 1, 2].map(|number| format!("nats-{number}.nats-headless"));
+    let routes = names.each_ref().map(|name| format!("nats://{name}:6222"));
+    let images = [0, 1, 2].map(|number| {
+        let host = replicas::address(number.into(), 0).ip();
+        let cluster = json!({
+            "name": "nats", "no_advertise": true, "port": 6222, "routes": routes, "host": host,
+        });
+        let keys = format!(r#"{HTTP}{FILE_STORE} "host": "{host}", "cluster": {cluster:#},"#);
+        let image = pod(&network, number, &keys);
+        claim_with_our_values(&image, "/data");
+        image
+    });
+    replicas::survive_the_leader(&images, &names, &ARGUMENTS);
 }
 
 #[test]

@@ -4,4 +4,5 @@ mod drivers;
 mod helm;
 mod image;
 mod memory;
+mod replicas;
 mod startup;
