@@ -26,12 +26,19 @@ import tempfile
 import time
 from pathlib import Path
 
-from cluster import Cluster, Failure, hide_mounts, run
+from cluster import Cluster, Failure, Json, hide_mounts, run
 from scenarios import DISK_MIB, SCENARIOS, Scenario
 from workload import Workload
 
 
+def report_unexpected(loop: asyncio.AbstractEventLoop, context: Json) -> None:
+    """After a reset, nats.py leaves the error in a task that it never awaits, and other tasks pending."""
+    if not isinstance(context.get("exception"), ConnectionError | None):
+        loop.default_exception_handler(context)
+
+
 async def play(scenario: Scenario, rounds: int, load: Workload) -> None:
+    asyncio.get_running_loop().set_exception_handler(report_unexpected)
     load.cluster.start(*load.cluster.servers)
     await load.cluster.await_health()
     await load.create()
