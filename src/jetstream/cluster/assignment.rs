@@ -31,6 +31,8 @@ pub(crate) struct Assignment {
     pub(crate) holders: Vec<Peer>,
     /// As its leader has last reported them.
     pub(crate) voters: Vec<Peer>,
+    /// An index of its group that was committed with these voters.
+    pub(crate) committed: u64,
     /// The number of its Raft group. 0: it has always had one replica.
     pub(crate) group: u64,
     /// The server that begins the stream or its group, and the only start of it that may.
@@ -147,6 +149,9 @@ impl Assignment {
         if report.is_done {
             (new.active, new.origin) = (new.wanted.clone(), None);
         }
-        (new != *self).then_some(new)
+        (new != *self).then_some(Assignment {
+            committed: report.committed,
+            ..new
+        })
     }
 }

@@ -95,6 +95,7 @@ pub(crate) struct Report {
     pub(crate) group: u64,
     pub(crate) revision: u64,
     pub(crate) voters: Vec<Peer>,
+    pub(crate) committed: u64,
     /// Enough of the wanted servers vote for it to serve.
     pub(crate) is_established: bool,
     /// All of them vote, and there is no other member.

@@ -239,6 +239,7 @@ impl Coordinator {
                 let founder = Some((founder, self.boot_of(founder)));
                 Some(Assignment {
                     phase: Phase::Restarting,
+                    committed: 0,
                     group,
                     founder,
                     ..stream

@@ -397,6 +397,7 @@ impl Host {
             is_done: wanted == assigned.wanted.len()
                 && group.is_none_or(|it| it.members().0.len() == wanted),
             refusal: refusal.map(|(_, error)| error.clone()),
+            committed: group.map_or(0, |group| group.committed()),
             voters,
         };
         let summary = (

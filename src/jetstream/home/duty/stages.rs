@@ -130,7 +130,10 @@ impl Host {
                 .voters()
                 .any(|it| it.id != group.identity().member)
         };
-        if group.is_broken() {
+        // A Raft log that is cut or old may know no other voters, and would elect its member alone.
+        let is_behind = group.identity().group == duty.assignment.group
+            && group.last().0 < duty.assignment.committed;
+        if group.is_broken() || is_behind && group.is_voter() && !has_others() {
             return Some("it has lost entries that it had acknowledged");
         }
         if let Some(failure) = slot.failure() {
