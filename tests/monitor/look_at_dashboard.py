@@ -17,7 +17,7 @@ import urllib.request
 
 import axe_playwright_python
 import nats
-from playwright.async_api import async_playwright
+from playwright.async_api import Browser, Page, async_playwright
 
 BROKER, BROWSER, FOLDER = sys.argv[1:]
 SCREENS = [
@@ -527,7 +527,7 @@ async def look_at_a_cluster(browser):
         await context.close()
 
 
-async def look_at_replicas(browser):
+async def look_at_replicas(browser: Browser) -> None:
     """Three servers with a replicated stream, which lose one server and then their majority."""
     rows = "[...document.querySelectorAll('#replica_rows tr')].map(row => [...row.cells].map(cell => cell.textContent))"
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as brokers:
@@ -545,7 +545,7 @@ async def look_at_replicas(browser):
             brokers.callback(stop, servers[name][0])
         context = await browser.new_context(viewport={"width": 1440, "height": 900})
 
-        async def replicas_of(name):
+        async def replicas_of(name: str) -> Page:
             page = await opened(context, servers[name][2], "replicas")
             await page.locator("#replicas").scroll_into_view_if_needed()
             await wait(page, "document.querySelector('#catalog_state').innerText.endsWith('leads the catalog of 3 servers.')")

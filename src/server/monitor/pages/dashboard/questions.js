@@ -3,13 +3,16 @@
 const base = document.body.dataset.base;
 const asked = new Map();
 
+/** @param {string} path */
 export const address = path => base + path;
 
 // Whether a request has no answer yet. A part that is refreshed waits for it: a slow server would
 // otherwise never complete an answer.
+/** @param {string} name */
 export const isAsked = name => asked.has(name);
 
 // The answer, or null. A request cancels an older one with the same name.
+/** @param {string} name @param {string} path */
 export async function ask(name, path) {
   asked.get(name)?.abort();
   const question = new AbortController();

@@ -3,7 +3,15 @@
 import { at, count, fill, plain, row, write } from "./figures.js";
 import { ask } from "./questions.js";
 
+/**
+ * @typedef {{ name: string, account: string, replicas: number, leader: string, lag: number | null,
+ *   missing: string[], trouble: string | null }} Stream
+ * @typedef {{ leader: string, servers: number, missing: string[], trouble: string | null,
+ *   total: number, led: number, streams: Stream[] }} Page
+ */
+
 export async function replicas() {
+  /** @type {Page | null} */
   const page = await ask("replicas", "/dashboard/replicas");
   if (!page) return;
   fill("replica_rows", page.streams.map(one => row([
