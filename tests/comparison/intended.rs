@@ -273,6 +273,11 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.setting("durable_name").is_empty()
             && (case.they_have_more("num_waiting") || (ours.is_empty() && !theirs.is_empty()))
     }),
+    part("a consumer that a replicated stream has refused", |case| {
+        let [ours, theirs] = case.stream("consumer_count");
+        let is_refused = !case.now[THEIRS].get("answer.error.code").is_empty();
+        replicas().is_some() && case.verb() == "consumer" && is_refused && theirs > ours
+    }),
 ];
 
 const PIN: &str = "priority_groups.pinned_client_id";

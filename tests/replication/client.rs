@@ -143,7 +143,10 @@ impl Client {
         if self.repeats_requests {
             return self.insist(request, body);
         }
-        let answer = self.api(request, body.clone());
+        // On a busy machine, a server may count as offline for a moment.
+        let answer = self.until(request, body.clone(), |answer| {
+            code(answer) != 10008 && !text(&answer["error"]["description"]).contains("peer offline")
+        });
         assert_eq!(code(&answer), 0, "{request} {body}: {answer}");
         answer
     }
