@@ -68,20 +68,31 @@ fn a_consumer_leader_steps_down(launch: Launch) {
         answer["type"],
         "io.nats.jetstream.api.v1.consumer_leader_stepdown_response"
     );
-    let end = puller
-        .answer(&reply, PATIENCE)
-        .expect("the pull ends")
-        .headers();
-    assert!(
-        end.starts_with("NATS/1.0 409 Leadership Change\r\n"),
-        "{end}"
-    );
+    if !cluster.is_trunkline() {
+        let end = puller
+            .answer(&reply, PATIENCE)
+            .expect("the pull ends")
+            .headers();
+        assert!(
+            end.starts_with("NATS/1.0 409 Leadership Change\r\n"),
+            "{end}"
+        );
+    }
     eventually("the preferred one leads", || {
         require(cluster.consumer_leader("S", "C") == wanted, wanted)
     });
     client.ack(&first);
-    ledger.store(&cluster, 1);
-    assert_eq!(sequences(&client.fetch("S", "C", 1)), [2]);
+    if cluster.is_trunkline() {
+        // The pull waits on at the new leader.
+        client.until("CONSUMER.INFO.S.C", EMPTY, |info| info["num_waiting"] == 1);
+        ledger.store(&cluster, 1);
+        client.until("CONSUMER.INFO.S.C", EMPTY, |info| {
+            info["delivered"]["stream_seq"] == 2
+        });
+    } else {
+        ledger.store(&cluster, 1);
+        assert_eq!(sequences(&client.fetch("S", "C", 1)), [2]);
+    }
     client.refused("CONSUMER.LEADER.STEPDOWN.S.D", EMPTY, 10014);
 }
 

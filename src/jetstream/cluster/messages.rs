@@ -26,6 +26,8 @@ pub(crate) struct Blob(pub(crate) Vec<u8>);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Asked {
+    /// It is a pull that has waited at an earlier leader of this stream.
+    pub(crate) pull_of: Option<String>,
     pub(crate) account: String,
     /// The client's server.
     pub(crate) origin: Peer,

@@ -394,6 +394,14 @@ impl Consumer {
         }
     }
 
+    /// Takes out the pull requests that another leader can go on with: reply subjects and bodies.
+    pub fn hand_over_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
+        match &mut self.side {
+            Side::Pull(requests) => requests.hand_over(self.config.priority_groups.first(), now),
+            _ => Vec::new(),
+        }
+    }
+
     /// The place before the first delivery.
     fn set_start(&mut self) {
         let before = self.cursor.next().saturating_sub(1);

@@ -513,6 +513,43 @@ impl Requests {
         }
     }
 
+    /// Takes out all requests, each with the body that asks another leader for the rest of it. Pins
+    /// end with their leader, so requests for them stay.
+    pub(super) fn hand_over(
+        &mut self,
+        group: Option<&String>,
+        now: Now,
+    ) -> Vec<(ReplySubject, String)> {
+        let mut all = Vec::new();
+        while let Some(key) = self
+            .lines
+            .iter()
+            .find_map(Chain::first)
+            .filter(|_| self.pins.is_none())
+        {
+            let request = &self.entries[key];
+            let left = Some(request.expires)
+                .filter(|at| *at < Now::NEVER)
+                .map(|at| at.since(now).as_nanos().max(1));
+            // A heartbeat must fit in twice.
+            let heartbeat = Some(request.heartbeat.as_nanos())
+                .filter(|it| left.is_some_and(|left| 2 * it <= left));
+            let body = serde_json::json!({
+                "batch": request.messages,
+                "max_bytes": request.bytes,
+                "no_wait": request.no_wait,
+                "expires": left.unwrap_or(0),
+                "idle_heartbeat": heartbeat.unwrap_or(0),
+                "group": group.map_or("", String::as_str),
+                "min_pending": request.min_pending,
+                "min_ack_pending": request.min_ack_pending,
+                "priority": request.priority.min(NO_PRIORITY - 1) * u8::from(self.policy == PriorityPolicy::Prioritized),
+            });
+            all.extend(self.remove(key).map(|reply| (reply, body.to_string())));
+        }
+        all
+    }
+
     fn set_wake(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
         self.wakes.remove(&(request.wake, key));

@@ -234,7 +234,7 @@ impl Host {
 
     /// Gives a message to its stream, or refuses it if the stream is not open.
     #[inline]
-    fn handle(
+    pub(super) fn handle(
         &mut self,
         key: u32,
         role: Role,

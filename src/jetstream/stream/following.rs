@@ -151,13 +151,33 @@ impl Stream {
         }
     }
 
-    /// Prepares to hand the lead over: notes the progress of consumers, and ends their pulls.
-    pub fn wind_down(&mut self) {
+    /// Prepares to hand the lead over, and notes the progress of consumers. Returns the pulls that
+    /// wait, as subject, reply subject and body.
+    pub fn wind_down(&mut self, time: Moment) -> Vec<(String, ReplySubject, String)> {
         self.finish_changes();
+        let mut pulls = Vec::new();
+        for name in self
+            .consumers
+            .names_after("")
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+        {
+            let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.config.name);
+            let own = self
+                .consumers
+                .get_mut(&name)
+                .map(|it| it.hand_over_pulls(time.now));
+            pulls.extend(
+                own.into_iter()
+                    .flatten()
+                    .map(|(reply, body)| (subject.clone(), reply, body)),
+            );
+        }
         self.consumers.note_all(&mut self.log);
         self.consumers
             .shut_down(|_| Status::LeadershipChange, &self.log);
         self.role = Role::Leaving;
+        pulls
     }
 
     /// Whether something that it wants to say has not left.

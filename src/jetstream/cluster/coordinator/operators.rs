@@ -352,7 +352,9 @@ impl Coordinator {
 
     /// Tells the system account that this server leads the catalog now.
     pub(super) fn announce_lead(&mut self) {
-        let cluster = self.report(self.time.now).cluster;
+        let mut cluster = self.report(self.time.now).cluster;
+        // Unlike the advisory of a stream, it has the peer id.
+        cluster.leader = self.roster.me.to_string();
         self.tell(&ClusterEvent::CatalogLeader(&cluster));
     }
 

@@ -10,7 +10,7 @@ use crate::api::{self, Call, Kind, Success};
 use crate::cluster::messages::{self, Asked, Blob, Control, News, ToReplica};
 use crate::cluster::{is_for_stream, stepdown, subjects};
 use crate::config::API_LEVEL;
-use crate::consumer::Interest;
+use crate::consumer::{Interest, Status};
 use crate::errors::{
     ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
 };
@@ -41,6 +41,7 @@ const FRONT: u32 = u32::MAX;
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 const REVISION_WAIT_MAX: Duration = Duration::from_secs(2);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 
 impl Pending {
@@ -110,11 +111,13 @@ impl Host {
         match self.retired_role(id) {
             // No stream has looked at it, so its client can repeat it at once.
             Some(Role::Messages) => self.responder.no_responders(message),
-            Some(_) => {
-                if let Some(ToReplica::Request(asked)) = messages::read(message.payload) {
-                    self.clustered().news.push_back(News::Request(asked));
+            Some(_) => match messages::read(message.payload) {
+                Some(ToReplica::Request(asked)) if asked.pull_of.is_some() => self.end_pull(&asked),
+                Some(ToReplica::Request(asked)) => {
+                    self.clustered().news.push_back(News::Request(asked))
                 }
-            }
+                _ => {}
+            },
             None => return false,
         }
         true
@@ -184,8 +187,61 @@ impl Host {
         self.responder.answer(&to, b"", payload);
     }
 
+    /// Keeps a pull until its stream has another leader. Some clients would wait long after a status.
+    pub(super) fn keep_pull(&mut self, key: u32, subject: String, reply: &[u8], body: String) {
+        let asked = Asked {
+            account: self.responder.account.to_string(),
+            pull_of: Some(self.streams[key].name.clone()),
+            subject,
+            reply: Blob(reply.to_vec()),
+            body: Blob(body.into_bytes()),
+            ..Asked::default()
+        };
+        self.put_off(
+            self.streams[key].id,
+            Box::new(asked),
+            self.responder.time.now,
+        );
+    }
+
+    fn end_pull(&mut self, pull: &Asked) {
+        let status = Status::LeadershipChange.to_string();
+        self.responder.answer(&pull.reply.0, status.as_bytes(), b"");
+    }
+
+    /// Gives a pull to the leader of its stream. Returns it while there is none.
+    fn pass_pull(
+        &mut self,
+        id: StreamId,
+        mut pull: Box<Asked>,
+        waited: Duration,
+        clients: &mut dyn Interest,
+    ) -> Option<Box<Asked>> {
+        let leader = subjects::leader(
+            self.roster().cluster,
+            &pull.account,
+            pull.pull_of.as_deref()?,
+        );
+        let own = self.by_id.get(&id).copied();
+        if let Some(key) = own.filter(|key| self.streams[*key].is_serving) {
+            self.handle(key, Role::Pulls, &pull.message()?, clients);
+        } else if pull.hops > 0 || waited >= LEADER_WAIT_MAX {
+            self.end_pull(&pull);
+        } else if clients.has_system_receiver(leader.as_bytes()) {
+            pull.hops = 1;
+            self.clustered()
+                .messages
+                .push_back((leader, messages::write(&ToReplica::Request(pull))));
+        } else {
+            return Some(pull);
+        }
+        None
+    }
+
     fn refuse_asked(&mut self, asked: &Asked, error: ApiError) {
-        if let Some(call) = Call::of(asked.subject.as_bytes()) {
+        if asked.pull_of.is_some() {
+            self.end_pull(asked);
+        } else if let Some(call) = Call::of(asked.subject.as_bytes()) {
             self.pass_answer(asked, &refusal(&call, error), true);
         }
     }
@@ -221,6 +277,9 @@ impl Host {
         clients: &mut dyn Interest,
     ) -> Option<Box<Asked>> {
         let waited = self.responder.time.now.since(since);
+        if asked.pull_of.is_some() {
+            return self.pass_pull(id, asked, waited, clients);
+        }
         let (call, message) = (Call::of(asked.subject.as_bytes())?, asked.message()?);
         let key = self.by_id.get(&id).copied().filter(|key| {
             let slot = &self.streams[*key];

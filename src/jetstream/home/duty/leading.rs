@@ -223,10 +223,10 @@ impl Host {
     /// Takes no more messages, and hands over to a member when all so far is committed.
     pub(super) fn begin_handover(&mut self, key: u32, duty: &mut Duty, member: u64) {
         self.set_serving(key, duty, false);
-        self.streams[key]
-            .open_stream()
-            .expect("it leads")
-            .wind_down();
+        let stream = self.streams[key].open_stream().expect("it leads");
+        for (subject, reply, body) in stream.wind_down(self.responder.time) {
+            self.keep_pull(key, subject, &reply, body);
+        }
         duty.lead.handover = Some((member, self.responder.time.now.after(HANDOVER_MAX)));
         self.touch(key);
     }
