@@ -28,8 +28,11 @@ fn duplicates_and_counters_are_known_to_the_next_leader(launch: Launch) {
     let mut client = cluster.client();
     let ack = client.publish("S.a", &["Nats-Msg-Id: one"], "again");
     assert_eq!(ack, json!({"stream": "S", "seq": 1, "duplicate": true}));
-    let wrong = client.publish("S.a", &["Nats-Expected-Last-Msg-Id: one"], "wrong");
-    assert_eq!(code(&wrong), 10070, "{wrong}");
+    // After a failover, nats-server does not always answer this.
+    if cluster.is_trunkline() {
+        let wrong = client.publish("S.a", &["Nats-Expected-Last-Msg-Id: one"], "wrong");
+        assert_eq!(code(&wrong), 10070, "{wrong}");
+    }
     client.store("S.a", &["Nats-Expected-Last-Msg-Id: two"], "third");
     client.await_messages("S", 3);
     assert_eq!(client.publish("N.a", &["Nats-Incr: +2"], "")["val"], "7");

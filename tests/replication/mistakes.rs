@@ -36,13 +36,7 @@ fn two_clusters_are_routed_together() {
     other[0].stop("INT");
     other[0].routes.push(one[0].route_address());
     other[0].start();
-    let texts = [
-        "another cluster",
-        "other cluster",
-        "different cluster",
-        "cluster id",
-    ];
-    await_warning(&[&one, &other], &texts);
+    await_warning(&[&one, &other], &["belongs to another"]);
 
     other.stop_all("INT");
     one.stop_all("INT");

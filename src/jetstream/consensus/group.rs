@@ -506,7 +506,7 @@ impl Group {
         let entries = ready.take_entries();
         let from = entries
             .first()
-            .map_or(window.last().0, |first| first.index - 1);
+            .map_or_else(|| window.last().0, |first| first.index - 1);
         window.append(entries);
         if let Some(hard) = ready.hs() {
             window.hard = hard.clone();

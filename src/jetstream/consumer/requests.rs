@@ -513,7 +513,7 @@ impl Requests {
         }
     }
 
-    /// Takes out all requests, each with the body that asks another leader for the rest of it. Pins
+    /// Takes out all requests, each with the body that asks another leader for its rest. Pins
     /// end with their leader, so requests for them stay.
     pub(super) fn hand_over(
         &mut self,

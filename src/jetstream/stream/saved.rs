@@ -109,7 +109,8 @@ impl Stream {
         }
     }
 
-    fn saved_consumers<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
+    /// The names of its consumers after one, also of those that another replica runs.
+    pub fn saved_consumers<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
         let configs = self.log.states().keys().filter(|name| name.ends_with(b"."));
         configs
             .filter_map(|name| consumer_of(name))

@@ -70,7 +70,7 @@ pub(super) enum Outcome {
     Show(u64, u64, bool),
     /// The answer leaves when the servers that are up have removed these streams.
     Removal(Vec<u64>, Vec<u8>),
-    Gather(Gathering),
+    Gather(Box<Gathering>),
     /// The leader hands over to this member, if there is one.
     StepDown(Option<u64>, Vec<u8>),
     /// Another change of its stream is under way.
@@ -249,7 +249,7 @@ impl Coordinator {
     fn begin_outcome(&mut self, asked: Asked, outcome: Outcome, network: &mut dyn Network) {
         let now = self.time.now;
         let until = match outcome {
-            Outcome::Gather(gathering) => return self.begin_gathering(asked, gathering, network),
+            Outcome::Gather(gathering) => return self.begin_gathering(asked, *gathering, network),
             Outcome::Show(..) => now.after(WAIT_MAX + HOLD_MAX),
             Outcome::Removal(..) => now.after(HOLD_MAX),
             outcome => return self.conclude(asked, outcome),

@@ -67,10 +67,10 @@ impl Coordinator {
         if request.call.kind == Kind::AccountInfo {
             let streams = Some(all.clone()).filter(|all| all.clone().nth(SURVEYED_MAX).is_none());
             let streams = streams.into_iter().flatten().cloned().collect();
-            return Ok(Outcome::Gather(Gathering {
+            return Ok(Outcome::Gather(Box::new(Gathering {
                 streams,
                 ..Gathering::default()
-            }));
+            })));
         }
         let mut options = NamesRequest::default();
         if json::has_options(request.body) {
@@ -109,7 +109,7 @@ impl Coordinator {
                 .take(STREAMS_SHOWN)
                 .map(|it| shown_bytes(&it.config)),
         );
-        Ok(Outcome::Gather(Gathering {
+        Ok(Outcome::Gather(Box::new(Gathering {
             page: Some(
                 Page {
                     total,
@@ -120,7 +120,7 @@ impl Coordinator {
             ),
             streams: rest.take(count).map(|it| Arc::clone(it)).collect(),
             ..Gathering::default()
-        }))
+        })))
     }
 
     pub(super) fn begin_gathering(

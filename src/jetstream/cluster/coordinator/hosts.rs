@@ -14,7 +14,7 @@ use crate::home::{Restored, StreamId};
 use crate::patterns::Comparison;
 use crate::store::{FileResult, Log, StreamDirectory, Ticket};
 use crate::stream::has_been_in_cluster;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::clock::Now;
@@ -111,16 +111,16 @@ impl Coordinator {
             };
             if is_unfinished {
                 self.remove_found(found);
-            } else if self.hosts.found.contains_key(&number) {
-                self.leave(&found.directory, "its number is that of another stream");
-            } else {
+            } else if let btree_map::Entry::Vacant(place) = self.hosts.found.entry(number) {
                 let unclaimed = Unclaimed {
                     found,
                     entry,
                     has_been_in_cluster,
                     is_left: false,
                 };
-                self.hosts.found.insert(number, unclaimed);
+                place.insert(unclaimed);
+            } else {
+                self.leave(&found.directory, "its number is that of another stream");
             }
         }
         for (directory, _) in raft_logs.into_values() {
@@ -304,14 +304,14 @@ impl Coordinator {
                 "the cluster has a stream of its name"
             }
             Some(entry)
-                if !catalog
+                if catalog
                     .are_free(
                         &directory.account,
                         &entry.config.subjects,
                         &[],
                         Comparison::unlimited(&meter),
                     )
-                    .is_ok() =>
+                    .is_err() =>
             {
                 "a stream of the cluster has one of its subjects"
             }

@@ -187,7 +187,7 @@ impl Host {
         self.responder.answer(&to, b"", payload);
     }
 
-    /// Keeps a pull until its stream has another leader. Some clients would wait long after a status.
+    /// Keeps a pull until its stream has another leader. After a status, some clients wait long.
     pub(super) fn keep_pull(&mut self, key: u32, subject: String, reply: &[u8], body: String) {
         let asked = Asked {
             account: self.responder.account.to_string(),

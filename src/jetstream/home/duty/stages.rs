@@ -288,15 +288,26 @@ impl Host {
                 .find(|it| roster.is_up(it.peer));
             if first.is_some_and(|it| it.peer == roster.me) {
                 let (cluster, stream) = (&self.describe(duty), stream.name());
-                self.announce(
-                    &ClusterEvent::Leader {
-                        stream,
-                        consumer: None,
-                        cluster,
-                        is_lost: true,
-                    },
-                    clients,
-                );
+                let own = self.streams[key].open_stream();
+                let consumers: Vec<String> = own
+                    .iter()
+                    .flat_map(|it| it.saved_consumers(""))
+                    .map(str::to_owned)
+                    .collect();
+                for consumer in [None]
+                    .into_iter()
+                    .chain(consumers.iter().map(|it| Some(&**it)))
+                {
+                    self.announce(
+                        &ClusterEvent::Leader {
+                            stream,
+                            consumer,
+                            cluster,
+                            is_lost: true,
+                        },
+                        clients,
+                    );
+                }
             }
         }
         let due = duty.note_at.max(if is_member {

@@ -106,8 +106,12 @@ impl Clients {
         body: &str,
     ) {
         self.connect(cluster);
+        // A write that cannot be committed would hold up the reads behind it.
+        let spares_first =
+            self.plan.mutant == Mutant::NoReadIndex && !matches!(request, Request::Get(..));
         let up: Vec<usize> = (0..self.plugs.len())
             .filter(|it| self.plugs[*it].is_some())
+            .filter(|it| *it > 0 || !spares_first)
             .collect();
         if up.is_empty() {
             return self.give_up(request);
@@ -346,11 +350,10 @@ impl Clients {
             }
         }
         let now = cluster.now;
-        let overdue: Vec<_> = self
-            .waiting
-            .extract_if(.., |_, (.., until)| *until <= now)
-            .collect();
-        for (number, (request, server, _)) in overdue {
+        let overdue = self.waiting.iter().filter(|(_, (.., until))| *until <= now);
+        for (number, (request, server, _)) in overdue.map(|(at, it)| (*at, *it)).collect::<Vec<_>>()
+        {
+            self.waiting.remove(&number);
             if request == Request::Pull {
                 self.say(cluster, server, &format!("UNSUB {number}\r\n"));
             }
@@ -416,7 +419,7 @@ impl Clients {
         let (ledger, error) = (&mut self.ledger, answer["error"]["err_code"].as_u64());
         let sequence = answer["seq"]
             .as_u64()
-            .or(answer["message"]["seq"].as_u64())
+            .or_else(|| answer["message"]["seq"].as_u64())
             .unwrap_or(0);
         match (request, error) {
             (Request::Publish(value, is_again), None) => {

@@ -92,7 +92,13 @@ impl Faults {
             Mutant::AckAtWritten | Mutant::UnwrittenVote | Mutant::EarlyCompaction => {
                 *pick(rng, &[0, 25, 50, 50])
             }
-            Mutant::NoReadIndex => 40,
+            Mutant::NoReadIndex => {
+                let forever = now.after(Duration::from_secs(60));
+                for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
+                    cluster.links.stall(from, to, forever);
+                }
+                return;
+            }
             Mutant::OldId => return self.lose_newest(cluster, one),
             _ => rng.below(100),
         };
