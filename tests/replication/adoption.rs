@@ -65,4 +65,9 @@ fn a_server_brings_its_streams_to_a_running_cluster() {
     client.must("STREAM.DELETE.TAKEN", EMPTY);
     cluster[3].stop("INT");
     assert!(files::contains(cluster[3].store(), "TAKEN of the newcomer"));
+
+    // The deleted stream does not come back with the newcomer's messages.
+    cluster.start_all();
+    cluster[3].await_health();
+    cluster.client().refused("STREAM.INFO.TAKEN", EMPTY, 10059);
 }

@@ -11,6 +11,8 @@ on_both_brands!(
     replicas_differ_in_the_unique_tag,
     a_new_placement_moves_a_stream,
     an_operator_moves_a_stream_off_a_server,
+    a_minority_of_the_servers_may_be_down,
+    a_single_replica_begins_again_on_a_wiped_server,
 );
 
 fn tagged(launch: Launch, tags: &[&[&str]], jetstream: &str) -> Cluster {
@@ -22,6 +24,33 @@ fn tagged(launch: Launch, tags: &[&[&str]], jetstream: &str) -> Cluster {
 
 fn placed(replicas: usize, tags: &[&str]) -> Value {
     json!({"num_replicas": replicas, "placement": {"tags": tags}})
+}
+
+/// As during each rolling upgrade.
+fn a_minority_of_the_servers_may_be_down(launch: Launch) {
+    let mut cluster = Cluster::start(launch, 3);
+    cluster[2].stop("INT");
+    cluster.catalog_leader();
+    let mut client = cluster.client();
+    client.insist("STREAM.CREATE.S", stream_config("S", json!({})));
+    assert_eq!(client.store("S.a", &[], "one"), 1);
+    cluster.start_all();
+    cluster[2].await_replica("S", 1);
+    assert_eq!(cluster.settled("S", 3), [0, 1, 2]);
+}
+
+fn a_single_replica_begins_again_on_a_wiped_server(launch: Launch) {
+    let mut cluster = Cluster::start(launch, 3);
+    let mut client = cluster.client();
+    client.add_stream("S", json!({"num_replicas": 1}));
+    client.store("S.a", &[], "lost");
+    let home = cluster.leader("S");
+    cluster[home].stop("KILL");
+    super::files::wipe(cluster[home].store());
+    cluster.start_all();
+    let mut client = cluster[home].client();
+    client.await_messages("S", 0);
+    assert_eq!(client.store("S.a", &[], "new"), 1);
 }
 
 /// Why a stream with these fields has no place.
