@@ -144,7 +144,6 @@ errors! {
     CONSUMER_NAME_CONTAINS_PATH_SEPARATORS: 10127, 400, "Consumer name can not contain path separators";
     STREAM_NAME_CONTAINS_PATH_SEPARATORS: 10128, 400, "Stream name can not contain path separators";
     STREAM_MOVE_NOT_IN_PROGRESS: 10129, 400, "stream reconfiguration not in progress";
-    STREAM_RECONFIGURATION_IN_PROGRESS: 10226, 400, "stream reconfiguration already in progress";
     CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH: 10131, 400, "Consumer create request did not match filtered subject from create subject";
     CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH: 10132, 400, "Consumer Durable and Name have to be equal if both are provided";
     REPLICAS_COUNT_CANNOT_BE_NEGATIVE: 10133, 400, "replicas count cannot be negative";
@@ -214,6 +213,7 @@ errors! {
     CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER: 10222, 400, "flow control ack policy requires unset max deliver";
     MESSAGE_SCHEDULES_TIME_ZONE_INVALID: 10223, 400, "message schedules time zone is invalid";
     CLUSTER_RESCUE: 10224, 400, "JetStream system rescue not applied: {err}";
+    STREAM_RECONFIGURATION_IN_PROGRESS: 10226, 400, "stream reconfiguration already in progress";
     MESSAGE_SOURCE_HDR_NOT_ALLOWED: 10227, 400, "message stream source header is not allowed";
 }
 
