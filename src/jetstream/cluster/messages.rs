@@ -131,6 +131,8 @@ pub(crate) struct Figures {
     pub(crate) number: u64,
     pub(crate) bytes: u64,
     pub(crate) consumers: usize,
+    /// The group and the term of the leader that tells them.
+    pub(crate) lead: (u64, u64),
 }
 
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.

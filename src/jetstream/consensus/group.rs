@@ -511,9 +511,15 @@ impl Group {
         if let Some(hard) = ready.hs() {
             window.hard = hard.clone();
         }
+        // After a crash, only the noted commit tells a member that it votes, and who else does.
+        let has_members = ready
+            .committed_entries()
+            .iter()
+            .any(|it| members_in(it).is_some());
+        let must_sync = ready.must_sync() || has_members;
         match &mut self.raft_log {
             Some(log) if is_restored => log.rewrite(self.identity, window, window.base.0),
-            Some(log) if ready.must_sync() => log.append(window, from),
+            Some(log) if must_sync => log.append(window, from),
             _ => {}
         }
         for state in ready.take_read_states() {
@@ -526,7 +532,7 @@ impl Group {
         let own = self
             .raft_log
             .as_ref()
-            .filter(|_| ready.must_sync())
+            .filter(|_| must_sync)
             .map(RaftLog::end);
         self.unwritten.push_back(Unwritten {
             number: ready.number(),

@@ -29,6 +29,8 @@ pub struct RaftLog {
     log: Log,
     /// Bytes since the last value.
     changed_bytes: usize,
+    /// For the next change. It keeps its room while the group is busy.
+    buffer: Vec<u8>,
     /// When failed work is tried again.
     retry_at: Now,
     /// Work on its files that is not done.
@@ -46,7 +48,7 @@ pub struct Saved {
 }
 
 const STATE: &[u8] = b"raft";
-const SEGMENT_BYTES: usize = 8 << 20;
+
 /// Written records that stay in memory. Nothing reads them.
 const CACHED_BYTES_MAX: u64 = 512 << 10;
 /// A group that rests keeps so many bytes of entries on the disk.
@@ -144,10 +146,11 @@ impl RaftLog {
 
     fn with(mut log: Log) -> RaftLog {
         log.forget_state_values();
-        log.set_segment_bytes_max(SEGMENT_BYTES);
+
         RaftLog {
             log,
             changed_bytes: 0,
+            buffer: Vec::new(),
             retry_at: Now::NEVER,
             orders_out: 0,
             is_damaged: false,
@@ -174,11 +177,10 @@ impl RaftLog {
 
     /// Adds the vote, and the entries behind `from`.
     pub(super) fn append(&mut self, window: &Window, from: u64) {
-        let bytes: usize = window.after(from).map(|entry| entry.data.len() + 16).sum();
-        let mut change = Vec::with_capacity(bytes + 40);
-        write_change(window, from, window.after(from), &mut change);
-        self.log.change_state(STATE, &change);
-        self.changed_bytes += change.len();
+        self.buffer.clear();
+        write_change(window, from, window.after(from), &mut self.buffer);
+        self.log.change_state(STATE, &self.buffer);
+        self.changed_bytes += self.buffer.len();
     }
 
     /// Whether a new value would let a file go.
@@ -212,6 +214,11 @@ impl RaftLog {
     }
 
     pub(super) fn free_memory(&mut self) {
+        self.buffer = Vec::new();
+        self.free_cache();
+    }
+
+    fn free_cache(&mut self) {
         // One lap closes the tail, one marks it, and one frees it.
         for _ in 0..3 {
             self.log.free_cache(Shortage::None);
@@ -260,7 +267,7 @@ impl RaftLog {
         self.orders_out -= 1;
         self.log.completed(ticket, result);
         if self.log.cache_bytes() > CACHED_BYTES_MAX {
-            self.free_memory();
+            self.free_cache();
         }
         if self.log.wants_retry() {
             self.retry_at = self.retry_at.min(now.after(RETRY_AFTER));

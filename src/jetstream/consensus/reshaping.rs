@@ -99,6 +99,15 @@ impl Group {
             };
             return Some(Members([&members.0[..], &[new]].concat()));
         }
+        // Of two members on one server, one is gone. As a voter it would count as a further loss.
+        let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
+        let is_replaced = |member: &&Member| {
+            let mut others = members.0.iter().filter(|it| it.peer == member.peer);
+            others.any(|other| silence(other) < silence(member))
+        };
+        if let Some(old) = members.0.iter().filter(is_replaced).find(|it| may_go(it)) {
+            return Some(without(old.id));
+        }
         let has_all = self.has_voters_on(wanted);
         for (place, member) in members.0.iter().enumerate() {
             let is_wanted = wanted.contains(&member.peer);
@@ -109,13 +118,9 @@ impl Group {
                 promoted.0[place].is_voter = true;
                 return Some(promoted);
             }
-            let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
-            let is_replaced = members
-                .voters()
-                .any(|other| other.peer == member.peer && silence(&other) < silence(member));
             let is_unwanted =
                 !is_wanted && (has_all || !member.is_voter || !roster.is_up(member.peer));
-            if (is_replaced || is_unwanted) && may_go(member) {
+            if is_unwanted && may_go(member) {
                 return Some(without(member.id));
             }
         }

@@ -374,7 +374,13 @@ impl Log {
         own.position += 1;
         if lead.open.capacity() == 0 {
             // Entries of a busy stream are alike.
-            lead.open.reserve(lead.committed.bytes.min(1 << 20));
+            let before = lead
+                .closed
+                .iter()
+                .chain([&lead.committed])
+                .map(|it| it.bytes);
+            lead.open
+                .reserve(before.max().unwrap_or(0).min(1 << 20) / 4 * 5);
         }
         change.write(&mut lead.open);
         lead.has_erased |= matches!(change, Change::Erase(_));

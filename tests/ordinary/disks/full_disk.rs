@@ -151,10 +151,12 @@ fn frees_a_disk_that_others_have_filled(free: impl FnOnce(&mut ApiClient)) {
     volume.fill_up();
     let is_full = || health(volume.server.server())["status"] != "ok";
     // Large messages soon use up the space that the segment has reserved.
-    assert!(wait_until(PATIENCE, || {
-        client.store("jobs", &[0; 10_000]);
+    let mut answer = Value::Null;
+    let has_filled = wait_until(PATIENCE, || {
+        answer = client.store("jobs", &[0; 10_000]);
         is_full()
-    }));
+    });
+    assert!(has_filled, "{answer}\n{}", volume.server.server().log());
     assert_eq!(client.store("jobs", b"x")["error"]["err_code"], 10023);
     free(&mut client);
     await_shrinking(volume.server.store(), "Q", 300_000);

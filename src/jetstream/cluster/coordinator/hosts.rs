@@ -247,7 +247,11 @@ impl Coordinator {
                     hosts.unplaced.insert(number);
                     return;
                 };
-                let shards = (0..=u8::MAX).take(self.setup.shards).map(ShardId);
+                // The first shard has the coordinator. Servers on one machine begin with different ones.
+                let count = self.setup.shards;
+                let place = self.roster.servers.range(..self.roster.me).count();
+                let all = (0..=u8::MAX).take(count).map(ShardId);
+                let shards = all.cycle().skip((place + 1) % count.max(1)).take(count);
                 let load = |shard: &ShardId| {
                     (
                         hosts.counts.get(&(account, *shard)).copied(),

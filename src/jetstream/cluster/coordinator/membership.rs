@@ -455,8 +455,7 @@ impl Coordinator {
 
     /// Applies what is committed, and keeps the group's members in step with the servers.
     pub(super) fn run_seat(&mut self) {
-        let (now, wanted) = (self.time.now, self.catalog_servers());
-        let is_founding = self.membership.founding.is_some();
+        let (now, is_founding) = (self.time.now, self.membership.founding.is_some());
         let Some(Seat { catalog, replica }) = self.seat.as_mut().filter(|_| !is_founding) else {
             return;
         };
@@ -475,7 +474,11 @@ impl Coordinator {
                 .iter_mut()
                 .for_each(|lead| lead.must_review = true);
         }
+        let wanted = self.catalog_servers();
+        let Seat { catalog, replica } = self.seat.as_mut().expect("it has just been used");
+        // A catalog that lacks entries may lack servers.
         let must_go = !catalog.servers.is_empty()
+            && catalog.log.applied().index >= replica.group.committed()
             && replica.group.reshape(&wanted, &self.roster, now) == Reshaped::MustHandOver;
         let is_stalled = replica
             .group

@@ -113,6 +113,7 @@ impl Coordinator {
 
     pub(super) fn take_resignation(&mut self, number: u64) {
         self.usage.led.remove(&number);
+        self.usage.news.remove(&number);
         let stream = self
             .seat
             .as_ref()
@@ -124,6 +125,18 @@ impl Coordinator {
 
     pub(super) fn take_figures(&mut self, from: Peer, all: Vec<Figures>) {
         for figures in all {
+            // The last beat of a leader may come after the first one of the next.
+            let is_later = |(known, _): &(Figures, Peer)| {
+                known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
+            };
+            if self
+                .usage
+                .streams
+                .get(&figures.number)
+                .is_some_and(is_later)
+            {
+                continue;
+            }
             // A server that has just started gets figures before it has the catalog.
             let stream = self
                 .seat

@@ -121,6 +121,10 @@ impl Host {
             number: slot.id.0,
             bytes,
             consumers: slot.consumers(),
+            lead: slot
+                .duty
+                .as_ref()
+                .map_or((0, 0), |it| (it.assignment.group, it.lead.term)),
         }
     }
 

@@ -124,16 +124,11 @@ impl Host {
     fn fault_of_member(&mut self, key: u32, duty: &Duty) -> Option<&'static str> {
         let (group, slot) = (&duty.replica.as_ref()?.group, &mut self.streams[key]);
         // A sole voter has no other replica to be repaired from.
-        let has_others = || {
-            group
-                .members()
-                .voters()
-                .any(|it| it.id != group.identity().member)
-        };
+        let has_others = || !group.is_voter() || group.members().voters().count() > 1;
         // A Raft log that is cut or old may know no other voters, and would elect its member alone.
         let is_behind = group.identity().group == duty.assignment.group
             && group.last().0 < duty.assignment.committed;
-        if group.is_broken() || is_behind && group.is_voter() && !has_others() {
+        if group.is_broken() || is_behind && !has_others() {
             return Some("it has lost entries that it had acknowledged");
         }
         if let Some(failure) = slot.failure() {

@@ -26,6 +26,8 @@ pub(super) fn link(io: &mut ShardIo, link: NewLink) {
     transport.is_link = true;
     begin(io, id, transport);
     if !link.opened.is_empty() {
+        // These bytes may have come after the drain of this turn.
+        io.drain_lanes();
         io.read_next(id, Part::Opened(Kept::new(link.opened)));
     }
 }
