@@ -176,6 +176,24 @@ fn frees_a_disk_that_others_have_filled(free: impl FnOnce(&mut ApiClient)) {
 }
 
 #[test]
+fn a_disk_that_others_fill_between_two_writes_is_not_healthy() {
+    if !may_change_mounts() {
+        return;
+    }
+    let volume = SmallVolume::start(8, NO_LIMIT);
+    assert_eq!(with_queue(&volume).store("jobs", b"x")["seq"], 1);
+    // The stream's last write comes a little after its answer.
+    std::thread::sleep(Duration::from_millis(500));
+    volume.fill_up();
+    let is_full = || health(volume.server.server())["status"] != "ok";
+    assert!(
+        wait_until(PATIENCE, is_full),
+        "{}",
+        volume.server.server().log()
+    );
+}
+
+#[test]
 fn acks_free_a_disk_that_others_have_filled() {
     frees_a_disk_that_others_have_filled(|client| {
         let count = client.state("Q")["messages"].as_u64().expect("a count");

@@ -40,6 +40,8 @@ struct State {
     is_low: bool,
     /// The fault that tells the monitor of the full disk.
     fault: Option<Arc<StreamDirectory>>,
+    /// The stream that has written last while space was low. The fault names it.
+    writer: Option<StreamDirectory>,
     is_closed: bool,
 }
 
@@ -110,7 +112,17 @@ impl Reserve {
         if is_large || state.is_low || state.file.is_none() {
             self.measure(&mut state);
         }
-        if self.space.is_full() && state.fault.is_none() {
+        if state.is_low {
+            state.writer = Some(stream.clone());
+            self.show_fault(&mut state);
+        }
+    }
+
+    fn show_fault(&self, state: &mut State) {
+        if self.space.is_full()
+            && state.fault.is_none()
+            && let Some(stream) = &state.writer
+        {
             // The fault is the disk's: it outlasts further writes of the stream, and its deletion.
             let fault = Arc::new(StreamDirectory {
                 number: 0,
@@ -133,6 +145,7 @@ impl Reserve {
                 let waited = self.changed.wait_timeout(state, LOOK_EVERY);
                 state = waited.unwrap_or_else(PoisonError::into_inner).0;
                 self.measure(&mut state);
+                self.show_fault(&mut state);
             } else {
                 let waited = self.changed.wait(state);
                 state = waited.unwrap_or_else(PoisonError::into_inner);
