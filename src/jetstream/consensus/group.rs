@@ -430,6 +430,15 @@ impl Group {
         self.reads.0
     }
 
+    /// The files of the stream have the entries up to `index`, so these are committed. After a crash
+    /// the Raft log may not say that. Only a leader's entries are sure to be the same ones.
+    pub fn note_committed(&mut self, index: u64) {
+        if self.is_leader() {
+            let log = &mut self.node.raft.raft_log;
+            log.commit_to(index.min(log.last_index()));
+        }
+    }
+
     /// The only voter of a new group becomes its leader.
     pub fn begin_alone(&mut self, now: Now) {
         let _ = self.node.campaign();
@@ -548,6 +557,12 @@ impl Group {
                 Some(Ok(_)) => self.members = members,
                 _ => self.is_broken = true,
             }
+        }
+        // One that was elected before it knew of its removal. The library would panic on its writes.
+        if self.is_leader() && !self.is_voter() {
+            self.node
+                .raft
+                .become_follower(self.term(), raft::INVALID_ID);
         }
         if is_restored {
             self.restoring = Some(number);

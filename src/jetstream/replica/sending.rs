@@ -211,6 +211,9 @@ impl Replica {
     /// Does one slice of the copies for members that are behind.
     pub fn send_copies(&mut self, log: &mut Log, roster: &Roster, now: Now) -> Rest {
         let group = &mut self.group;
+        if !log.is_leading() {
+            group.note_committed(log.applied().index);
+        }
         let base = group.window().0;
         for to in group.take_behind() {
             if !self.sendings.iter().any(|one| one.to == to) {
