@@ -430,8 +430,8 @@ impl Group {
         self.reads.0
     }
 
-    /// The files of the stream have the entries up to `index`, so these are committed. After a crash
-    /// the Raft log may not say that. Only a leader's entries are sure to be the same ones.
+    /// The files of the stream have the entries up to `index`, so these are committed. After a
+    /// crash the Raft log may not say that. Only a leader's entries are sure to be the same ones.
     pub fn note_committed(&mut self, index: u64) {
         if self.is_leader() {
             let log = &mut self.node.raft.raft_log;
@@ -558,7 +558,7 @@ impl Group {
                 _ => self.is_broken = true,
             }
         }
-        // One that was elected before it knew of its removal. The library would panic on its writes.
+        // It was elected before it knew of its removal. The library would panic on its writes.
         if self.is_leader() && !self.is_voter() {
             self.node
                 .raft

@@ -247,7 +247,7 @@ impl Coordinator {
                     hosts.unplaced.insert(number);
                     return;
                 };
-                // The first shard has the coordinator. Servers on one machine begin with different ones.
+                // Servers that share a machine begin with different shards.
                 let count = self.setup.shards;
                 let place = self.roster.servers.range(..self.roster.me).count();
                 let all = (0..=u8::MAX).take(count).map(ShardId);
