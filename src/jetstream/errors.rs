@@ -30,6 +30,26 @@ impl ApiError {
             ..*self
         }
     }
+
+    /// The same for a text with two places.
+    #[must_use]
+    pub fn with_both(&self, first: &str, second: &str) -> ApiError {
+        let (start, rest) = self
+            .description
+            .split_at(self.description.find('}').map_or(0, |end| end + 1));
+        let part = |text: &str, detail| {
+            ApiError {
+                description: text.to_owned().into(),
+                ..*self
+            }
+            .with(detail)
+            .description
+        };
+        ApiError {
+            description: format!("{}{}", part(start, first), part(rest, second)).into(),
+            ..*self
+        }
+    }
 }
 
 /// Makes a constant of each row: its name, `err_code`, `code` and text.
@@ -60,11 +80,18 @@ errors! {
     CONSUMER_DURABLE_NAME_NOT_SET: 10018, 400, "consumer expected to be durable but a durable name was not set";
     CONSUMER_EPHEMERAL_WITH_DURABLE_IN_SUBJECT: 10019, 400, "consumer expected to be ephemeral but detected a durable name set in subject";
     CONSUMER_EPHEMERAL_WITH_DURABLE_NAME: 10020, 400, "consumer expected to be ephemeral but a durable name was set in request";
+    EXTERNAL_API_OVERLAP: 10021, 400, "stream external api prefix {prefix} must not overlap with {subject}";
+    EXTERNAL_DELIVER_OVERLAP: 10022, 400, "stream external delivery prefix {prefix} overlaps with stream subject {subject}";
     INSUFFICIENT_RESOURCES: 10023, 503, "insufficient resources";
+    EXTERNAL_DELIVER_INVALID: 10024, 400, "stream external delivery prefix {prefix} must not contain wildcards";
     INVALID_JSON: 10025, 400, "invalid JSON: {err}";
     MAXIMUM_CONSUMERS_LIMIT: 10026, 400, "maximum consumers limit reached";
     MAXIMUM_STREAMS_LIMIT: 10027, 400, "maximum number of streams reached";
     MEMORY_RESOURCES_EXCEEDED: 10028, 500, "insufficient memory resources available";
+    MIRROR_CONSUMER_SETUP_FAILED: 10029, 500, "{err}";
+    MIRROR_MAX_MESSAGE_SIZE: 10030, 400, "stream mirror must have max message size >= source";
+    MIRROR_WITH_SOURCES: 10031, 400, "stream mirrors can not also contain other sources";
+    MIRROR_WITH_SUBJECTS: 10034, 400, "stream mirrors can not contain subjects";
     NO_ACCOUNT: 10035, 503, "account not found";
     NO_MESSAGE_FOUND: 10037, 404, "no message found";
     NOT_EMPTY_REQUEST: 10038, 400, "expected an empty request payload";
@@ -72,6 +99,8 @@ errors! {
     CLUSTER_PEER_NOT_MEMBER: 10040, 400, "peer not a member";
     SEQUENCE_NOT_FOUND: 10043, 400, "sequence {seq} not found";
     CLUSTER_SERVER_NOT_MEMBER: 10044, 400, "server is not a member of the cluster";
+    SOURCE_CONSUMER_SETUP_FAILED: 10045, 500, "{err}";
+    SOURCE_MAX_MESSAGE_SIZE: 10046, 400, "stream source must have max message size >= target";
     STORAGE_RESOURCES_EXCEEDED: 10047, 500, "insufficient storage resources available";
     STREAM_CREATE: 10049, 500, "{err}";
     STREAM_DELETE: 10050, 500, "{err}";
@@ -79,6 +108,7 @@ errors! {
     STREAM_INVALID_CONFIG: 10052, 500, "{err}";
     STREAM_LIMITS: 10053, 500, "{err}";
     STREAM_MESSAGE_EXCEEDS_MAXIMUM: 10054, 400, "message size exceeds maximum allowed";
+    MIRROR_NOT_UPDATABLE: 10055, 400, "stream mirror configuration can not be updated";
     STREAM_MISMATCH: 10056, 400, "stream name in subject does not match request";
     STREAM_MSG_DELETE_FAILED: 10057, 500, "{err}";
     STREAM_NAME_IN_USE: 10058, 400, "stream name already in use with a different configuration";
@@ -153,9 +183,21 @@ errors! {
     CONSUMER_MULTIPLE_FILTERS_NOT_ALLOWED: 10137, 400, "consumer with multiple subject filters cannot use subject based API";
     CONSUMER_OVERLAPPING_SUBJECT_FILTERS: 10138, 400, "consumer subject filters cannot overlap";
     CONSUMER_EMPTY_FILTER: 10139, 400, "consumer filter in FilterSubjects cannot be empty";
+    SOURCE_DUPLICATE: 10140, 400, "duplicate source configuration detected";
+    SOURCE_INVALID_STREAM_NAME: 10141, 400, "sourced stream name is invalid";
+    MIRROR_INVALID_STREAM_NAME: 10142, 400, "mirrored stream name is invalid";
+    MIRROR_WITH_FIRST_SEQ: 10143, 400, "stream mirrors can not have first sequence configured";
+    SOURCE_MULTIPLE_FILTERS: 10144, 400, "source with multiple subject transforms cannot also have a single subject filter";
+    SOURCE_INVALID_FILTER: 10145, 400, "source transform source: {err}";
+    SOURCE_INVALID_DESTINATION: 10146, 400, "source transform: {err}";
+    SOURCE_OVERLAPPING_FILTERS: 10147, 400, "source filters can not overlap";
     CONSUMER_ALREADY_EXISTS: 10148, 400, "consumer already exists";
     CONSUMER_DOES_NOT_EXIST: 10149, 400, "consumer does not exist";
+    MIRROR_MULTIPLE_FILTERS: 10150, 400, "mirror with multiple subject transforms cannot also have a single subject filter";
+    MIRROR_INVALID_FILTER: 10151, 400, "mirror transform source: {err}";
+    MIRROR_OVERLAPPING_FILTERS: 10152, 400, "mirror subject filters can not overlap";
     CONSUMER_INACTIVE_THRESHOLD_EXCESS: 10153, 400, "consumer inactive threshold exceeds system limit of {limit}";
+    MIRROR_INVALID_DESTINATION: 10154, 400, "mirror transform: {err}";
     STREAM_TRANSFORM_INVALID_SOURCE: 10155, 400, "stream transform source: {err}";
     STREAM_TRANSFORM_INVALID_DESTINATION: 10156, 400, "stream transform: {err}";
     PEDANTIC: 10157, 400, "pedantic mode: {err}";
@@ -173,6 +215,7 @@ errors! {
     MESSAGE_INCR_PAYLOAD: 10170, 400, "message counter has payload";
     MESSAGE_INCR_INVALID: 10171, 400, "message counter increment is invalid";
     MESSAGE_COUNTER_BROKEN: 10172, 400, "message counter is broken";
+    MIRROR_WITH_COUNTERS: 10173, 400, "stream mirrors can not also calculate counters";
     ATOMIC_PUBLISH_DISABLED: 10174, 400, "atomic publish is disabled";
     ATOMIC_PUBLISH_MISSING_SEQUENCE: 10175, 400, "atomic publish sequence is missing";
     ATOMIC_PUBLISH_INCOMPLETE: 10176, 400, "atomic publish batch is incomplete";
@@ -184,6 +227,8 @@ errors! {
     CONSUMER_ACK_WAIT_NEGATIVE: 10183, 400, "consumer ack wait needs to be positive";
     CONSUMER_BACKOFF_NEGATIVE: 10184, 400, "consumer backoff needs to be positive";
     REQUIRED_API_LEVEL: 10185, 412, "JetStream minimum api level required";
+    MIRROR_WITH_SCHEDULES: 10186, 400, "stream mirrors can not also schedule messages";
+    SOURCE_WITH_SCHEDULES: 10187, 400, "stream source can not also schedule messages";
     MESSAGE_SCHEDULES_DISABLED: 10188, 400, "message schedules is disabled";
     MESSAGE_SCHEDULES_PATTERN_INVALID: 10189, 400, "message schedules pattern is invalid";
     MESSAGE_SCHEDULES_TARGET_INVALID: 10190, 400, "message schedules target is invalid";
@@ -194,6 +239,7 @@ errors! {
     CONSUMER_OFFLINE: 10195, 500, "consumer is offline: {err}";
     CONSUMER_PRIORITY_GROUP_WITH_POLICY_NONE: 10196, 400, "consumer can not have priority groups when policy is none";
     CONSUMER_PINNED_TTL_WITHOUT_PRIORITY_POLICY: 10197, 400, "PinnedTTL cannot be set when PriorityPolicy is none";
+    MIRROR_WITH_ATOMIC_PUBLISH: 10198, 400, "stream mirrors can not also use atomic publishing";
     ATOMIC_PUBLISH_TOO_LARGE: 10199, 400, "atomic publish batch is too large: {size}";
     ATOMIC_PUBLISH_INVALID_COMMIT: 10200, 400, "atomic publish batch commit is invalid";
     ATOMIC_PUBLISH_DUPLICATE: 10201, 400, "atomic publish batch contains duplicate message id";
@@ -203,9 +249,15 @@ errors! {
     BATCH_PUBLISH_INVALID_PATTERN: 10206, 400, "batch publish pattern is invalid";
     BATCH_PUBLISH_INVALID_ID: 10207, 400, "batch publish ID is invalid";
     BATCH_PUBLISH_UNKNOWN_ID: 10208, 400, "batch publish ID unknown";
+    MIRROR_WITH_BATCH_PUBLISH: 10209, 400, "stream mirrors can not also use batch publishing";
     ATOMIC_PUBLISH_TOO_MANY: 10210, 429, "atomic publish too many inflight";
     BATCH_PUBLISH_TOO_MANY: 10211, 429, "batch publish too many inflight";
     MESSAGE_SCHEDULES_SCHEDULER_INVALID: 10212, 400, "message schedules invalid scheduler";
+    MIRROR_CONSUMER_INVALID: 10213, 400, "stream mirror consumer config is invalid";
+    MIRROR_CONSUMER_REQUIRES_ACK_FC: 10214, 400, "stream mirror consumer requires flow control ack policy";
+    SOURCE_CONSUMER_INVALID: 10215, 400, "stream source consumer config is invalid";
+    SOURCE_CONSUMER_DUPLICATE: 10216, 400, "duplicate stream source consumer detected";
+    SOURCE_CONSUMER_REQUIRES_ACK_FC: 10217, 400, "stream source consumer requires flow control ack policy";
     CONSUMER_ACK_FC_REQUIRES_PUSH: 10218, 400, "flow control ack policy requires a push based consumer";
     CONSUMER_ACK_FC_REQUIRES_FC: 10219, 400, "flow control ack policy requires flow control";
     CONSUMER_ACK_FC_REQUIRES_MAX_ACK_PENDING: 10220, 400, "flow control ack policy requires max ack pending";
@@ -213,8 +265,10 @@ errors! {
     CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER: 10222, 400, "flow control ack policy requires unset max deliver";
     MESSAGE_SCHEDULES_TIME_ZONE_INVALID: 10223, 400, "message schedules time zone is invalid";
     CLUSTER_RESCUE: 10224, 400, "JetStream system rescue not applied: {err}";
+    STREAM_IDENTITY_MISMATCH: 10225, 400, "consumer's stream identity does not match: {msg}";
     STREAM_RECONFIGURATION_IN_PROGRESS: 10226, 400, "stream reconfiguration already in progress";
     MESSAGE_SOURCE_HDR_NOT_ALLOWED: 10227, 400, "message stream source header is not allowed";
+    SOURCE_FLOW_CONTROL_STALLED: 10228, 500, "stream source consumer stalled on flow control";
 }
 
 #[cfg(test)]

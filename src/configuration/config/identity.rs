@@ -9,9 +9,9 @@ use std::path::Path;
 /// reports it as its version.
 pub const NATS_SERVER_VERSION: &str = "2.15.1";
 
-/// The level of nats-server's JetStream API: that of 2.14. Clients look at it before they use a
+/// The level of nats-server's JetStream API: that of 2.15. Clients look at it before they use a
 /// feature. What this server does not have of the levels up to this one is refused by name.
-pub const JETSTREAM_API_LEVEL: u32 = 4;
+pub const JETSTREAM_API_LEVEL: u32 = 5;
 
 /// The program's name: the file name of argument zero.
 #[derive(Clone, Debug, PartialEq, Eq)]

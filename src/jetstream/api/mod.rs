@@ -22,8 +22,8 @@ pub use consumers::{
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
     AccountInfo, AccountStats, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus, Info,
-    InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, StreamInfo, StreamList,
-    StreamState, Tier, fitting, listed_bytes,
+    InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
+    StreamList, StreamState, Tier, fitting, listed_bytes,
 };
 
 /// What answers tell of the server, and how it reads requests.

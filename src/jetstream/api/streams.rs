@@ -1,6 +1,7 @@
 //! Requests about streams and the account, and the answers.
 
-use crate::config::{AccountLimits, StreamConfig};
+use crate::config::{AccountLimits, External, StreamConfig, StreamSource, SubjectTransform};
+use crate::errors::ApiError;
 use crate::json::Nanos;
 use crate::json::{Time, is_default};
 use crate::store::{LogState, Report};
@@ -112,11 +113,52 @@ pub struct StreamInfo {
     pub domain: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Cluster>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<Box<SourceInfo>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<SourceInfo>,
     /// The time of the answer.
     #[serde(rename = "ts")]
     pub time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub did_create: bool,
+}
+
+/// How far a mirror or a source is.
+#[derive(Clone, Debug, Serialize)]
+pub struct SourceInfo {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub external: Option<External>,
+    /// Messages that the origin had left at its last delivery.
+    pub lag: u64,
+    /// Of a source: the last sequence of the origin that it is done with.
+    #[serde(rename = "seq", skip_serializing_if = "is_default")]
+    pub sequence: u64,
+    /// How long ago the origin was heard of. -1: never.
+    pub active: Nanos,
+    #[serde(skip_serializing_if = "is_default")]
+    pub error: Option<ApiError>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub filter_subject: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subject_transforms: Vec<SubjectTransform>,
+}
+
+impl SourceInfo {
+    /// Before the first contact.
+    pub fn new(source: &StreamSource) -> SourceInfo {
+        SourceInfo {
+            name: source.name.clone(),
+            external: source.external.clone(),
+            lag: 0,
+            sequence: 0,
+            active: Nanos(-1),
+            error: None,
+            filter_subject: source.filter_subject.clone(),
+            subject_transforms: source.subject_transforms.clone(),
+        }
+    }
 }
 
 /// The servers that have a stream. A server without a cluster leads all its streams.

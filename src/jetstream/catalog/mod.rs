@@ -30,6 +30,8 @@ pub(crate) use placement::{Placed, Placement};
 
 /// Names in one answer.
 pub(crate) const NAMES_SHOWN: usize = 1024;
+/// About what a mirror or a source takes in a list, beside its subjects.
+const ORIGIN_SHOWN_BYTES: usize = 512;
 /// Streams in one answer.
 pub(crate) const STREAMS_SHOWN: usize = 256;
 
@@ -199,7 +201,7 @@ impl Catalog {
             // nats-server counts one byte for a stream without a limit.
             self.check_reservation(config.storage, reservation(&config).max(1))?;
         }
-        let config = config::check(config, &self.limits, &server.limits)?;
+        let config = self.check(config, server)?;
         if config.num_replicas > 1 {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
@@ -223,9 +225,18 @@ impl Catalog {
         Ok(Decision::Order(Order::Create(Box::new(entry))))
     }
 
+    fn check(&self, config: StreamConfig, server: &Server) -> Result<StreamConfig, ApiError> {
+        let pedantic = config.pedantic;
+        let mut config = config::check(config, &self.limits, &server.limits)?;
+        config::check_origins(&mut config, pedantic, |name| {
+            Some(&self.streams.get(name)?.config)
+        })?;
+        Ok(config)
+    }
+
     fn update(&mut self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
         let config: StreamConfig = read(request.body, server)?;
-        let config = config::check(config, &self.limits, &server.limits)?;
+        let config = self.check(config, server)?;
         let name = request.call.stream;
         if config.name != name {
             return Err(errors::STREAM_MISMATCH);
@@ -451,7 +462,12 @@ pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamC
 
 /// The bytes of a configuration that clients choose.
 pub(crate) fn shown_bytes(config: &StreamConfig) -> usize {
-    config.description.len() + api::listed_bytes(&config.subjects, &config.metadata)
+    let origins = config
+        .origins()
+        .map(|it| ORIGIN_SHOWN_BYTES + 2 * it.selection().len());
+    origins.sum::<usize>()
+        + config.description.len()
+        + api::listed_bytes(&config.subjects, &config.metadata)
 }
 
 /// The bytes that a stream reserves.

@@ -142,14 +142,6 @@ const ABOUT_FEATURES: &[Rule] = &[
         |config| config.compression != Compression::None,
         "stream compression is not supported by this server",
     ),
-    (
-        |config| config.mirror.is_some(),
-        "stream mirrors are not supported by this server",
-    ),
-    (
-        |config| !config.sources.is_empty(),
-        "stream sources are not supported by this server",
-    ),
 ];
 
 const ABOUT_PLACEMENT: &[Rule] = &[(
@@ -185,10 +177,11 @@ pub fn check(
     follow(ABOUT_SUBJECTS, &config)?;
     defaults::fill_in_rollups(&mut config)?;
     follow(ABOUT_FEATURES, &config)?;
-    if config.subjects.is_empty() {
-        config.subjects.push(config.name.clone());
-    } else {
+    super::sources::check(&config)?;
+    if !config.subjects.is_empty() {
         check_subjects(&config)?;
+    } else if !config.has_origins() {
+        config.subjects.push(config.name.clone());
     }
     super::limits::check_stream_bytes(account, &config)?;
     transforms::check(&mut config)?;

@@ -28,12 +28,13 @@ pub(super) fn fill_in_limits(config: &mut StreamConfig) -> Result<(), ApiError> 
     Ok(())
 }
 
-/// Sets the window for duplicates: no longer than the server allows, or than messages stay.
+/// Sets the window for duplicates: no longer than the server allows, or than messages stay. A
+/// stream with origins has none unless it asks.
 pub(super) fn fill_in_window(
     config: &mut StreamConfig,
     server: &ServerLimits,
 ) -> Result<(), ApiError> {
-    if config.duplicate_window != Nanos::ZERO {
+    if config.duplicate_window != Nanos::ZERO || config.has_origins() {
         return Ok(());
     }
     let mut window = DUPLICATE_WINDOW;

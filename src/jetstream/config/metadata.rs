@@ -37,7 +37,10 @@ pub(super) fn required_level(config: &StreamConfig) -> u32 {
     let is_async = config.persist_mode == PersistMode::Async;
     let has_counters = config.allow_msg_counter;
     let levels = [
-        (config.allow_batched, 4),
+        (
+            config.allow_batched || config.origins().any(|it| it.consumer.is_some()),
+            4,
+        ),
         (
             is_async || has_counters || config.allow_msg_schedules || config.allow_atomic,
             2,

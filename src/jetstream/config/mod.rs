@@ -11,12 +11,13 @@ mod defaults;
 mod limits;
 mod memory;
 mod metadata;
+mod sources;
 mod transforms;
 mod update;
 
 use super::json::{Nanos, is_default};
 use super::store::Storage as Store;
-use serde::de::IgnoredAny;
+
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -24,12 +25,12 @@ pub use checks::{check, is_asset_name, overlap};
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
 pub use metadata::{API_LEVEL, add_server, set_required_level};
+pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};
 pub use update::{is_same, update};
 
 /// One field for each of nats-server's `StreamConfig`, in its order.
-///
-/// The fields that are never written belong to features that this server does not have yet.
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "StreamConfigRequest")]
 pub struct StreamConfig {
@@ -57,10 +58,10 @@ pub struct StreamConfig {
     pub duplicate_window: Nanos,
     #[serde(skip_serializing_if = "is_default")]
     pub placement: Option<Placement>,
-    #[serde(skip_serializing)]
-    pub mirror: Option<IgnoredAny>,
-    #[serde(skip_serializing)]
-    pub sources: Vec<IgnoredAny>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub mirror: Option<Box<StreamSource>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sources: Vec<StreamSource>,
     pub compression: Compression,
     #[serde(skip_serializing_if = "is_default")]
     pub first_seq: u64,

@@ -28,11 +28,7 @@ fn checked(fields: &str, account: &AccountLimits) -> Result<StreamConfig, ApiErr
 /// Accepted and ignored, they would lose messages or keep them too long.
 #[test]
 fn features_that_are_not_there_are_refused_by_name() {
-    for (fields, word) in [
-        (r#","mirror":{"name":"T"}"#, "mirrors"),
-        (r#","sources":[{"name":"T"}]"#, "sources"),
-        (r#","compression":"s2""#, "compression"),
-    ] {
+    for (fields, word) in [(r#","compression":"s2""#, "compression")] {
         let refusal = checked(fields, &AccountLimits::default()).expect_err(fields);
         assert_eq!(refusal.err_code, STREAM_INVALID_CONFIG.err_code);
         assert!(refusal.description.contains(word), "{refusal:?}");

@@ -1,7 +1,7 @@
 //! What may change later, and when two configurations are the same.
 
 use super::{Discard, Retention, StreamConfig, metadata};
-use crate::errors::{ApiError, STREAM_INVALID_CONFIG};
+use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 
 /// Whether a change from the first to the second configuration is forbidden, and what the client is
@@ -57,6 +57,10 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
         .find(|(is_forbidden, _)| is_forbidden(old, &new))
     {
         return Err(STREAM_INVALID_CONFIG.with(text));
+    }
+    // Without its mirror, it is promoted to an ordinary stream.
+    if new.mirror.is_some() && new.mirror != old.mirror {
+        return Err(MIRROR_NOT_UPDATABLE);
     }
     if new.sealed {
         new.max_age = Nanos::ZERO;

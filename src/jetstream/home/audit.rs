@@ -135,9 +135,9 @@ impl Responder {
     }
 
     /// Sends an answer to the client that has asked, and reports it.
-    pub(super) fn end_audit(&mut self, ticket: &[u8], payload: &[u8]) {
+    pub(super) fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
         let (number, reply) = ticket[TICKET.len()..].split_at(DIGITS);
-        self.answer(reply, b"", payload);
+        self.answer(reply, headers, payload);
         let Some(audited) = self.audits.take(number) else {
             return;
         };

@@ -73,6 +73,7 @@ impl Host {
     /// Ends a stream in any state. Its name and its subjects are free at once.
     pub(super) fn delete(&mut self, key: u32, farewell: Farewell) {
         self.stay(key);
+        self.stop_feeds(key, false);
         self.forget_name(key);
         let slot = &mut self.streams[key];
 

@@ -118,6 +118,10 @@ impl Host {
         else {
             return;
         };
+        if matches!(role, Role::Feed(_)) {
+            // The feed notices the gap, and asks again.
+            return;
+        }
         self.note_backlog_refusals(key, 1);
         match self.streams[key].config() {
             Some(config) if role == Role::Messages => {

@@ -94,6 +94,7 @@ impl Held {
             true => time.now.after(LOOK_AFTER),
             false => Now::ZERO,
         };
+        let log = log.min(self.stream.feeds_next_time());
         stream.min(consumers).max(earliest).min(log)
     }
 
@@ -107,8 +108,10 @@ impl Held {
     pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {
         if now == Now::NEVER {
             self.stream.finish_changes();
+            self.stream.note_positions();
             self.stream.log_mut().mark_end();
         }
+        self.stream.note_positions();
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().has_empty_files();
         // What a replica says waits for its Raft log, not for these files.

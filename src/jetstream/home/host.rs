@@ -22,7 +22,7 @@ use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
 use crate::store::{FileOp, FileResult, Ticket};
-use crate::stream::{Outgoing, Publication};
+use crate::stream::{Ask, Outgoing, Publication, Rest};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
@@ -36,6 +36,8 @@ pub(super) struct Host {
     pub(super) interests: Interests<(u32, Role)>,
     /// For the front.
     pub(super) letters: VecDeque<ToFront>,
+    /// For the origins of its streams.
+    pub(super) asks: VecDeque<Ask>,
     pub(super) limits: AccountLimits,
     /// For keys that no client sees.
     pub(super) rng: Rng,
@@ -94,6 +96,7 @@ impl Host {
             responder: Responder::new(account, server, rng.next_u64()),
             interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
             letters: VecDeque::new(),
+            asks: VecDeque::new(),
             limits,
             rng,
             streams: Slab::new(),
@@ -254,7 +257,10 @@ impl Host {
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
-            Role::Pulls | Role::DirectGets => self.request(key, message, None, clients),
+            Role::Feed(id) => self.take_from_origin(key, id, message),
+            Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
+                self.request(key, message, None, clients)
+            }
             Role::Acks => self.ack(key, message, false, clients),
             Role::FlowControl => self.flow_control_answered(key, message, false),
             Role::Frames | Role::Requests | Role::Front => unreachable!("these wait in no backlog"),
@@ -327,7 +333,7 @@ impl Host {
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
-        let refused = stream.take_busy_refusals();
+        let (refused, has_feeds) = (stream.take_busy_refusals(), stream.has_feeds());
         slot.steps += (price::STORED + steps) as u64;
         self.scheduler.active.add(key);
         if refused > 0 {
@@ -338,6 +344,9 @@ impl Host {
         }
         if !is_served {
             self.follow_state(key);
+        }
+        if has_feeds {
+            self.serve_feeds(key);
         }
         self.count_duty(key);
     }
@@ -393,6 +402,7 @@ impl Host {
         let time = self.responder.time;
         let slot = &mut self.streams[key];
         let is_recovering = matches!(slot.state, State::Recovering(_));
+        let may_copy = (self.cluster.is_none() || slot.is_serving) && !self.scheduler.is_closing;
         let held = slot.held_mut().expect("only an open stream runs");
         self.usage.cache.update(key, held);
         let mut room = self.usage.room(held, None);
@@ -400,6 +410,13 @@ impl Host {
             room.account = cluster.room(&self.limits, held.stream.config());
         }
         held.stream.allow_memory(self.usage.assets.allowance());
+        let account = &self.responder.account;
+        if held.stream.has_feeds()
+            && may_copy
+            && held.stream.run_feeds(account, &room, time) == Rest::More
+        {
+            self.scheduler.busy.add(key);
+        }
         if held.run(&room, time, clients) {
             self.scheduler.busy.add(key);
         }
@@ -455,9 +472,9 @@ impl Host {
             if let Some(held) = self.streams[key].held_mut() {
                 let stream = &mut held.stream;
                 if self.responder.audits.have_begun()
-                    && let Some((ticket, payload)) = stream.next_answer(audit::is_ticket)
+                    && let Some([ticket, headers, payload]) = stream.next_answer(audit::is_ticket)
                 {
-                    self.responder.end_audit(&ticket, &payload);
+                    self.responder.end_audit(&ticket, &headers, &payload);
                     continue;
                 }
                 if stream.prepare_message() {
@@ -557,6 +574,7 @@ impl Host {
         self.scheduler.is_closing = true;
         self.run_moves(Now::NEVER);
         for key in self.by_name.values().copied().collect::<Vec<_>>() {
+            self.stop_feeds(key, false);
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
                 held.stream.shut_down();
@@ -577,6 +595,7 @@ impl Host {
     }
 
     pub(super) fn stop_stream(&mut self, key: u32) {
+        self.stop_feeds(key, false);
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.note_consumers();
             held.stream.log_mut().retry_removals();

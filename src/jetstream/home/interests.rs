@@ -5,6 +5,7 @@
 //!
 //! Invariant: of the subscriptions for requests and acks, at most one gets a message to act on.
 
+use crate::stream::FeedId;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_configuration::base::keyed::Keyed;
@@ -51,6 +52,9 @@ pub(super) enum Role {
     DirectGets,
     Acks,
     FlowControl,
+    /// What the origin of a mirror or a source sends, and the direct gets that a mirror answers for it.
+    Feed(FeedId),
+    GetsOfOrigin,
     /// In a cluster: the frames of its group, and the requests for its leader.
     Frames,
     Requests,

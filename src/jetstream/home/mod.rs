@@ -40,6 +40,7 @@ mod clients;
 mod deleting;
 mod duty;
 mod failed;
+mod feeds;
 mod front;
 mod full;
 mod held;
@@ -291,12 +292,13 @@ impl Home {
         self.pass_letters(clients);
     }
 
-    /// Whether a subscription is for the messages of a stream, and not for requests or acks.
+    /// Whether a subscription is for the messages of a stream or of its origins, and not
+    ///  for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let role = self.host.interests.get(id).map(|(_, role)| role);
         matches!(
             role.or_else(|| self.host.retired_role(id)),
-            Some(Role::Messages)
+            Some(Role::Messages | Role::Feed(_))
         )
     }
 

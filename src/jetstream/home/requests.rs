@@ -149,7 +149,11 @@ impl Host {
         stream.allow_memory(self.usage.assets.allowance());
         // Whether the stream, or its consumer, has a subscription for the request in nats-server.
         let has_responder = match call.kind {
-            Kind::DirectGet | Kind::DirectGetLast if !stream.config().allow_direct => false,
+            Kind::DirectGet | Kind::DirectGetLast
+                if !stream.config().allow_direct && !stream.config().mirror_direct =>
+            {
+                false
+            }
             Kind::ConsumerNext => stream.next_messages(&request, responder.time, clients),
             _ => {
                 let before = stream.refusals();
@@ -283,6 +287,7 @@ impl Host {
             // A purge of the account has removed it.
             return self.responder.answer(&farewell.to, b"", &farewell.payload);
         };
+        self.stop_feeds(key, true);
         self.delete(key, farewell);
         let (name, action) = (&*self.streams[key].name, Action::Delete);
         let advisory = Advisory::Stream { name, action };

@@ -69,7 +69,7 @@ impl Responder {
             return;
         }
         if audit::is_ticket(to) {
-            return self.end_audit(to, payload);
+            return self.end_audit(to, b"", payload);
         }
         let answer = Answer {
             to,

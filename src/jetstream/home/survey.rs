@@ -161,7 +161,7 @@ impl Host {
             domain: self.responder.server.domain.clone(),
             cluster,
             time: Time::since_epoch(time.wall),
-            did_create: false,
+            ..StreamInfo::default()
         })
     }
 }

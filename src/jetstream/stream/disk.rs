@@ -37,7 +37,10 @@ impl Stream {
     /// Whether a wave is due: something that it wants to say waits until the log is durable, or
     /// much waits to be written.
     pub fn awaits_log(&self) -> bool {
-        self.replies.bytes() > 0 || self.consumers.await_log() || self.has_full_wave()
+        self.replies.bytes() > 0
+            || self.consumers.await_log()
+            || self.has_full_wave()
+            || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
     }
 
     /// Whether so much waits that it is written even if no client waits for it.

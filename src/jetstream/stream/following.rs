@@ -10,6 +10,7 @@ use super::job::{Job, Jobs};
 use super::recovery::Recovery;
 use super::retention::{Ageing, TrimSubjects};
 use super::saved::{self, Created, STREAM};
+use super::sourcing::POSITIONS;
 use super::timers::Lifetime;
 use super::{Consumers, Moment, Replies, Stream};
 use crate::api::Cluster;
@@ -123,7 +124,9 @@ impl Stream {
             None,
         );
         // A log in memory has kept no state so far, and no log has those of consumers in memory.
+        self.note_positions();
         self.save(STREAM);
+        self.save(POSITIONS);
         let names: Vec<String> = self.consumers.names_after("").map(str::to_owned).collect();
         for name in &names {
             self.save(&saved::config_of(name));
@@ -142,6 +145,7 @@ impl Stream {
         self.log.lead();
         let states = self.log.states().clone();
         self.restore_consumers(&states, &BTreeMap::new());
+        self.restore_feeds(states.get(POSITIONS));
         let recovery = Recovery::of_takeover(self);
         self.jobs.push(Job::Recover(recovery));
         self.is_recovering = true;
@@ -210,7 +214,9 @@ impl Stream {
                 self.admission.ids.insert(id, sequence, message.time);
             }
         }
-        if let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read) {
+        if self.config.allow_msg_ttl
+            && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
+        {
             self.timers
                 .lifetimes
                 .insert(sequence, message.time, lifetime);

@@ -15,6 +15,7 @@
 //! - The [`Log`] has the messages, and `retention` removes them.
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
+//! - `sourcing` copies the messages of other streams.
 //! - `following` makes it one of several replicas.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
@@ -40,6 +41,7 @@ mod request;
 mod resting;
 mod retention;
 mod saved;
+mod sourcing;
 mod subject_walk;
 mod timers;
 mod traced;
@@ -59,6 +61,7 @@ use job::Jobs;
 use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
+use sourcing::Sourcing;
 use std::sync::Arc;
 use timers::{Schedules, Timers};
 use trunkline_configuration::base::budget::price;
@@ -75,6 +78,7 @@ pub use request::{Request, refusal};
 pub use resting::Resting;
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
+pub use sourcing::{Ask, FeedId, Want};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +115,8 @@ pub struct Stream {
     ageing: Ageing,
     timers: Timers,
     consumers: Consumers,
+    /// `None` if it has never had an origin.
+    sourcing: Option<Box<Sourcing>>,
     replies: Replies,
     jobs: Jobs,
     /// Whether a job still reads what was there before a restart.
@@ -134,6 +140,7 @@ impl Stream {
     ) -> Stream {
         let mut stream = Stream::with_log(server, config, created, log, seed);
         stream.save(saved::STREAM);
+        stream.follow_origins();
         stream
     }
 
@@ -163,6 +170,7 @@ impl Stream {
             jobs: Jobs::default(),
             is_recovering: false,
             consumers: Consumers::default(),
+            sourcing: None,
             damage: Damage::default(),
             time: Moment {
                 now: Now::ZERO,
@@ -220,7 +228,8 @@ impl Stream {
     /// About the memory for what it knows of its messages. The limits of a stream do not bound
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
-        self.log.memory().index + (self.admission.ids_bytes() + self.timers.bytes()) as u64
+        let queued = self.sourcing.as_ref().map_or(0, |own| own.bytes());
+        self.log.memory().index + (self.admission.ids_bytes() + self.timers.bytes() + queued) as u64
     }
 
     /// About the memory for the stream itself and its consumers.

@@ -61,13 +61,13 @@ impl Stream {
     }
 
     /// The next message that may leave, if it is an answer for such a reply subject: that subject,
-    /// and the payload.
-    pub fn next_answer(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<(Vec<u8>, Vec<u8>)> {
+    /// the headers and the payload.
+    pub fn next_answer(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<[Vec<u8>; 3]> {
         let durable = self.log.durable();
         let answers = self.replies.next_queue(durable);
         is_wanted(answers.next_to(durable)?).then_some(())?;
         let answer = answers.pop(durable)?;
-        Some((answer.to.to_vec(), answer.payload.to_vec()))
+        Some([answer.to, answer.headers, answer.payload].map(<[u8]>::to_vec))
     }
 
     /// The next message that may leave. It comes before the next change of the stream.

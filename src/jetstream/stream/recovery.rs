@@ -122,10 +122,15 @@ impl Recovery {
             if !id.is_empty() && sequence >= *ids_from {
                 stream.admission.ids.insert(id, sequence, time);
             }
-            if let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read) {
+            // A copied message keeps headers for which the stream may lack the feature.
+            if stream.config.allow_msg_ttl
+                && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
+            {
                 stream.timers.lifetimes.insert(sequence, time, lifetime);
             }
-            (stream.timers.schedules).remember(&stream.log, sequence, &block, &headers, time);
+            if stream.config.allow_msg_schedules {
+                (stream.timers.schedules).remember(&stream.log, sequence, &block, &headers, time);
+            }
         }
         Rest::More
     }

@@ -48,7 +48,7 @@ impl Resting {
         let (config, created) = Resting::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
-        if !is_empty && have_times || has_open_damage(states) {
+        if !is_empty && have_times || config.has_origins() || has_open_damage(states) {
             return None;
         }
         let mut consumers = 0;

@@ -4,6 +4,7 @@
 //! | name of the state | what it is |
 //! |---|---|
 //! | `.` | the configuration of the stream |
+//! | `.sources` | how far its sources are |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
@@ -13,6 +14,7 @@ use super::damage::{Damage, safe_progress};
 use super::job::Job;
 use super::recovery::Recovery;
 use super::retention::TrimSubjects;
+use super::sourcing::{POSITIONS, are_positions};
 use super::{Moment, Role, Stream, memo};
 use crate::api::{ConsumerInfo, Server};
 use crate::config::StreamConfig;
@@ -71,6 +73,7 @@ impl Stream {
         let is_leading = stream.role == Role::Leading;
         if is_leading {
             stream.restore_consumers(states, &doubts);
+            stream.restore_feeds(states.get(POSITIONS));
         }
         let recovery = Recovery::new(&mut stream);
         stream.jobs.push(Job::Recover(recovery));
@@ -105,7 +108,7 @@ impl Stream {
     pub fn consumer_count(&self) -> usize {
         match self.role {
             Role::Following => self.saved_consumers("").count(),
-            Role::Leading | Role::Leaving => self.consumers.len(),
+            Role::Leading | Role::Leaving => self.consumers.listed_count(),
         }
     }
 
@@ -218,6 +221,9 @@ impl Stream {
                 revision: self.revision,
             }));
         }
+        if name == POSITIONS {
+            return self.sourcing.as_ref().map(|own| own.saved());
+        }
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
         let kept = self.consumers.get_mut(consumer)?;
         if kept.config().mem_storage && !self.log.is_replicated() {
@@ -241,6 +247,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
+        None if name == POSITIONS => are_positions(saved),
         None => name == MARK_STATE || progress(saved).is_some(),
     }
 }

@@ -13,6 +13,7 @@ impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
         self.pin_index();
+        self.follow_origins();
         let new = &self.config;
         self.admission.update(old, new);
         if new.max_msgs_per_subject != old.max_msgs_per_subject {

@@ -187,6 +187,28 @@ impl Services {
         self.travel(router, scope, message, None, &mut import_path)
     }
 
+    /// Publishes a request that the server has composed itself, and that may be for JetStream.
+    #[cold]
+    pub fn publish_as_server(
+        &mut self,
+        router: &mut Router,
+        account: AccountId,
+        message: &Message<'_>,
+    ) {
+        router.charge(price::IMPORT);
+        let (sender, describe) = (Sender::server(router.lanes.shard()), |_| {
+            ClientInfo::default()
+        });
+        let mut import_path = ImportPath::new(account, sender, true, &describe);
+        self.travel(
+            router,
+            Scope::published(account),
+            message,
+            None,
+            &mut import_path,
+        );
+    }
+
     /// Publishes a traced message. Returns whether a subscription got it. For a message that
     /// is only traced, returns whether one would have got it.
     pub fn publish_traced(

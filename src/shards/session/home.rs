@@ -332,6 +332,9 @@ impl AccountHome {
         while let Some((subject, payload)) = self.home.next_system_message() {
             self.port.publish_in_system(&subject, &payload, context);
         }
+        while let Some(ask) = self.home.next_ask() {
+            self.port.ask(&ask, context);
+        }
         while let Some(outgoing) = self.home.next_message() {
             if !self.port.publish(&outgoing, context) {
                 self.home.undelivered();

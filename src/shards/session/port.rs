@@ -8,7 +8,7 @@
 //! - The receiver gets the messages in the order in which they came, and none waits here for a
 //!   stream. So a stream whose disk is behind holds up no request and no other stream. Its own
 //!   publishers are paused instead (`holds`).
-//! - Nothing that a port publishes is a request to JetStream.
+//! - No answer and no delivery is a request to JetStream. Only [`Port::ask`] makes one.
 
 mod holds;
 
@@ -22,7 +22,7 @@ use trunkline_configuration::base::ids::{AccountId, ConnectionId};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::subject::Subject;
 use trunkline_jetstream::home::{InterestChange, InterestId};
-use trunkline_jetstream::stream::{Outgoing, Publication};
+use trunkline_jetstream::stream::{Ask, Outgoing, Publication};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};
 use trunkline_routing::router::{
@@ -197,6 +197,23 @@ impl Port {
                 services.publish_shown(router, self.account, sender, &message, shown)
             }
         }
+    }
+
+    /// Publishes a request of a mirror or a source, as the server.
+    pub(super) fn ask(&mut self, ask: &Ask, context: &mut Context<'_>) {
+        let (router, headers) = (&mut *context.router, ask.headers.as_bytes());
+        self.tail.clear();
+        let message = Message::write(
+            &ask.to,
+            ask.reply.as_bytes(),
+            headers,
+            &ask.payload,
+            &mut self.tail,
+        );
+        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        context
+            .services
+            .publish_as_server(router, self.account, &message);
     }
 
     /// Publishes a message in the system account: a frame, or what a coordinator says. No link

@@ -383,6 +383,19 @@ impl Coordinator {
         ))
     }
 
+    fn check_config(
+        &self,
+        account: &str,
+        config: StreamConfig,
+        limits: &AccountLimits,
+    ) -> Result<StreamConfig, ApiError> {
+        let pedantic = config.pedantic;
+        let mut config = config::check(config, limits, &self.setup.server.limits)?;
+        let find = |name: &str| Some(&self.catalog().named(account, name)?.config);
+        config::check_origins(&mut config, pedantic, find)?;
+        Ok(config)
+    }
+
     fn create(
         &mut self,
         asked: &Asked,
@@ -394,7 +407,7 @@ impl Coordinator {
         let tier = limits
             .of_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
-        let config = config::check(config, &tier, &self.setup.server.limits)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
         if let Some(existing) = self.catalog().named(&asked.account, &config.name) {
             return match config::is_same(&existing.config, &config) {
                 true => Ok(Outcome::Show(existing.number, existing.revision, false)),
@@ -433,7 +446,7 @@ impl Coordinator {
         let tier = limits
             .of_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
-        let config = config::check(config, &tier, &self.setup.server.limits)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
         if config.name != request.call.stream {
             return Err(errors::STREAM_MISMATCH);
         }

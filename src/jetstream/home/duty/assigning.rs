@@ -52,6 +52,7 @@ impl Host {
                         let (name, action) = (&slot.name.clone(), Action::Delete);
                         self.responder
                             .tell(&Advisory::Stream { name, action }, clients);
+                        self.stop_feeds(key, true);
                     }
                     self.end_replica(key, None);
                 }

@@ -152,6 +152,7 @@ impl Host {
             self.resign(key, duty);
             return Rest::More;
         }
+        stream.note_positions();
         let is_leaving = stream.role() == Role::Leaving;
         let is_awaited = is_leaving
             || self.scheduler.is_closing
@@ -476,6 +477,10 @@ impl Host {
     pub(super) fn set_serving(&mut self, key: u32, duty: &mut Duty, is_serving: bool) {
         if std::mem::replace(&mut self.streams[key].is_serving, is_serving) == is_serving {
             return;
+        }
+        match is_serving {
+            true => self.scheduler.busy.add(key),
+            false => self.stop_feeds(key, false),
         }
         let stream = &duty.assignment;
         let config = self.streams[key].config().unwrap_or(&stream.config);

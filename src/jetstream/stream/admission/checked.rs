@@ -2,6 +2,7 @@
 
 use super::Target;
 use super::checks::Rollup;
+use super::counters::SOURCES;
 use super::headers::{self, Name, PublishHeaders};
 use super::quota::Arrival;
 use crate::store::{NewMessage, Storage};
@@ -41,6 +42,10 @@ impl<'a> Checked<'a> {
     ) -> Checked<'a> {
         let mut headers = headers::stored(message.headers, publish_headers);
         let mut lifetime = match publish_headers.get(Name::Ttl) {
+            // A copied message keeps the header, whatever the stream allows.
+            Some(value) if !target.config.allow_msg_ttl => {
+                Lifetime::read(value).map(|_| Lifetime::Unlimited)
+            }
             Some(value) => Lifetime::read(value),
             None => Some(Lifetime::Unlimited),
         };
@@ -77,6 +82,13 @@ impl<'a> Checked<'a> {
         meter.count(value.len() * price::JSON_BYTE);
         self.payload = Cow::Owned(format!("{{\"val\":\"{value}\"}}").into_bytes());
         self.value = Some(value);
+    }
+
+    /// Carries on what the sources of a counter have added to it.
+    pub(super) fn keep_counter_sources(&mut self, sources: &[u8]) {
+        if !sources.is_empty() {
+            self.headers = Cow::Owned(block::with(&self.headers, SOURCES, sources));
+        }
     }
 
     #[inline]

@@ -35,6 +35,9 @@ pub(in crate::stream) enum Origin {
     Schedule,
     /// A delete marker. Its subject is that of a stored message, so it is transformed already.
     Marker,
+    /// The stream that this one mirrors, or one of its sources, which has checked the headers.
+    Mirror,
+    Source,
 }
 
 impl Origin {

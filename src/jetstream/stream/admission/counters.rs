@@ -9,11 +9,13 @@ use super::{Declined, Target};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::store::{Log, Lookup, Sequence};
+use crate::stream::Publication;
 use crate::stream::retention::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use trunkline_configuration::base::budget::price;
+use trunkline_protocols::protocol::headers;
 
 /// The values that were read for the present message, or for its batch. They are kept here,
 /// because the cache may free one while the next is read.
@@ -21,9 +23,15 @@ use trunkline_configuration::base::budget::price;
 pub(in crate::stream) struct Counters {
     /// `None`: the counter is broken.
     values: BTreeMap<Sequence, Option<Number>>,
+    /// The header [`SOURCES`] of those that have one.
+    sources: BTreeMap<Sequence, Vec<u8>>,
     /// The bytes of the payloads of these.
     bytes: usize,
 }
+
+/// The header of a counter that adds up those of other streams: the last value of each, by stream and
+/// subject.
+pub(super) const SOURCES: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
 #[derive(Default, Serialize, Deserialize)]
@@ -90,6 +98,11 @@ impl Number {
     }
 }
 
+fn value_in(payload: &[u8]) -> Option<Number> {
+    let counter = json::read::<Counter>(payload, UnknownFields::Ignore).ok()?;
+    Number::read(counter.val.as_bytes())
+}
+
 fn compare(left: &[u8], right: &[u8]) -> Ordering {
     let by_length = left.len().cmp(&right.len());
     by_length.then_with(|| left.iter().rev().cmp(right.iter().rev()))
@@ -135,15 +148,67 @@ impl Counters {
         let (value, bytes) = match log.get(last) {
             Lookup::Reading => return Err(Unread),
             Lookup::Ready(stored) => {
-                let counter = json::read::<Counter>(stored.payload(), UnknownFields::Ignore).ok();
-                let value = counter.and_then(|counter| Number::read(counter.val.as_bytes()));
-                (value, stored.payload().len())
+                let mut all = headers::iter(stored.headers());
+                let sources = all.find(|(name, _)| *name == SOURCES.as_bytes());
+                self.sources
+                    .extend(sources.map(|(_, value)| (last, value.to_vec())));
+                (
+                    value_in(stored.payload()),
+                    stored.payload().len() + sources.map_or(0, |(_, value)| value.len()),
+                )
             }
             Lookup::Damaged | Lookup::Gone => (None, 0),
         };
         log.meter.count(bytes * price::JSON_BYTE);
         self.values.insert(last, value);
         self.bytes += bytes;
+        Ok(())
+    }
+
+    /// The header [`SOURCES`] of a counter that is loaded. Empty: it has none.
+    pub(super) fn sources(&self, log: &Log, subject: &[u8]) -> &[u8] {
+        let last = log
+            .subject(subject)
+            .and_then(|(_, state)| self.sources.get(&state.last));
+        last.map_or(&[], Vec::as_slice)
+    }
+
+    /// Rewrites the headers of a message of a source, so that it adds what the counter in that stream and
+    /// subject has gained. So messages that the origin has lost meanwhile count too.
+    pub(in crate::stream) fn add_source(
+        &mut self,
+        log: &mut Log,
+        message: &Publication<'_>,
+        (stream, subject): (&str, &[u8]),
+        block: &mut Vec<u8>,
+    ) -> Result<(), Declined> {
+        if !PublishHeaders::of(block).has(Name::Increment) {
+            return Err(errors::MESSAGE_INCR_MISSING.into());
+        }
+        self.load(log, message.subject.as_bytes())?;
+        let mut all: BTreeMap<String, BTreeMap<String, String>> =
+            match self.sources(log, message.subject.as_bytes()) {
+                [] => BTreeMap::new(),
+                text => serde_json::from_slice(text).map_err(|_| errors::MESSAGE_COUNTER_BROKEN)?,
+            };
+        let value = value_in(message.payload).ok_or(errors::MESSAGE_COUNTER_BROKEN)?;
+        let subject = String::from_utf8_lossy(subject).into_owned();
+        let before = all
+            .entry(stream.to_owned())
+            .or_default()
+            .insert(subject, value.text());
+        let gain = match before.and_then(|text| Number::read(text.as_bytes())) {
+            Some(before) => value.add(&Number::new(!before.is_negative, before.digits)),
+            None => value,
+        };
+        let sources = json::write(&all);
+        log.meter
+            .count((sources.len() + message.payload.len()) * price::JSON_BYTE);
+        *block = headers::with(
+            &headers::with(block, "Nats-Incr", gain.text().as_bytes()),
+            SOURCES,
+            &sources,
+        );
         Ok(())
     }
 

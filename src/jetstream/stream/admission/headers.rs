@@ -131,6 +131,49 @@ pub(in crate::stream) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
+/// Writes the headers of a copied message over `out`. What its publisher has expected of the origin
+/// is left out, and so is its batch. `source` writes the value of `Nats-Stream-Source`.
+#[inline]
+pub(in crate::stream) fn copy_for_origin(
+    block: &[u8],
+    source: Option<impl FnOnce(&mut Vec<u8>)>,
+    out: &mut Vec<u8>,
+) {
+    out.clear();
+    if block.is_empty() && source.is_none() {
+        return;
+    }
+    let name = NAMES[Name::Source as usize];
+    let is_left_out = |line: &&[u8]| {
+        line.starts_with(b"Nats-Expected-")
+            || line.starts_with(b"Nats-Batch-")
+            || source.is_some() && is_named(line, name)
+    };
+    if source.is_none() && !lines(block).any(|line| is_left_out(&line)) {
+        return out.extend_from_slice(block);
+    }
+    out.extend_from_slice(VERSION);
+    out.extend_from_slice(b"\r\n");
+    let empty = out.len();
+    for line in lines(block)
+        .skip(1)
+        .filter(|line| !line.is_empty() && !is_left_out(line))
+    {
+        out.extend_from_slice(line);
+        out.extend_from_slice(b"\r\n");
+    }
+    if let Some(write) = source {
+        out.extend_from_slice(name);
+        out.extend_from_slice(b": ");
+        write(out);
+        out.extend_from_slice(b"\r\n");
+    }
+    match out.len() == empty {
+        true => out.clear(),
+        false => out.extend_from_slice(b"\r\n"),
+    }
+}
+
 /// A block with further headers at its end. Those of the same names stay.
 pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
     let own = block.strip_suffix(b"\r\n").filter(|own| !own.is_empty());

@@ -30,7 +30,7 @@ use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use crate::store::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use acks::PublishAcks;
-use backlog::Backlog;
+
 use batches::AtomicBatches;
 use checks::{PublishChecks, SEARCH_STEPS};
 use counters::Counters;
@@ -40,12 +40,14 @@ use rewrites::Rewrites;
 use view::View;
 
 pub(super) use acks::Accepted;
+pub(super) use backlog::Backlog;
 pub(super) use batches::{Batch, End, Place};
 pub(super) use checked::Checked;
 pub(super) use checks::{Origin, Rollup};
 pub(super) use fast::{Next, Notifier, reply_of};
-pub(super) use headers::{Name, PublishHeaders, without_level};
+pub(super) use headers::{Name, PublishHeaders, copy_for_origin, without_level};
 pub use quota::{BATCHES_BYTES_MAX, Quota};
+pub(super) use rewrites::below;
 
 /// What a stream keeps to check the messages that come.
 #[derive(Debug)]
@@ -227,7 +229,10 @@ impl Admission {
         if !message.headers.is_empty() {
             let checks = target.checks(message, publish_headers);
             has_schedule = origin.is_client() && checks.check()?;
-            if let Some(first) = self.original(target, publish_headers) {
+            if let Some(first) = self
+                .original(target, publish_headers)
+                .filter(|_| origin != Origin::Mirror)
+            {
                 return Ok(Verdict::Duplicate(first));
             }
             self.check_last_id(publish_headers)?;
@@ -238,6 +243,9 @@ impl Admission {
         let mut checked = Checked::new(target, message, publish_headers, rollup, has_schedule);
         if let Some(value) = value {
             checked.set_value(value.text(), &target.log.meter);
+            if origin != Origin::Source {
+                checked.keep_counter_sources(self.counters.sources(target.log, subject));
+            }
         }
         let new = checked.message();
         target.check_stored_size(&new)?;
@@ -318,6 +326,7 @@ impl Admission {
         let mut checked = Checked::new(target, message, publish_headers, rollup, has_schedule);
         if let Some(value) = &value {
             checked.set_value(value.text(), &target.log.meter);
+            checked.keep_counter_sources(self.counters.sources(target.log, subject));
             target.check_stored_size(&checked.message())?;
         }
         view.add(&checked.message(), target.storage(), has_schedule, value);

@@ -83,7 +83,7 @@ impl Rewrites {
 }
 
 /// Picks numbers below a bound.
-fn below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
+pub(in crate::stream) fn below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
     |bound| u32::try_from(random.next_u64() % u64::from(bound)).unwrap_or(0)
 }
 

@@ -20,11 +20,11 @@ impl Stream {
     /// [`Consumers::start`].
     pub(super) fn add_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.time;
+        let created = (!config.direct).then(|| (name.into(), Event::Created));
         let consumer = Consumer::new(name, config, &self.parent(), &self.log, time);
         self.consumers
             .insert(consumer, Time::since_epoch(time.wall));
-        let created = (name.into(), Event::Created);
-        self.consumers.events.push_back(created);
+        self.consumers.events.extend(created);
         self.forget_offline_consumer(name);
         self.save(&config_of(name));
     }

@@ -8,6 +8,7 @@
 //! - A message that only consumers keep is removed when the last of them has released it.
 
 mod changes;
+mod feeding;
 mod filters;
 mod outputs;
 mod removals;
@@ -61,6 +62,8 @@ pub struct Consumers {
     said: Vec<Output>,
     /// A buffer for the subject of a message.
     subject: Vec<u8>,
+    /// How many are direct: they feed other streams, and no list has them.
+    direct: usize,
     /// The sum of [`Entry::counted`].
     bytes: usize,
 }
@@ -84,6 +87,10 @@ const FREED_AT_ONCE: usize = 64;
 impl Consumers {
     pub fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    pub(super) fn listed_count(&self) -> usize {
+        self.len() - self.direct
     }
 
     pub fn is_empty(&self) -> bool {
@@ -128,6 +135,7 @@ impl Consumers {
         let filter = consumer.filter().clone();
         let name: Arc<str> = consumer.name().into();
         let is_refiltered = consumer.has_earlier_filter();
+        self.direct += usize::from(consumer.config().direct);
         let key = self.entries.insert(Box::new(Entry {
             name: Arc::clone(&name),
             consumer,
@@ -157,7 +165,10 @@ impl Consumers {
         self.refiltered.remove(&key);
         let filter = entry.consumer.filter().clone();
         self.filters.remove(key, &filter);
-        self.events.push_back((entry.name, Event::Deleted));
+        match entry.consumer.config().direct {
+            true => self.direct -= 1,
+            false => self.events.push_back((entry.name, Event::Deleted)),
+        }
         Some(filter)
     }
 

@@ -144,14 +144,15 @@ impl Stream {
     /// The names on the page that a request asks for.
     fn list(&self, request: &Request<'_>, limit: usize) -> Result<ConsumerList<String>, ApiError> {
         let options: NamesRequest = self.options(request)?;
-        let total = self.consumers.len();
+        let total = self.consumers.listed_count();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
         let page = Page {
             total,
             offset,
             limit,
         };
-        let shown = self.consumers.iter().skip(offset).take(limit);
+        let listed = self.consumers.iter().filter(|one| !one.config().direct);
+        let shown = listed.skip(offset).take(limit);
         let consumers = shown.map(|one| one.name().to_owned()).collect();
         Ok(ConsumerList { page, consumers })
     }
@@ -168,6 +169,9 @@ impl Stream {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         let mut config = wanted.config;
+        if !config.is_worker() {
+            self.fit_feeding(request, &mut config)?;
+        }
         self.look_for_clients(&config.name, interest);
         let existing = self
             .consumers
@@ -191,7 +195,12 @@ impl Stream {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
         match existing {
-            Some(existing) => self.change_consumer(&existing, config.clone(), wanted.action)?,
+            Some(existing) => {
+                self.change_consumer(&existing, config.clone(), wanted.action)?;
+                if config.sourcing {
+                    self.rewind_feeding(&config.name);
+                }
+            }
             None if wanted.action == Action::Update => {
                 return Err(errors::CONSUMER_DOES_NOT_EXIST);
             }
@@ -237,7 +246,8 @@ impl Stream {
             .consumers
             .get(&old.name)
             .map(|own| own.counts(self.time));
-        let is_heard = counts.is_some_and(|counts| counts.is_bound);
+        // A feed has ended its subscription before it asks again, but that may not be known here.
+        let is_heard = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
         config::update(old, &new, is_heard)?;
         if self.config.retention == Retention::WorkQueue {
             let all = self.consumers.iter().map(|consumer| consumer.config());

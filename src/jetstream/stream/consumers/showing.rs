@@ -1,6 +1,7 @@
 //! Answers that show consumers. They wait until the messages that are left are counted, which may
 //! need reads. *Control path.*
 
+use super::feeding::expected_identity;
 use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
@@ -18,6 +19,8 @@ pub(in crate::stream) struct ShowConsumer {
     to: Box<[u8]>,
     /// The type of the answer.
     answer: &'static str,
+    /// A source asks, and wants to know which stream of this name answers.
+    tells_identity: bool,
 }
 
 /// What the request has done.
@@ -37,6 +40,7 @@ impl ShowConsumer {
             change,
             to: request.reply.into(),
             answer: request.call.answer,
+            tells_identity: expected_identity(request).is_some(),
         }
     }
 
@@ -65,6 +69,9 @@ impl ShowConsumer {
         };
         match self.change {
             Change::Nothing => stream.inform(&self.to, b"", &payload),
+            _ if self.tells_identity => {
+                stream.answer(&self.to, &stream.identity_headers(), &payload)
+            }
             _ => stream.answer(&self.to, b"", &payload),
         }
         if self.change == Change::Created {

@@ -202,7 +202,10 @@ impl Show {
 impl Stream {
     /// The stream as lists show it.
     pub fn info(&self, now: u64) -> StreamInfo {
+        let (mirror, sources) = self.origins_info(now);
         StreamInfo {
+            mirror,
+            sources,
             config: self.config.clone(),
             created: self.created,
             state: StreamState {

@@ -1,0 +1,371 @@
+//! How a feed gets a consumer on its origin. *Control path.*
+//!
+//! Subjects, names and settings are nats-server's: permissions and exports name them. An older
+//! origin refuses the level of the API, and is asked again for less.
+
+use super::feed::{Feed, Phase, Reading};
+use super::{Ask, FeedId, Sourcing, Want};
+use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::errors::{self, ApiError};
+use crate::json::{self, Nanos, Time};
+use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
+use crate::stream::admission::Backlog;
+use crate::stream::{Publication, Stream};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::{Pattern, has_white_space, is_pedantic_publish};
+use trunkline_protocols::events::server_hash;
+use trunkline_protocols::protocol::headers;
+
+/// The header by which a source learns that its origin was deleted and made anew.
+pub(in crate::stream) const IDENTITY: &str = "Nats-Stream-Identity";
+
+/// The levels of the API that know [`IDENTITY`], and the setting `sourcing`.
+const WITH_IDENTITY: u32 = 5;
+const WITH_SOURCING: u32 = 4;
+/// How long the first request waits for its answer. Each further one waits twice as long.
+const ANSWER_WAIT_MIN: Duration = Duration::from_secs(2);
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(16);
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Letters of the random parts of subjects and names.
+const RANDOM_LENGTH: usize = 8;
+/// Bytes of a filter that can stand in the subject of a request.
+const FILTER_BYTES_MAX: usize = 2048;
+const INVALID_ANSWER: &str = "invalid consumer create response";
+
+#[derive(Serialize)]
+struct Creation<'a> {
+    stream_name: &'a str,
+    config: &'a ConsumerConfig,
+}
+
+/// What a feed needs of a consumer's info.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Answer {
+    error: Option<ApiError>,
+    name: String,
+    config: Option<AnsweredConfig>,
+    delivered: Delivered,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AnsweredConfig {
+    deliver_subject: String,
+    ack_policy: AckPolicy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Delivered {
+    stream_seq: Sequence,
+}
+
+/// The identity of a stream that was created at this time.
+pub(in crate::stream) fn identity_of(created: Time) -> String {
+    server_hash(&created.to_string())
+}
+
+impl Stream {
+    fn random_token(&mut self) -> String {
+        let mut name = self.random.name();
+        name.truncate(RANDOM_LENGTH);
+        name
+    }
+}
+
+impl Feed {
+    /// The name of its consumer, which is the same after each restart.
+    fn consumer_name(&self, stream: &Stream, account: &str) -> String {
+        let names = [&*stream.config.name, account, &*stream.server.domain];
+        let own = server_hash(names.join(" ").trim_end());
+        match (self.is_mirror, self.is_namesake) {
+            (true, _) => format!("JS_MIRROR_{own}"),
+            (false, false) => format!("JS_SRC_{}", server_hash(&own)),
+            (false, true) => format!("JS_SRC_{}", server_hash(&format!("{own} {}", self.key()))),
+        }
+    }
+
+    /// What the subjects of its deliveries begin with.
+    fn deliver_prefix(&self) -> String {
+        let external = self.source.external.as_ref().map(|it| &*it.deliver);
+        let prefix = external.filter(|it| !it.is_empty()).unwrap_or("$JS");
+        format!("{prefix}.{}.", if self.is_mirror { 'M' } else { 'S' })
+    }
+
+    /// The last sequence of the origin that the stream has, or has passed over.
+    #[inline]
+    pub(super) fn position_in(&self, stream: &Stream) -> Sequence {
+        match self.is_mirror {
+            true => stream.log.next_sequence() - 1,
+            false => self.position,
+        }
+    }
+
+    fn consumer(&self, stream: &mut Stream, account: &str, level: u32) -> ConsumerConfig {
+        let mut config = ConsumerConfig {
+            name: self.consumer_name(stream, account),
+            deliver_subject: self.deliver_prefix() + &stream.random_token(),
+            ack_wait: Nanos::from_secs(22 * 60 * 60),
+            max_deliver: 1,
+            idle_heartbeat: Nanos::from_secs(1),
+            flow_control: true,
+            direct: true,
+            sourcing: level >= WITH_SOURCING,
+            inactive_threshold: Nanos::from_secs(10),
+            ..ConsumerConfig::default()
+        };
+        if !config.sourcing {
+            config.name += &format!("_{}", stream.random_token());
+        }
+        let kind = if self.is_mirror { "mirror" } else { "src" };
+        let own = [
+            ("stream", &*stream.config.name),
+            ("acc", account),
+            ("domain", &*stream.server.domain),
+        ];
+        let named = own.into_iter().filter(|(_, value)| !value.is_empty());
+        config
+            .metadata
+            .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
+
+        let (source, position) = (&self.source, self.position_in(stream));
+        if position > 0 || source.opt_start_seq > 0 {
+            config.deliver_policy = DeliverPolicy::ByStartSequence;
+            config.opt_start_seq = source.opt_start_seq.max(position.saturating_add(1));
+        } else if let Some(start) = self.since.or(source.opt_start_time) {
+            (config.deliver_policy, config.opt_start_time) =
+                (DeliverPolicy::ByStartTime, Some(start));
+        }
+        match &source.subject_transforms[..] {
+            [] => config.filter_subject.clone_from(&source.filter_subject),
+            [only] => config.filter_subject.clone_from(&only.source),
+            all => config
+                .filter_subjects
+                .extend(all.iter().map(|it| it.source.clone())),
+        }
+        config
+    }
+}
+
+impl Sourcing {
+    /// Sends the request for a consumer. Without a level, it needs the highest one of its kind.
+    pub(super) fn ask(&mut self, stream: &mut Stream, id: FeedId, level: Option<u32>) {
+        let (feed, account) = (
+            &self.feeds[&id],
+            self.account.as_deref().unwrap_or_default(),
+        );
+        let level = level.unwrap_or(if feed.is_mirror {
+            WITH_SOURCING
+        } else {
+            WITH_IDENTITY
+        });
+        let origin = &feed.source.name;
+        let (request, payload) = match &feed.source.consumer {
+            Some(own) => (format!("CONSUMER.RESET.{origin}.{}", own.name), Vec::new()),
+            None => {
+                let config = &feed.consumer(stream, account, level);
+                let (mut request, filter) =
+                    (format!("CONSUMER.CREATE.{origin}"), &config.filter_subject);
+                // An export may allow this form only. The origin refuses a filter that is none.
+                let is_pattern = Pattern::new(filter.as_bytes()).is_some()
+                    && !has_white_space(filter.as_bytes());
+                if is_pattern && filter.len() <= FILTER_BYTES_MAX {
+                    request += &format!(".{}.{filter}", config.name);
+                }
+                (
+                    request,
+                    json::write(&Creation {
+                        stream_name: origin,
+                        config,
+                    }),
+                )
+            }
+        };
+        let headers = match level {
+            WITH_IDENTITY => format!(
+                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n\r\n",
+                feed.identity
+            ),
+            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n\r\n"),
+            _ => String::new(),
+        };
+        let ask = Ask {
+            to: feed.source.api_subject(&request).into_bytes(),
+            reply: format!("$JSC.R.{}", stream.random_token()),
+            headers,
+            payload,
+        };
+        let wait = (ANSWER_WAIT_MIN * (1 << feed.failures.min(4))).min(ANSWER_WAIT_MAX);
+        self.wants
+            .extend([Want::Listen(id, Some(ask.reply.clone())), Want::Ask(ask)]);
+        self.feed(id).phase = Phase::Asking { level };
+        self.wake_at(id, stream.time.now.after(wait));
+    }
+
+    pub(super) fn take_answer(
+        &mut self,
+        stream: &mut Stream,
+        id: FeedId,
+        message: &Publication<'_>,
+    ) {
+        let feed = &self.feeds[&id];
+        let payload = Some(message.payload).filter(|it| it.len() <= ANSWER_BYTES_MAX);
+        stream
+            .log
+            .meter
+            .count(payload.map_or(0, <[u8]>::len) * price::JSON_BYTE);
+        match payload.and_then(|it| serde_json::from_slice::<Answer>(it).ok()) {
+            Some(Answer {
+                error: Some(error), ..
+            }) => self.take_refusal(stream, id, error),
+            Some(Answer {
+                name,
+                config: Some(config),
+                delivered,
+                ..
+            }) => {
+                let mut all = headers::iter(message.headers);
+                let identity = all.find(|(name, _)| *name == IDENTITY.as_bytes());
+                let identity = identity.map(|(_, value)| value).unwrap_or_default();
+                let is_word = identity.len() <= 64 && identity.iter().all(u8::is_ascii_graphic);
+                match feed.subject_for(config) {
+                    Ok(_) if !is_word || delivered.stream_seq >= CHOSEN_SEQUENCE_MAX => {
+                        self.fail(stream, id, feed.failure(INVALID_ANSWER))
+                    }
+                    Ok(subject) => {
+                        self.place(stream, id, delivered.stream_seq, identity);
+                        self.begin_reading(stream, id, name, subject);
+                    }
+                    Err(error) => self.fail(stream, id, error),
+                }
+            }
+            _ if message.headers.starts_with(b"NATS/1.0 503") => {
+                self.fail(stream, id, feed.failure("no responders"))
+            }
+            _ => self.fail(stream, id, feed.failure(INVALID_ANSWER)),
+        }
+    }
+
+    fn take_refusal(&mut self, stream: &mut Stream, id: FeedId, error: ApiError) {
+        let feed = self.feeds.get_mut(&id).expect("it has asked");
+        let Phase::Asking { level } = feed.phase else {
+            return;
+        };
+        let is = |other: ApiError| error.err_code == other.err_code;
+        if is(errors::STREAM_IDENTITY_MISMATCH) && !feed.identity.is_empty() {
+            self.start_over(id);
+            self.ask(stream, id, None);
+        } else if level > 0 && (is(errors::REQUIRED_API_LEVEL) || is(errors::INVALID_JSON)) {
+            self.ask(
+                stream,
+                id,
+                Some(if level == WITH_IDENTITY {
+                    WITH_SOURCING
+                } else {
+                    0
+                }),
+            );
+        } else {
+            self.fail(stream, id, error);
+        }
+    }
+
+    /// The origin of a source is another stream than before.
+    fn start_over(&mut self, id: FeedId) {
+        let feed = self.feeds.get_mut(&id).expect("it has asked");
+        (feed.position, feed.identity, feed.since) = (0, String::new(), None);
+        self.positions.change(id, feed);
+        let name = &feed.source.name;
+        let text = format!("copies {name:?} from its beginning: that stream was made anew");
+        self.wants.push_back(Want::Warn(text));
+    }
+
+    /// The origin has nothing for the feed up to `passed`.
+    fn place(&mut self, stream: &mut Stream, id: FeedId, passed: Sequence, identity: &[u8]) {
+        if self.feed(id).is_mirror {
+            if passed >= stream.log.next_sequence() {
+                stream.log.skip_to(passed + 1);
+            }
+            return;
+        }
+        let (known, identity) = (&self.feed(id).identity, String::from_utf8_lossy(identity));
+        // Only a user's own consumer gets so far with another identity.
+        if !known.is_empty() && !identity.is_empty() && *known != identity {
+            self.start_over(id);
+        }
+        let feed = self.feeds.get_mut(&id).expect("it has asked");
+        if passed > feed.position || feed.identity != identity || feed.since.is_some() {
+            (feed.position, feed.identity) = (feed.position.max(passed), identity.into_owned());
+            feed.since = None;
+            self.positions.change(id, feed);
+        }
+    }
+
+    /// Subscribes only now, so that no delivery comes before the answer.
+    fn begin_reading(&mut self, stream: &Stream, id: FeedId, consumer: String, subject: String) {
+        let feed = self.feed(id);
+        feed.phase = Phase::Reading(Box::new(Reading {
+            consumer,
+            delivered: 0,
+            queue: Backlog::default(),
+            stuck_since: Now::NEVER,
+            stalled: (Vec::new(), 0),
+        }));
+        (feed.error, feed.heard_at) = (None, Some(stream.time.now));
+        self.wants.push_back(Want::Listen(id, Some(subject)));
+        self.wake_at(id, stream.time.now);
+        self.review_direct_gets(stream);
+    }
+
+    /// One attempt. A durable consumer that is left would hold the messages of its origin.
+    pub(super) fn delete_consumer(&mut self, stream: &mut Stream, id: FeedId) {
+        let feed = &self.feeds[&id];
+        let Some(account) = self
+            .account
+            .as_ref()
+            .filter(|_| feed.source.consumer.is_none())
+        else {
+            return;
+        };
+        let name = match &feed.phase {
+            Phase::Reading(reading) if is_token(&reading.consumer) => reading.consumer.clone(),
+            _ => feed.consumer_name(stream, account),
+        };
+        let request = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
+        self.wants.push_back(Want::Ask(Ask {
+            to: feed.source.api_subject(&request).into_bytes(),
+            reply: format!("$JSC.R.{}", stream.random_token()),
+            ..Ask::default()
+        }));
+    }
+}
+
+fn is_token(text: &str) -> bool {
+    text.len() <= 255 && crate::config::is_asset_name(text)
+}
+
+impl Feed {
+    /// The subject of its deliveries. An answer cannot make it listen to other subjects.
+    fn subject_for(&self, answered: AnsweredConfig) -> Result<String, ApiError> {
+        let subject = answered.deliver_subject;
+        match &self.source.consumer {
+            Some(own) if answered.ack_policy == AckPolicy::FlowControl => {
+                Ok(own.deliver_subject.clone())
+            }
+            Some(_) if self.is_mirror => Err(errors::MIRROR_CONSUMER_REQUIRES_ACK_FC),
+            Some(_) => Err(errors::SOURCE_CONSUMER_REQUIRES_ACK_FC),
+            None if subject
+                .strip_prefix(&self.deliver_prefix())
+                .is_some_and(is_token)
+                && is_pedantic_publish(subject.as_bytes()) =>
+            {
+                Ok(subject)
+            }
+            None => Err(self.failure(INVALID_ANSWER)),
+        }
+    }
+}

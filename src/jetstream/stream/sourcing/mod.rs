@@ -1,0 +1,368 @@
+//! Mirrors and sources: how a stream copies the messages of others. *Hot path* of such streams.
+//!
+//! Each origin has a [`Feed`]. It makes a push consumer there through the API, so the origin may be
+//! in any account, domain or brand of server. The host does what the feeds [`Want`].
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `feed` | what is known of one origin |
+//! | `asking` | the request for a consumer, and its answer |
+//! | `taking` | deliveries, heartbeats and flow control |
+//! | `positions` | how far each source is, as a state of the log |
+//!
+//! Invariants
+//! - A position is in the wave, and in the entry, of its message. A mirror's position is its last
+//!   sequence. So no restart and no failover leaves a gap or a duplicate.
+//! - Flow control is answered when the messages before it are durable. That paces the origin, and
+//!   it is the ack for a work queue.
+
+mod asking;
+mod feed;
+mod positions;
+mod taking;
+
+use super::job::Rest;
+use super::{Publication, Quota, Role, Stream};
+use crate::api::SourceInfo;
+use crate::config::StreamSource;
+use crate::consumer::Moment;
+use crate::errors::ApiError;
+use crate::store::{Position, SavedState};
+use feed::{Feed, Phase};
+use positions::Positions;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+
+pub(super) use asking::{IDENTITY, identity_of};
+pub(super) use positions::{POSITIONS, are_positions};
+
+/// Names a feed of a stream while it has that origin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FeedId(u16);
+
+/// What the host of a stream must do for its feeds, in this order.
+#[derive(Debug)]
+pub enum Want {
+    /// The one subject of a feed from now on.
+    Listen(FeedId, Option<String>),
+    Ask(Ask),
+    /// A mirror answers the direct gets for this stream.
+    AnswerFor(Option<String>),
+    /// The rest of a sentence about the stream, for the log.
+    Warn(String),
+}
+
+/// A message for the JetStream of an origin. Empty parts are left out.
+#[derive(Debug, Default)]
+pub struct Ask {
+    pub to: Vec<u8>,
+    pub reply: String,
+    pub headers: String,
+    pub payload: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sourcing {
+    feeds: BTreeMap<FeedId, Feed>,
+    by_key: BTreeMap<String, FeedId>,
+    positions: Positions,
+    /// The account, once the feeds may run.
+    account: Option<Box<str>>,
+    /// Each feed has one entry at most.
+    wakes: BTreeSet<(Now, FeedId)>,
+    /// The feeds whose deliveries wait, and the bytes of those.
+    behind: VecDeque<FeedId>,
+    queued_bytes: usize,
+    wants: VecDeque<Want>,
+    /// Answers to flow control, each with what must be durable first.
+    acks: VecDeque<(Position, Ask)>,
+    answers_for_origin: bool,
+    /// For the headers of a message.
+    headers: Vec<u8>,
+}
+
+/// After the first failure. It doubles with each further one.
+const RETRY_MIN: Duration = Duration::from_millis(125);
+const RETRY_MAX: Duration = Duration::from_secs(8);
+/// Feeds whose timers one slice looks at.
+const WAKES_A_SLICE: usize = 32;
+
+impl Stream {
+    /// Makes the feeds of a stream that begins to lead. `saved` has their positions.
+    pub(super) fn restore_feeds(&mut self, saved: Option<&SavedState>) {
+        self.sourcing = saved.map(|saved| {
+            Box::new(Sourcing {
+                positions: Positions::restored(saved),
+                ..Sourcing::default()
+            })
+        });
+        self.follow_origins();
+    }
+
+    /// Begins and ends feeds as the configuration has them.
+    pub(super) fn follow_origins(&mut self) {
+        if self.config.has_origins() {
+            self.sourcing.get_or_insert_default();
+        }
+        self.with_sourcing(Sourcing::follow);
+    }
+
+    #[inline]
+    fn with_sourcing<T>(&mut self, act: impl FnOnce(&mut Sourcing, &mut Stream) -> T) -> Option<T> {
+        let mut own = self.sourcing.take()?;
+        let result = act(&mut own, self);
+        self.sourcing = Some(own);
+        Some(result)
+    }
+
+    /// Whether it has had origins. Otherwise the other calls of this module do nothing.
+    #[inline]
+    pub fn has_feeds(&self) -> bool {
+        self.sourcing.is_some()
+    }
+
+    /// Does one slice of the feeds' work. The first call lets them begin.
+    pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
+        if self.role != Role::Leading || !self.is_ready() {
+            return Rest::Idle;
+        }
+        if self.consumers.outputs.has_deliveries() {
+            // They leave first: a new message may displace theirs.
+            return Rest::More;
+        }
+        self.time = time;
+        let rest = self.with_sourcing(|own, stream| own.run(stream, account, quota));
+        rest.unwrap_or(Rest::Idle)
+    }
+
+    /// Takes what the subscription of a feed has got.
+    pub fn take_from_origin(
+        &mut self,
+        id: FeedId,
+        message: &Publication<'_>,
+        quota: &Quota,
+        time: Moment,
+    ) {
+        self.time = time;
+        self.with_sourcing(|own, stream| match own.feeds.get(&id).map(|it| &it.phase) {
+            Some(Phase::Asking { .. }) => own.take_answer(stream, id, message),
+            Some(Phase::Reading(_)) => own.take_delivery(stream, id, message, quota),
+            Some(Phase::Waiting) | None => {}
+        });
+    }
+
+    /// Ends the subscriptions of the feeds, until the next [`Stream::run_feeds`]. `is_for_good`:
+    /// the stream is deleted, and so are its consumers on the origins.
+    pub fn stop_feeds(&mut self, is_for_good: bool) {
+        self.with_sourcing(|own, stream| {
+            for id in own.feeds.keys().copied().collect::<Vec<_>>() {
+                if is_for_good {
+                    own.delete_consumer(stream, id);
+                }
+                own.hang_up(id);
+                own.wake_at(id, Now::NEVER);
+            }
+            own.answer_for(None);
+            (own.account, own.acks) = (None, VecDeque::new());
+        });
+    }
+
+    #[inline]
+    pub fn next_want(&mut self) -> Option<Want> {
+        let (own, durable) = (self.sourcing.as_mut()?, self.log.durable());
+        if let Some(want) = own.wants.pop_front() {
+            return Some(want);
+        }
+        own.acks
+            .front()
+            .filter(|(position, _)| *position <= durable)?;
+        own.acks.pop_front().map(|(_, ask)| Want::Ask(ask))
+    }
+
+    /// When [`Stream::run_feeds`] has something to do, if no event comes first.
+    #[inline]
+    pub fn feeds_next_time(&self) -> Now {
+        let own = self
+            .sourcing
+            .as_ref()
+            .filter(|_| self.role == Role::Leading);
+        let first = own.and_then(|own| own.wakes.first());
+        first.map_or(Now::NEVER, |(at, _)| *at)
+    }
+
+    /// What answers show of its mirror, and of its sources.
+    pub(super) fn origins_info(&self, wall: u64) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
+        // The monitor asks between the stream's own calls.
+        let now = self
+            .time
+            .now
+            .after(Duration::from_nanos(wall.saturating_sub(self.time.wall)));
+        let own = self
+            .sourcing
+            .as_ref()
+            .filter(|_| self.role == Role::Leading);
+        let info = |source: &StreamSource| {
+            let feed = own.and_then(|own| own.feeds.get(own.by_key.get(&source.key())?));
+            feed.map_or_else(|| SourceInfo::new(source), |it| it.info(now))
+        };
+        let sources = self.config.sources.iter().map(info).collect();
+        (
+            self.config.mirror.as_deref().map(info).map(Box::new),
+            sources,
+        )
+    }
+}
+
+impl Sourcing {
+    /// Whether an answer to flow control waits until the log is durable.
+    pub(super) fn awaits_log(&self) -> bool {
+        !self.acks.is_empty()
+    }
+
+    /// The memory of the deliveries that wait.
+    pub(super) fn bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    fn feed(&mut self, id: FeedId) -> &mut Feed {
+        self.feeds.get_mut(&id).expect("only feeds have an id")
+    }
+
+    fn follow(&mut self, stream: &mut Stream) {
+        let config = &stream.config;
+        // A sealed stream takes nothing.
+        let origins = || config.origins().filter(|_| !config.sealed);
+        let mut counts = BTreeMap::<&str, usize>::new();
+        origins().for_each(|it| *counts.entry(&it.name).or_default() += 1);
+        let new = |it: &StreamSource| Feed::new(it, config.mirror.is_some(), counts[&*it.name] > 1);
+        let mut wanted: BTreeMap<String, Feed> = origins().map(|it| (it.key(), new(it))).collect();
+        stream.log.meter.count(wanted.len() * price::STREAM_REQUEST);
+        for (key, id) in self.by_key.clone() {
+            if wanted
+                .get(&key)
+                .is_some_and(|new| new.is_like(&self.feeds[&id]))
+            {
+                wanted.remove(&key);
+                continue;
+            }
+            // With another filter, a source goes on with the same durable consumer.
+            if !wanted
+                .values()
+                .any(|new| new.shares_consumer(&self.feeds[&id]))
+            {
+                self.delete_consumer(stream, id);
+            }
+            self.hang_up(id);
+            self.wake_at(id, Now::NEVER);
+            self.by_key.remove(&key);
+            let old = self.feeds.remove(&id).expect("each key has its feed");
+            self.positions.retire(&old);
+        }
+        let taken: BTreeSet<FeedId> = self.feeds.keys().copied().collect();
+        let free = (0..=u16::MAX).map(FeedId).filter(|it| !taken.contains(it));
+        for ((key, mut feed), id) in wanted.into_iter().zip(free) {
+            self.positions.begin(id, &mut feed, &stream.state());
+            self.feeds.insert(id, feed);
+            self.by_key.insert(key, id);
+            if self.account.is_some() {
+                self.wake_at(id, Now::ZERO);
+            }
+        }
+        self.review_direct_gets(stream);
+    }
+
+    fn run(&mut self, stream: &mut Stream, account: &str, quota: &Quota) -> Rest {
+        if self.account.is_none() {
+            self.account = Some(account.into());
+            for id in self.feeds.keys().copied().collect::<Vec<_>>() {
+                self.wake_at(id, Now::ZERO);
+            }
+        }
+        let (rest, now) = (self.run_queues(stream, quota), stream.time.now);
+        for _ in 0..WAKES_A_SLICE {
+            let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
+                return rest;
+            };
+            stream.log.meter.count(price::STREAM_REQUEST);
+            match self.feed(id).phase {
+                Phase::Waiting => self.ask(stream, id, None),
+                Phase::Asking { .. } => {
+                    let error = self.feed(id).failure("the origin does not answer");
+                    self.fail(stream, id, error);
+                }
+                Phase::Reading(_) => self.watch(stream, id),
+            }
+        }
+        Rest::More
+    }
+
+    fn wake_at(&mut self, id: FeedId, at: Now) {
+        let before = std::mem::replace(&mut self.feed(id).wake, at);
+        self.wakes.remove(&(before, id));
+        self.wakes.extend((at < Now::NEVER).then_some((at, id)));
+    }
+
+    /// Drops the subscription of a feed, and what it has brought.
+    fn hang_up(&mut self, id: FeedId) {
+        match std::mem::replace(&mut self.feed(id).phase, Phase::Waiting) {
+            Phase::Waiting => return,
+            Phase::Asking { .. } => {}
+            Phase::Reading(reading) => {
+                self.queued_bytes -= reading.queue.bytes();
+                self.behind.retain(|other| *other != id);
+            }
+        }
+        self.wants.push_back(Want::Listen(id, None));
+    }
+
+    /// Makes a new consumer after a pause. The position stays.
+    fn retry(&mut self, stream: &mut Stream, id: FeedId) {
+        self.hang_up(id);
+        let feed = self.feed(id);
+        let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(RETRY_MAX);
+        feed.failures = feed.failures.saturating_add(1);
+        // The feeds of a hub do not all come back at once.
+        let spread = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
+        self.wake_at(id, stream.time.now.after(wait + wait / 256 * spread));
+    }
+
+    fn fail(&mut self, stream: &mut Stream, id: FeedId, error: ApiError) {
+        self.show_error(id, error);
+        self.retry(stream, id);
+        self.review_direct_gets(stream);
+    }
+
+    fn show_error(&mut self, id: FeedId, error: ApiError) {
+        let feed = self.feed(id);
+        if feed.error.as_ref() != Some(&error) {
+            let (name, why) = (&feed.source.name, &error.description);
+            let text = format!("copies nothing from {name:?}: {why:?}");
+            feed.error = Some(error);
+            self.wants.push_back(Want::Warn(text));
+        }
+    }
+
+    /// A mirror that has caught up once shares the direct gets of its origin. On a server alone that
+    /// gains nothing while the origin is there.
+    fn review_direct_gets(&mut self, stream: &Stream) {
+        let is_wanted = stream.config.mirror_direct && self.account.is_some();
+        let mirror = self
+            .feeds
+            .values()
+            .next()
+            .filter(|it| it.is_mirror && is_wanted);
+        let helps = |it: &&Feed| {
+            let is_apart = stream.revision > 0 || it.source.external.is_some();
+            it.has_caught_up && is_apart || it.is_origin_gone()
+        };
+        self.answer_for(mirror.filter(helps).map(|it| it.source.name.clone()));
+    }
+
+    fn answer_for(&mut self, origin: Option<String>) {
+        if std::mem::replace(&mut self.answers_for_origin, origin.is_some()) != origin.is_some() {
+            self.wants.push_back(Want::AnswerFor(origin));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! How far each source is, as the state [`POSITIONS`] of the log. *Once in each wave.*
+//!
+//! ```text
+//! value and change: for each source: key, position, identity of the origin
+//! ```
+//!
+//! A later triple of a key replaces an earlier one. Sources that were removed stay, so one that
+//! comes back copies nothing twice.
+
+use super::feed::Feed;
+use super::{FeedId, Sourcing};
+use crate::codec::{Put, Take};
+use crate::json::Time;
+use crate::store::{LogState, SavedState, Sequence};
+use crate::stream::{Role, Stream};
+use std::collections::BTreeMap;
+
+pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
+
+#[derive(Debug, Default)]
+pub(super) struct Positions {
+    /// By key, of sources without a feed.
+    retired: Saved,
+    unnoted: Vec<FeedId>,
+    /// The log has a value, to which changes can be added.
+    has_value: bool,
+}
+
+type Saved = BTreeMap<String, (Sequence, String)>;
+
+/// Beyond so many, the positions of further removed sources are forgotten.
+const RETIRED_MAX: usize = 1024;
+
+/// Whether a start could read the state.
+pub(in crate::stream) fn are_positions(saved: &SavedState) -> bool {
+    read(saved, &mut Saved::new()).is_some()
+}
+
+fn read(saved: &SavedState, all: &mut Saved) -> Option<()> {
+    let text = |rest: &mut &[u8]| String::from_utf8(rest.string()?.to_vec()).ok();
+    let changes = saved.changes.iter().map(Vec::as_slice);
+    for mut rest in std::iter::once(&saved.value[..]).chain(changes) {
+        while !rest.is_empty() {
+            let (key, position) = (text(&mut rest)?, rest.number()?);
+            all.insert(key, (position, text(&mut rest)?));
+        }
+    }
+    Some(())
+}
+
+fn write(key: &str, position: Sequence, identity: &str, out: &mut Vec<u8>) {
+    out.string(key.as_bytes());
+    out.number(position);
+    out.string(identity.as_bytes());
+}
+
+impl Feed {
+    /// Whether it has a position that must outlast a restart.
+    fn is_placed(&self) -> bool {
+        !self.is_mirror && self.since.is_none()
+    }
+
+    fn write(&self, out: &mut Vec<u8>) {
+        if self.is_placed() {
+            write(&self.key(), self.position, &self.identity, out);
+        }
+    }
+}
+
+impl Positions {
+    /// As far as the state can be read.
+    pub(super) fn restored(saved: &SavedState) -> Positions {
+        let mut retired = Saved::new();
+        let has_value = read(saved, &mut retired).is_some();
+        Positions {
+            retired,
+            unnoted: Vec::new(),
+            has_value,
+        }
+    }
+
+    /// Gives a new feed its position, or says where it begins without one.
+    pub(super) fn begin(&mut self, id: FeedId, feed: &mut Feed, state: &LogState) {
+        if feed.is_mirror {
+            return;
+        }
+        if let Some(known) = self.retired.remove(&feed.key()) {
+            (feed.position, feed.identity) = known;
+            return;
+        }
+        // As in nats-server: the stream may have had the older messages of this origin already.
+        let last = (state.last_time > 0).then(|| Time::since_epoch(state.last_time));
+        feed.since = match feed.source.opt_start_time {
+            _ if feed.source.opt_start_seq > 0 => None,
+            Some(start) => last.filter(|last| start < *last),
+            None => last.filter(|_| state.first > 1),
+        };
+        self.change(id, feed);
+    }
+
+    pub(super) fn retire(&mut self, feed: &Feed) {
+        // Its last change may not be noted.
+        self.has_value = false;
+        self.unnoted.push(FeedId(0));
+        if feed.is_placed() && self.retired.len() < RETIRED_MAX {
+            let known = (feed.position, feed.identity.clone());
+            self.retired.insert(feed.key(), known);
+        }
+    }
+
+    /// The position or the identity of a feed has changed.
+    #[inline]
+    pub(super) fn change(&mut self, id: FeedId, feed: &mut Feed) {
+        if !feed.is_mirror && !std::mem::replace(&mut feed.is_unnoted, true) {
+            self.unnoted.push(id);
+        }
+    }
+}
+
+impl Sourcing {
+    /// The whole value of the state.
+    pub(in crate::stream) fn saved(&self) -> Vec<u8> {
+        let mut value = Vec::new();
+        for (key, (position, identity)) in &self.positions.retired {
+            write(key, *position, identity, &mut value);
+        }
+        self.feeds.values().for_each(|feed| feed.write(&mut value));
+        value
+    }
+}
+
+impl Stream {
+    /// Writes the positions that have changed. To be called before a wave begins or an entry ends.
+    #[inline]
+    pub fn note_positions(&mut self) {
+        if self
+            .sourcing
+            .as_ref()
+            .is_some_and(|own| !own.positions.unnoted.is_empty())
+        {
+            self.write_positions();
+        }
+    }
+
+    fn write_positions(&mut self) {
+        let Some(own) = self
+            .sourcing
+            .as_mut()
+            .filter(|_| self.role != Role::Following)
+        else {
+            return;
+        };
+        let mut change = Vec::new();
+        for id in own.positions.unnoted.drain(..) {
+            if let Some(feed) = own.feeds.get_mut(&id) {
+                feed.is_unnoted = false;
+                feed.write(&mut change);
+            }
+        }
+        if !std::mem::replace(&mut own.positions.has_value, true) {
+            self.save(POSITIONS);
+        } else if !change.is_empty() {
+            self.log.change_state(POSITIONS, &change);
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! What a feed does with deliveries, heartbeats and flow control. *Hot path.*
+//!
+//! Invariant: they are handled in order. While the stream cannot take a message, the rest waits
+//! behind it, so the origin gets no answer to flow control and soon stops.
+
+use super::feed::{Feed, Phase, Reading};
+use super::{Ask, FeedId, Sourcing};
+use crate::consumer::{DeliveryNumbers, read_ack};
+use crate::errors::{self, ApiError};
+use crate::store::CHOSEN_SEQUENCE_MAX;
+use crate::stream::admission::{Declined, Origin, below, copy_for_origin};
+use crate::stream::job::{Rest, Slice};
+use crate::stream::{Publication, Quota, Stream};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::bytes::write_decimal;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::is_publishable;
+use trunkline_protocols::protocol::headers;
+
+/// What has become of something that an origin has sent.
+enum Outcome {
+    Done,
+    /// The stream cannot take it now. With its refusal, if it is no matter of a moment.
+    Later(Option<ApiError>),
+    /// Deliveries were lost, or the consumer has ended.
+    Broken,
+}
+
+/// Five heartbeats.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How often a message is tried that the stream has not taken, and for how long it is kept.
+const TRY_EVERY: Duration = Duration::from_millis(100);
+const STUCK_MAX: Duration = Duration::from_secs(10);
+/// Of all feeds of a stream. One window of flow control is half of it.
+const QUEUED_BYTES_MAX: usize = 64 << 20;
+const QUEUED_A_SLICE: usize = 256;
+/// With fewer messages left, a mirror has caught up.
+const CAUGHT_UP_BELOW: u64 = 10;
+/// So many heartbeats with one open question show that the answers do not arrive.
+const STALLED_AFTER: u32 = 3;
+
+impl Feed {
+    #[inline]
+    fn reading(&mut self) -> &mut Reading {
+        match &mut self.phase {
+            Phase::Reading(reading) => reading,
+            _ => unreachable!("only a feed that reads has deliveries"),
+        }
+    }
+}
+
+impl Sourcing {
+    pub(super) fn take_delivery(
+        &mut self,
+        stream: &mut Stream,
+        id: FeedId,
+        message: &Publication<'_>,
+        quota: &Quota,
+    ) {
+        let (feed, now) = (self.feed(id), stream.time.now);
+        feed.heard_at = Some(now);
+        if feed.reading().queue.is_empty() {
+            match self.handle(stream, id, message, quota) {
+                Outcome::Done => return,
+                Outcome::Broken => return self.retry(stream, id),
+                Outcome::Later(error) => error.into_iter().for_each(|it| self.show_error(id, it)),
+            }
+            self.feed(id).reading().stuck_since = now;
+            self.behind.push_back(id);
+            self.wake_at(id, now.after(TRY_EVERY));
+        } else if message.reply.is_empty() {
+            // Further heartbeats follow.
+            return;
+        }
+        let queue = &mut self.feed(id).reading().queue;
+        let before = queue.bytes();
+        queue.push(message);
+        self.queued_bytes += self.feed(id).reading().queue.bytes() - before;
+        if self.queued_bytes > QUEUED_BYTES_MAX {
+            self.retry(stream, id);
+        }
+    }
+
+    /// Does one slice of the deliveries that wait. The feeds take turns.
+    pub(super) fn run_queues(&mut self, stream: &mut Stream, quota: &Quota) -> Rest {
+        let (mut slice, bytes) = (Slice::new(&stream.log, QUEUED_A_SLICE), stream.log.bytes());
+        let (mut stuck, mut has_taken) = (0, false);
+        while stuck < self.behind.len()
+            && slice.goes_on(&stream.log)
+            && let Some(id) = self.behind.pop_front()
+        {
+            let queue = &mut self.feed(id).reading().queue;
+            let before = queue.bytes();
+            let queued = queue.pop().expect("it is behind");
+            let own = before - queue.bytes();
+            stream.log.meter.count(price::STORED + own / price::COPIED);
+            let quota = quota.after(bytes, stream.log.bytes());
+            let outcome = self.handle(stream, id, &queued.publication(), &quota);
+            let reading = self.feed(id).reading();
+            if let Outcome::Later(error) = outcome {
+                reading.queue.put_back(queued);
+                error.into_iter().for_each(|it| self.show_error(id, it));
+                self.behind.push_back(id);
+                stuck += 1;
+                continue;
+            }
+            (reading.stuck_since, stuck, has_taken) = (stream.time.now, 0, true);
+            match reading.queue.is_empty() {
+                true => (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER),
+                false => self.behind.push_back(id),
+            }
+            self.queued_bytes -= own;
+            if matches!(outcome, Outcome::Broken) {
+                self.retry(stream, id);
+            }
+        }
+        match has_taken && stuck < self.behind.len() {
+            true => Rest::More,
+            false => Rest::Idle,
+        }
+    }
+
+    /// The timer of a feed that reads.
+    pub(super) fn watch(&mut self, stream: &mut Stream, id: FeedId) {
+        let (feed, now) = (self.feed(id), stream.time.now);
+        let silent_at = feed.heard_at.unwrap_or(now).after(SILENCE_MAX);
+        let (reading, mut next) = (feed.reading(), silent_at);
+        if !reading.queue.is_empty() {
+            let given_up_at = reading.stuck_since.after(STUCK_MAX);
+            next = given_up_at.min(now.after(TRY_EVERY));
+        }
+        match next <= now {
+            true => self.retry(stream, id),
+            false => self.wake_at(id, next),
+        }
+    }
+
+    #[inline]
+    fn handle(
+        &mut self,
+        stream: &mut Stream,
+        id: FeedId,
+        message: &Publication<'_>,
+        quota: &Quota,
+    ) -> Outcome {
+        let Some((address, numbers)) = read_ack(message.reply) else {
+            return self.handle_status(stream, id, message);
+        };
+        let feed = self.feeds.get_mut(&id).expect("it reads");
+        let position = feed.position_in(stream);
+        let reading = feed.reading();
+        if address.consumer != reading.consumer.as_bytes() {
+            return Outcome::Done;
+        }
+        let (own, sequence) = (numbers.consumer_sequence, numbers.stream_sequence);
+        // After a failover, a consumer may go back. A redelivery has a new number.
+        if sequence <= position && own <= reading.delivered + 1 {
+            reading.delivered = own;
+            return Outcome::Done;
+        }
+        if own != reading.delivered + 1 || sequence > CHOSEN_SEQUENCE_MAX {
+            return Outcome::Broken;
+        }
+        if stream.is_overloaded(quota) || stream.has_queue() {
+            return Outcome::Later(None);
+        }
+        let result = feed.store(stream, message, &numbers, quota, &mut self.headers);
+        stream.admission.counters.forget_values();
+        match result {
+            Ok(()) => {}
+            Err(Declined::Unread) => return Outcome::Later(None),
+            Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
+        }
+        (feed.position, feed.lag) = (sequence, numbers.pending);
+        (feed.failures, feed.error, feed.reading().delivered) = (0, None, own);
+        self.positions.change(id, feed);
+        if numbers.pending < CAUGHT_UP_BELOW && !feed.has_caught_up {
+            feed.has_caught_up = true;
+            self.review_direct_gets(stream);
+        }
+        Outcome::Done
+    }
+
+    fn handle_status(&mut self, stream: &Stream, id: FeedId, message: &Publication<'_>) -> Outcome {
+        if !message.headers.starts_with(b"NATS/1.0 100") {
+            return match message.headers.starts_with(b"NATS/1.0 4") {
+                true => Outcome::Broken,
+                false => Outcome::Done,
+            };
+        }
+        if !message.reply.is_empty() {
+            self.answer_flow_control(stream, id, message.reply);
+            return Outcome::Done;
+        }
+        let header = |wanted: &[u8]| {
+            let mut all = headers::iter(message.headers);
+            all.find_map(|(name, value)| (name == wanted).then_some(value))
+        };
+        let sent =
+            header(b"Nats-Last-Consumer").and_then(|it| std::str::from_utf8(it).ok()?.parse().ok());
+        let feed = self.feed(id);
+        if sent.is_some_and(|sent: u64| sent > feed.reading().delivered) {
+            return Outcome::Broken;
+        }
+        let Some(question) = header(b"Nats-Consumer-Stalled") else {
+            (feed.failures, feed.error, feed.reading().stalled.1) = (0, None, 0);
+            if feed.lag < CAUGHT_UP_BELOW && !std::mem::replace(&mut feed.has_caught_up, true) {
+                self.review_direct_gets(stream);
+            }
+            return Outcome::Done;
+        };
+        // An answer that waits for the disk is not lost.
+        if self.acks.iter().any(|(_, ask)| ask.to == question) {
+            return Outcome::Done;
+        }
+        let stalled = &mut self.feed(id).reading().stalled;
+        let count = if stalled.0 == question {
+            stalled.1.saturating_add(1)
+        } else {
+            1
+        };
+        *stalled = (question.to_vec(), count);
+        if count >= STALLED_AFTER {
+            self.show_error(id, errors::SOURCE_FLOW_CONTROL_STALLED);
+        }
+        self.answer_flow_control(stream, id, question);
+        Outcome::Done
+    }
+
+    fn answer_flow_control(&mut self, stream: &Stream, id: FeedId, to: &[u8]) {
+        // Whoever can publish to the feed must not choose another subject.
+        let is_question = to.starts_with(b"$JS.FC.") && !to.starts_with(b"$JS.FC.API.");
+        if !is_question || !is_publishable(to) || self.acks.len() > 4 * self.feeds.len() {
+            return;
+        }
+        let feed = self.feed(id);
+        let (position, delivered) = (feed.position_in(stream), feed.reading().delivered);
+        let ask = Ask {
+            to: to.to_vec(),
+            headers: format!(
+                "NATS/1.0\r\nNats-Last-Consumer: {delivered}\r\nNats-Last-Stream: {position}\r\n\r\n"
+            ),
+            ..Ask::default()
+        };
+        self.acks.push_back((stream.log.end(), ask));
+    }
+}
+
+impl Feed {
+    /// Stores a delivery. `block` is a buffer.
+    #[inline]
+    fn store(
+        &self,
+        stream: &mut Stream,
+        delivery: &Publication<'_>,
+        numbers: &DeliveryNumbers,
+        quota: &Quota,
+        block: &mut Vec<u8>,
+    ) -> Result<(), Declined> {
+        let original = delivery.subject.as_bytes();
+        let own = self.transforms.iter().find_map(|transform| {
+            stream.log.meter.count(transform.price(original.len()));
+            transform.apply(original, &mut below(&mut stream.random))
+        });
+        let message = delivery.stored_as(own.as_deref());
+        let stored = stream.transformed(message.subject);
+        let message = message.stored_as(stored.as_deref());
+        let source = |out: &mut Vec<u8>| {
+            out.extend_from_slice(self.label.as_bytes());
+            out.push(b' ');
+            write_decimal(numbers.stream_sequence, out);
+            let words = [
+                self.selection.as_bytes(),
+                original,
+                self.identity.as_bytes(),
+            ];
+            for word in words.into_iter().filter(|word| !word.is_empty()) {
+                out.push(b' ');
+                out.extend_from_slice(word);
+            }
+        };
+        copy_for_origin(delivery.headers, (!self.is_mirror).then_some(source), block);
+        if stream.config.allow_msg_counter {
+            let (counters, log) = (&mut stream.admission.counters, &mut stream.log);
+            counters.add_source(log, &message, (&self.label, original), block)?;
+        }
+        let message = Publication {
+            reply: b"",
+            headers: block,
+            ..message
+        };
+        if !self.is_mirror {
+            return stream
+                .accept_transformed(&message, quota, Origin::Source)
+                .map(drop);
+        }
+        if numbers.stream_sequence > stream.log.next_sequence() {
+            stream.log.skip_to(numbers.stream_sequence);
+        }
+        // A mirror keeps the time of each message.
+        let wall = std::mem::replace(&mut stream.time.wall, numbers.time.min(i64::MAX as u64));
+        let result = stream.accept_transformed(&message, quota, Origin::Mirror);
+        stream.time.wall = wall;
+        result.map(drop)
+    }
+}
