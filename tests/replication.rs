@@ -42,6 +42,7 @@ mod cases {
     mod catch_up;
     mod client;
     mod consumers;
+    mod copies;
     mod failover;
     mod features;
     mod files;

@@ -75,6 +75,7 @@ errors! {
     CONSUMER_CREATE: 10012, 500, "{err}";
     CONSUMER_NAME_IN_USE: 10013, 400, "consumer name already in use";
     CONSUMER_NOT_FOUND: 10014, 404, "consumer not found";
+    SNAPSHOT_DELIVER_SUBJECT_INVALID: 10015, 400, "deliver subject not valid";
     CONSUMER_DURABLE_NAME_NOT_IN_SUBJECT: 10016, 400, "consumer expected to be durable but no durable name set in subject";
     CONSUMER_DURABLE_NAME_NOT_MATCH_SUBJECT: 10017, 400, "consumer name in subject does not match durable name in request";
     CONSUMER_DURABLE_NAME_NOT_SET: 10018, 400, "consumer expected to be durable but a durable name was not set";
@@ -174,6 +175,7 @@ errors! {
     CONSUMER_NAME_CONTAINS_PATH_SEPARATORS: 10127, 400, "Consumer name can not contain path separators";
     STREAM_NAME_CONTAINS_PATH_SEPARATORS: 10128, 400, "Stream name can not contain path separators";
     STREAM_MOVE_NOT_IN_PROGRESS: 10129, 400, "stream reconfiguration not in progress";
+    STREAM_NAME_IN_USE_FOR_RESTORE: 10130, 400, "stream name already in use, cannot restore";
     CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH: 10131, 400, "Consumer create request did not match filtered subject from create subject";
     CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH: 10132, 400, "Consumer Durable and Name have to be equal if both are provided";
     REPLICAS_COUNT_CANNOT_BE_NEGATIVE: 10133, 400, "replicas count cannot be negative";

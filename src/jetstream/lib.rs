@@ -30,6 +30,7 @@ pub mod account_directory;
 pub mod advisory;
 pub mod answers;
 pub mod api;
+pub mod archive;
 mod buffers;
 pub mod capacity;
 pub mod catalog;

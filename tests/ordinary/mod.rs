@@ -3,6 +3,7 @@
 
 mod catalog;
 mod consumers;
+mod copies;
 mod disks;
 mod listeners;
 mod logins;

@@ -69,6 +69,17 @@ impl Client {
         drop(self.raw.send(text.as_bytes()));
     }
 
+    /// Sends a request once, and waits long for its answer.
+    pub(super) fn request_with_bytes(&mut self, subject: &str, body: &[u8]) -> Message {
+        self.requests += 1;
+        let reply = format!("{}.{}", self.inbox, self.requests);
+        let head = format!("PUB {subject} {reply} {}\r\n", body.len());
+        self.raw
+            .send(&[head.as_bytes(), body, b"\r\n"].concat())
+            .expect("the server reads");
+        self.answer(&reply, 10 * ATTEMPT).expect("an answer")
+    }
+
     /// Sends a request. Returns the subject of its answers.
     pub(super) fn begin(&mut self, subject: &str, headers: &[&str], body: &str) -> String {
         self.requests += 1;

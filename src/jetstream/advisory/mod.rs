@@ -10,6 +10,7 @@ pub use cluster::ClusterEvent;
 
 use super::consumer::Event;
 use super::json::{self, Time, is_default};
+use crate::api::StreamState;
 use serde::Serialize;
 use trunkline_protocols::events::client_info::ClientInfo;
 
@@ -37,6 +38,11 @@ pub enum Advisory<'a> {
         batch: &'a str,
         reason: Abandonment,
     },
+    /// A snapshot or a restore begins or ends.
+    Transfer {
+        stream: &'a str,
+        event: &'a Transfer,
+    },
     /// A request to the API and its answer.
     Request {
         server: &'a str,
@@ -55,6 +61,51 @@ pub enum Action {
     #[serde(rename = "modify")]
     Update,
     Delete,
+}
+
+/// The beginning or the end of a snapshot or a restore.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+pub enum Transfer {
+    SnapshotBegins {
+        state: Box<StreamState>,
+    },
+    SnapshotEnds {
+        start: Time,
+        end: Time,
+        #[serde(skip_serializing_if = "is_default")]
+        error: String,
+    },
+    RestoreBegins {},
+    RestoreEnds {
+        start: Time,
+        end: Time,
+        bytes: u64,
+    },
+}
+
+impl Transfer {
+    /// Its token in the subject, and its type.
+    fn names(&self) -> (&'static str, &'static str) {
+        match self {
+            Transfer::SnapshotBegins { .. } => (
+                "SNAPSHOT_CREATE",
+                "io.nats.jetstream.advisory.v1.snapshot_create",
+            ),
+            Transfer::SnapshotEnds { .. } => (
+                "SNAPSHOT_COMPLETE",
+                "io.nats.jetstream.advisory.v1.snapshot_complete",
+            ),
+            Transfer::RestoreBegins {} => (
+                "RESTORE_CREATE",
+                "io.nats.jetstream.advisory.v1.restore_create",
+            ),
+            Transfer::RestoreEnds { .. } => (
+                "RESTORE_COMPLETE",
+                "io.nats.jetstream.advisory.v1.restore_complete",
+            ),
+        }
+    }
 }
 
 /// Why an atomic batch is given up.
@@ -127,6 +178,7 @@ enum Details<'a> {
         batch: &'a str,
         reason: Abandonment,
     },
+    Transfer(&'a Transfer),
     Pause {
         paused: bool,
         pause_until: Time,
@@ -174,6 +226,9 @@ impl Advisory<'_> {
             Advisory::BatchAbandoned { stream, .. } => {
                 format!("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.{stream}")
             }
+            Advisory::Transfer { stream, event } => {
+                format!("$JS.EVENT.ADVISORY.STREAM.{}.{stream}", event.names().0)
+            }
             Advisory::Request { .. } => AUDIT_SUBJECT.to_owned(),
         }
     }
@@ -208,6 +263,10 @@ impl Advisory<'_> {
                 payload.kind = "io.nats.jetstream.advisory.v1.stream_batch_abandoned";
                 payload.stream = Some(stream);
                 payload.details = Details::Batch { batch, reason };
+            }
+            Advisory::Transfer { stream, event } => {
+                (payload.kind, payload.stream) = (event.names().1, Some(stream));
+                payload.details = Details::Transfer(event);
             }
             Advisory::Request {
                 server,

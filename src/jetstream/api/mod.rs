@@ -3,6 +3,7 @@
 //!
 //! Names, types and their order are nats-server's (`jetstream_api.go`).
 
+mod backups;
 mod consumers;
 mod messages;
 mod streams;
@@ -15,6 +16,10 @@ use serde::Serialize;
 use std::sync::Arc;
 use trunkline_configuration::subject::tokens;
 
+pub use backups::{
+    ArchivedState, CREATION_ANSWER, RESTORE_ANSWER, RestoreRequest, RestoreShown, SnapshotRequest,
+    SnapshotShown,
+};
 pub use consumers::{
     Action, ConsumerInfo, ConsumerList, ConsumerRequest, PauseRequest, Paused, Reset, ResetRequest,
     UnpinRequest,
@@ -266,7 +271,6 @@ impl<'a> Call<'a> {
             | Kind::StreamNames
             | Kind::StreamList
             | Kind::OfCluster
-            | Kind::Snapshot
             | Kind::Restore => Place::Catalog,
             _ => Place::Host,
         }

@@ -10,8 +10,8 @@ mod claims;
 mod placement;
 
 use super::api::{
-    self, AccountInfo, AccountStats, ApiCounts, Call, Kind, List, NamesRequest, Page, Server,
-    StreamInfo, StreamList, Success, needs_higher_level,
+    self, AccountInfo, AccountStats, ApiCounts, Call, Kind, List, NamesRequest, Page,
+    RestoreRequest, Server, StreamInfo, StreamList, Success, needs_higher_level,
 };
 use super::capacity::Capacity;
 use super::config::{self, AccountLimits, Storage, StreamConfig};
@@ -170,14 +170,13 @@ impl Catalog {
         }
         let result = match call.kind {
             Kind::AccountInfo => Ok(Decision::AccountInfo),
-            Kind::StreamCreate => self.create(request, server, now),
+            Kind::StreamCreate | Kind::Restore => self.create(request, server, now),
             Kind::StreamUpdate => self.update(request, server),
             Kind::StreamDelete => self.delete(request),
             Kind::StreamNames => self.names(request, server),
             Kind::StreamList => self.page(request, server),
             Kind::OfCluster => Err(errors::CLUSTER_REQUIRED),
-            Kind::Snapshot => Err(errors::STREAM_SNAPSHOT.with(NOT_SUPPORTED)),
-            Kind::Restore => Err(errors::STREAM_RESTORE.with(NOT_SUPPORTED)),
+
             // The stream's host would have answered.
             _ => Err(errors::STREAM_NOT_FOUND),
         };
@@ -206,6 +205,9 @@ impl Catalog {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         if let Some(existing) = existing {
+            if request.call.kind == Kind::Restore {
+                return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
+            }
             return match config::is_same(&existing.config, &config) {
                 true => Ok(Decision::Order(Order::Show(name.to_owned()))),
                 false => Err(errors::STREAM_NAME_IN_USE),
@@ -440,15 +442,25 @@ impl Catalog {
     }
 }
 
-/// The configuration in a request that creates a stream, after the checks that need no other one.
+/// The configuration in a request that creates or restores a stream, after the checks that need no other one.
 pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
-    let config: StreamConfig = read(request.body, server)?;
-    let name = request.call.stream;
+    let (name, is_restore) = (request.call.stream, request.call.kind == Kind::Restore);
+    let mut config: StreamConfig = match is_restore {
+        true if json::is_empty(request.body) => return Err(errors::BAD_REQUEST),
+        true => read::<RestoreRequest>(request.body, server)?.config,
+        false => read(request.body, server)?,
+    };
+    if is_restore && config.name.is_empty() {
+        name.clone_into(&mut config.name);
+    }
     if config.name != name {
         return Err(errors::STREAM_MISMATCH);
     }
     if name.contains(['/', '\\']) {
         return Err(errors::STREAM_NAME_CONTAINS_PATH_SEPARATORS);
+    }
+    if is_restore {
+        return Ok(config);
     }
     let refuse = |text: &str| Err(errors::STREAM_INVALID_CONFIG.with(text));
     if config.sealed {
@@ -491,8 +503,6 @@ impl Reserved {
         }
     }
 }
-
-pub(crate) const NOT_SUPPORTED: &str = "not supported by this server";
 
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
     json::read(body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))

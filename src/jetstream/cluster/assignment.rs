@@ -4,7 +4,7 @@
 //! - `wanted` is part of `active`, and that of `holders`.
 //! - A server leaves `active` only when the stream's leader has said that it has no member there.
 
-use super::messages::Report;
+use super::messages::{Blob, Report};
 use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
 use crate::consensus::Peer;
@@ -39,6 +39,9 @@ pub(crate) struct Assignment {
     pub(crate) founder: Option<(Peer, u64)>,
     /// Where it was before a move or a scaling that is not over, and its configuration then.
     pub(crate) origin: Option<(Vec<Peer>, StreamConfig)>,
+    /// While its founder fills it from an archive: the reply subject of that request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restore_for: Option<Blob>,
     /// An operator has given up a replica while the stream had no leader.
     pub(crate) is_forced: bool,
 }
@@ -145,6 +148,7 @@ impl Assignment {
             return None;
         }
         (new.phase, new.previous, new.founder, new.is_forced) = (Phase::Ready, None, None, false);
+        new.restore_for = None;
         new.voters.clone_from(&report.voters);
         if report.is_done {
             (new.active, new.origin) = (new.wanted.clone(), None);

@@ -19,7 +19,7 @@ use trunkline_configuration::subject::Subject;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Any bytes, as Base64.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blob(pub(crate) Vec<u8>);
 
 /// A client's request on its way through the cluster.

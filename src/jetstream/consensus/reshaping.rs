@@ -112,7 +112,14 @@ impl Group {
         for (place, member) in members.0.iter().enumerate() {
             let is_wanted = wanted.contains(&member.peer);
             let matched = self.progress(member.id, now).matched;
-            if is_wanted && !member.is_voter && matched > 0 && matched + LAG_MAX >= self.committed()
+            // Its predecessor goes first, unless the group needs all its voters.
+            let has_predecessor = members.voters().any(|it| it.peer == member.peer)
+                && members.voters().count() > majority(wanted.len());
+            if is_wanted
+                && !member.is_voter
+                && !has_predecessor
+                && matched > 0
+                && matched + LAG_MAX >= self.committed()
             {
                 let mut promoted = members.clone();
                 promoted.0[place].is_voter = true;

@@ -26,6 +26,7 @@ mod ack;
 mod ack_subject;
 mod acks;
 mod activity;
+mod archived;
 mod chain;
 mod changes;
 mod clients;
@@ -49,6 +50,7 @@ mod status;
 
 pub use ack_subject::{ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
 pub use activity::LOOK_EVERY_MIN;
+pub use archived::PortableState;
 pub use changes::Removal;
 pub use deliver::Rest;
 pub use displaced::MessageCopy;

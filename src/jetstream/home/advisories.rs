@@ -24,6 +24,7 @@ impl Host {
     /// Tells what has happened to the consumers of a stream, and to its batches.
     pub(super) fn tell_of_consumers(&mut self, key: u32, clients: &mut dyn Interest) {
         self.tell_of_batches(key, clients);
+        self.tell_of_transfers(key, clients);
         while let Some(held) = self.streams[key].held_mut()
             && let Some((name, event)) = held.stream.next_event()
         {

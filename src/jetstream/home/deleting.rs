@@ -71,9 +71,23 @@ impl Remains {
 
 impl Host {
     /// Ends a stream in any state. Its name and its subjects are free at once.
-    pub(super) fn delete(&mut self, key: u32, farewell: Farewell) {
+    pub(super) fn delete(&mut self, key: u32, mut farewell: Farewell) {
         self.stay(key);
-        self.stop_feeds(key, false);
+        self.end_lines(key, false);
+        let of_restore = self.streams[key]
+            .held()
+            .and_then(|it| it.stream.restore_farewell());
+        if let Some((to, payload)) = of_restore {
+            match farewell.to.is_empty() {
+                true => {
+                    farewell = Farewell {
+                        to: to.into(),
+                        payload,
+                    }
+                }
+                false => self.responder.answer(to, b"", &payload),
+            }
+        }
         self.forget_name(key);
         let slot = &mut self.streams[key];
 

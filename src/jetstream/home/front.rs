@@ -55,6 +55,8 @@ pub(super) struct Front {
     waiting: Backlog<Waiting>,
     /// Streams that are ready to move, each with its name and its new shard.
     moves: VecDeque<(StreamId, String, ShardId)>,
+    /// Streams whose restore has failed.
+    given_up: Vec<(StreamId, String)>,
     /// The account may have any streams: its directory could not be listed.
     is_unlisted: bool,
 }
@@ -141,6 +143,7 @@ impl Front {
             forwarded_bytes: 0,
             waiting: Backlog::default(),
             moves: VecDeque::new(),
+            given_up: Vec::new(),
             is_unlisted: false,
         }
     }
@@ -215,11 +218,19 @@ impl Front {
     /// Whether [`Front::run`] has something to do.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        (!self.waiting.is_empty() || !self.moves.is_empty()) && !self.is_held_up()
+        (!self.waiting.is_empty() || !self.moves.is_empty() || !self.given_up.is_empty())
+            && !self.is_held_up()
     }
 
     /// Handles some of the requests that have waited, and then one move.
     pub(super) fn run(&mut self) {
+        if !self.is_held_up()
+            && let Some((id, name)) = self.given_up.pop()
+            && self.placement.get_mut(&name, id).is_some()
+        {
+            self.catalog.remove(&name);
+            self.delete(&name, None);
+        }
         self.run_requests();
         if !self.is_held_up()
             && let Some((id, name, to)) = self.moves.pop_front()
@@ -264,6 +275,7 @@ impl Front {
                 }
             }
             ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
+            ToFront::GivenUp(id, name) => self.given_up.push((id, name)),
             ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
             ToFront::WantsMove(id, name, to) => {
                 if self.moves.len() < MOVES_MAX {

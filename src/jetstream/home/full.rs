@@ -6,7 +6,7 @@ use super::interests::{InterestId, Role};
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
-use crate::stream::Publication;
+use crate::stream::{Line, Publication};
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Host {
         else {
             return;
         };
-        if matches!(role, Role::Feed(_)) {
+        if matches!(role, Role::Line(Line::Feed(_))) {
             // The feed notices the gap, and asks again.
             return;
         }

@@ -94,7 +94,9 @@ impl Held {
             true => time.now.after(LOOK_AFTER),
             false => Now::ZERO,
         };
-        let log = log.min(self.stream.feeds_next_time());
+        let log = log
+            .min(self.stream.feeds_next_time())
+            .min(self.stream.transfers_next_time());
         stream.min(consumers).max(earliest).min(log)
     }
 

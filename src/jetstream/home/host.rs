@@ -22,7 +22,7 @@ use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
 use crate::store::{FileOp, FileResult, Ticket};
-use crate::stream::{Ask, Outgoing, Publication, Rest};
+use crate::stream::{Ask, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
@@ -36,7 +36,7 @@ pub(super) struct Host {
     pub(super) interests: Interests<(u32, Role)>,
     /// For the front.
     pub(super) letters: VecDeque<ToFront>,
-    /// For the origins of its streams.
+    /// Of feeds and transfers.
     pub(super) asks: VecDeque<Ask>,
     pub(super) limits: AccountLimits,
     /// For keys that no client sees.
@@ -257,7 +257,8 @@ impl Host {
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
-            Role::Feed(id) => self.take_from_origin(key, id, message),
+            Role::Line(line) => self.take_on_line(key, line, message),
+            Role::DirectGets if self.cluster.is_some() && self.put_off_read(key, message) => {}
             Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
                 self.request(key, message, None, clients)
             }
@@ -333,7 +334,7 @@ impl Host {
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
-        let (refused, has_feeds) = (stream.take_busy_refusals(), stream.has_feeds());
+        let (refused, has_lines) = (stream.take_busy_refusals(), stream.has_lines());
         slot.steps += (price::STORED + steps) as u64;
         self.scheduler.active.add(key);
         if refused > 0 {
@@ -345,8 +346,8 @@ impl Host {
         if !is_served {
             self.follow_state(key);
         }
-        if has_feeds {
-            self.serve_feeds(key);
+        if has_lines {
+            self.serve_lines(key);
         }
         self.count_duty(key);
     }
@@ -402,7 +403,7 @@ impl Host {
         let time = self.responder.time;
         let slot = &mut self.streams[key];
         let is_recovering = matches!(slot.state, State::Recovering(_));
-        let may_copy = (self.cluster.is_none() || slot.is_serving) && !self.scheduler.is_closing;
+
         let held = slot.held_mut().expect("only an open stream runs");
         self.usage.cache.update(key, held);
         let mut room = self.usage.room(held, None);
@@ -410,13 +411,11 @@ impl Host {
             room.account = cluster.room(&self.limits, held.stream.config());
         }
         held.stream.allow_memory(self.usage.assets.allowance());
-        let account = &self.responder.account;
-        if held.stream.has_feeds()
-            && may_copy
-            && held.stream.run_feeds(account, &room, time) == Rest::More
-        {
-            self.scheduler.busy.add(key);
+        if held.stream.has_lines() {
+            self.run_lines(key, room, clients);
         }
+        let slot = &mut self.streams[key];
+        let held = slot.held_mut().expect("it has just been used");
         if held.run(&room, time, clients) {
             self.scheduler.busy.add(key);
         }
@@ -574,7 +573,7 @@ impl Host {
         self.scheduler.is_closing = true;
         self.run_moves(Now::NEVER);
         for key in self.by_name.values().copied().collect::<Vec<_>>() {
-            self.stop_feeds(key, false);
+            self.end_lines(key, false);
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
                 held.stream.shut_down();
@@ -595,7 +594,7 @@ impl Host {
     }
 
     pub(super) fn stop_stream(&mut self, key: u32) {
-        self.stop_feeds(key, false);
+        self.end_lines(key, false);
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.note_consumers();
             held.stream.log_mut().retry_removals();

@@ -5,7 +5,7 @@
 //!
 //! Invariant: of the subscriptions for requests and acks, at most one gets a message to act on.
 
-use crate::stream::FeedId;
+use crate::stream::Line;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_configuration::base::keyed::Keyed;
@@ -52,8 +52,8 @@ pub(super) enum Role {
     DirectGets,
     Acks,
     FlowControl,
-    /// What the origin of a mirror or a source sends, and the direct gets that a mirror answers for it.
-    Feed(FeedId),
+    /// A feed or a transfer, and the direct gets that a mirror answers for its origin.
+    Line(Line),
     GetsOfOrigin,
     /// In a cluster: the frames of its group, and the requests for its leader.
     Frames,

@@ -93,6 +93,8 @@ pub(super) enum ToFront {
     Surveyed(u64, Box<Figures>),
     /// The host has taken so many bytes of [`ToHost::Ask`].
     Taken(usize),
+    /// The restore of the stream of this name has failed. The front has it deleted.
+    GivenUp(StreamId, String),
     /// The stream of this name is ready to move to that shard. The front may ignore this.
     WantsMove(StreamId, String, ShardId),
 }

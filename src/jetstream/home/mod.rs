@@ -40,13 +40,14 @@ mod clients;
 mod deleting;
 mod duty;
 mod failed;
-mod feeds;
+
 mod front;
 mod full;
 mod held;
 mod host;
 mod interests;
 mod letters;
+mod lines;
 mod loading;
 mod moving;
 mod ready_queue;
@@ -67,6 +68,7 @@ use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
 use super::store::{Checkpoint, FileOp, FileResult, Opened, Ticket};
 use super::stream::{Outgoing, Publication, Resting};
+use crate::stream::Line;
 use front::Front;
 use host::Host;
 use interests::Role;
@@ -298,7 +300,7 @@ impl Home {
         let role = self.host.interests.get(id).map(|(_, role)| role);
         matches!(
             role.or_else(|| self.host.retired_role(id)),
-            Some(Role::Messages | Role::Feed(_))
+            Some(Role::Messages | Role::Line(Line::Feed(_)))
         )
     }
 

@@ -140,9 +140,12 @@ impl Host {
     /// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
     fn can_leave(&self, key: u32) -> bool {
         let slot = &self.streams[key];
-        // The subscriptions of feeds change too often to pass a gate.
-        let is_sound =
-            |held: &Held| !held.stream.log().wants_retry() && !held.stream.config().has_origins();
+        // The subscriptions of feeds and transfers change too often to pass a gate.
+        let is_sound = |held: &Held| {
+            !held.stream.log().wants_retry()
+                && !held.stream.config().has_origins()
+                && !held.stream.has_transfers()
+        };
         (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
             && !self.damaged.contains(&slot.name)
             && self.surveys.is_empty()

@@ -18,7 +18,8 @@ use crate::catalog::{Catalog, Entry};
 use crate::config::{Storage, StreamConfig, memory_of};
 use crate::consumer::Interest;
 use crate::errors::{
-    ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NOT_FOUND, STREAM_TOO_MANY_REQUESTS,
+    ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
+    STREAM_TOO_MANY_REQUESTS,
 };
 use crate::store::{Log, StreamDirectory};
 use crate::stream::{Publication, Request, Stream};
@@ -139,7 +140,7 @@ impl Host {
             body: message.payload,
         };
         let slot = &mut self.streams[key];
-        let Some(held) = slot.held_mut() else {
+        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
             return match call.is_of_asset() {
                 true => responder.answer(request.reply, OFFLINE_STATUS, b""),
                 false => responder.refuse(&call, request.reply, error_of(slot)),
@@ -175,18 +176,27 @@ impl Host {
         responder.refuse(&call_of(&subject), &to, error);
     }
 
-    /// Answers with the present state of a stream.
+    /// Answers with the present state of a stream. A new one may wait for its archive instead.
     pub(super) fn show(&mut self, key: u32, request: &Forwarded) {
         let slot = &mut self.streams[key];
-        let Some(held) = slot.held_mut() else {
-            let error = error_of(slot);
+        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
+            let error = if slot.held().is_some() {
+                STREAM_NAME_IN_USE
+            } else {
+                error_of(slot)
+            };
             return self.refuse_forwarded(request, error);
         };
         let (message, responder) = (request.message.get(), &mut self.responder);
         let subject = responder.without_domain(message.subject.as_bytes());
         let to = responder.reply_to(&message, request.audited.as_deref());
-        held.stream
-            .announce(&call_of(&subject), &to, responder.time);
+        match call_of(&subject) {
+            call if call.kind == Kind::Restore => {
+                held.stream.begin_restore(&to, responder.time);
+                self.interests.set((key, Role::Messages), &[]);
+            }
+            call => held.stream.announce(&call, &to, responder.time),
+        }
         self.touch(key);
     }
 
@@ -261,6 +271,9 @@ impl Host {
         let State::Open(held) = &mut self.streams[key].state else {
             unreachable!("the catalog updates only streams that are open");
         };
+        if held.stream.is_restoring() {
+            return Err(STREAM_NOT_FOUND);
+        }
         held.stream.allow_memory(self.usage.assets.allowance());
         held.stream.update(config)?;
         let subjects = &held.stream.config().subjects;
@@ -287,7 +300,7 @@ impl Host {
             // A purge of the account has removed it.
             return self.responder.answer(&farewell.to, b"", &farewell.payload);
         };
-        self.stop_feeds(key, true);
+        self.end_lines(key, true);
         self.delete(key, farewell);
         let (name, action) = (&*self.streams[key].name, Action::Delete);
         let advisory = Advisory::Stream { name, action };

@@ -112,7 +112,8 @@ impl Stream {
     /// Makes a stream without replicas the leader of a new group. Returns `false` if this is not
     /// the moment for it.
     pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
-        if self.is_amid_change() || self.log.has_wave_out() || !self.is_ready() {
+        if self.is_amid_change() || self.log.has_wave_out() || !self.is_ready() || self.is_restoring
+        {
             return false;
         }
         self.log.replicate(
@@ -141,11 +142,17 @@ impl Stream {
     /// Begins to lead. Its log has all entries. It serves when [`Stream::is_ready`].
     pub fn take_over(&mut self, time: Moment) {
         assert_eq!(self.role, Role::Following, "it leads once at a time");
-        (self.time, self.role, self.ageing) = (time, Role::Leading, Ageing::default());
+        (self.time, self.role) = (time, Role::Leading);
         self.log.lead();
         let states = self.log.states().clone();
         self.restore_consumers(&states, &BTreeMap::new());
         self.restore_feeds(states.get(POSITIONS));
+        self.resume_leading();
+    }
+
+    /// Learns what a log that was filled as a follower's does not tell, and applies the limits.
+    pub(super) fn resume_leading(&mut self) {
+        self.ageing = Ageing::default();
         let recovery = Recovery::of_takeover(self);
         self.jobs.push(Job::Recover(recovery));
         self.is_recovering = true;

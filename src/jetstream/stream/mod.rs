@@ -15,7 +15,7 @@
 //! - The [`Log`] has the messages, and `retention` removes them.
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
-//! - `sourcing` copies the messages of other streams.
+//! - `sourcing` copies the messages of other streams, and `backup` sends and takes archives.
 //! - `following` makes it one of several replicas.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
@@ -25,6 +25,7 @@
 //! - One call does a limited amount of work. Removing many messages goes on in the next slices.
 
 mod admission;
+mod backup;
 mod consumers;
 mod damage;
 mod disk;
@@ -46,6 +47,7 @@ mod subject_walk;
 mod timers;
 mod traced;
 mod update;
+mod wants;
 
 use super::answers::Answers;
 use super::api::{Cluster, Server};
@@ -56,6 +58,7 @@ use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::Time;
 use super::store::{Log, LogState};
 use admission::Admission;
+use backup::Backups;
 use damage::Damage;
 use job::Jobs;
 use readers::Reader;
@@ -78,7 +81,7 @@ pub use request::{Request, refusal};
 pub use resting::Resting;
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
-pub use sourcing::{Ask, FeedId, Want};
+pub use wants::{Ask, Line, Want};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +120,9 @@ pub struct Stream {
     consumers: Consumers,
     /// `None` if it has never had an origin.
     sourcing: Option<Box<Sourcing>>,
+    backups: Option<Box<Backups>>,
+    /// It is filled from an archive, and not whole yet.
+    is_restoring: bool,
     replies: Replies,
     jobs: Jobs,
     /// Whether a job still reads what was there before a restart.
@@ -171,6 +177,8 @@ impl Stream {
             is_recovering: false,
             consumers: Consumers::default(),
             sourcing: None,
+            backups: None,
+            is_restoring: false,
             damage: Damage::default(),
             time: Moment {
                 now: Now::ZERO,
@@ -299,7 +307,7 @@ impl Stream {
             // Which messages never end, and when others are due, is not known yet.
             return changes.or(self.run_jobs());
         }
-        if self.role != Role::Leading {
+        if self.role != Role::Leading || self.is_restoring {
             // A takeover reads the schedules again.
             self.timers.schedules = Schedules::default();
             return changes.or(self.run_jobs());
@@ -322,7 +330,7 @@ impl Stream {
         if !self.is_ready() {
             return None;
         }
-        if self.role != Role::Leading {
+        if self.role != Role::Leading || self.is_restoring {
             return self.admission.next_time(&self.config);
         }
         let times = [

@@ -19,7 +19,7 @@ use crate::store::{Filter, Sequence};
 use trunkline_configuration::subject::Subject;
 
 /// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
-const STORED_TOKENS_MAX: usize = 256;
+pub(super) const STORED_TOKENS_MAX: usize = 256;
 
 /// Messages of the backlog that one slice publishes.
 const PUBLISHED_AT_ONCE: usize = 256;

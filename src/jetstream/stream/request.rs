@@ -49,6 +49,7 @@ impl Stream {
             Kind::StreamInfo => self.show(request),
             Kind::StreamPurge => self.purge(request),
             Kind::MessageGet => self.get(request),
+            Kind::Snapshot => self.begin_snapshot(request),
             Kind::MessageDelete => self.delete_message(request),
             // The catalog answers those that are not about consumers.
             _ => self.consumer_request(request, interest),
@@ -185,7 +186,7 @@ impl Stream {
     }
 
     /// The body of a request that must have one.
-    fn needed<T: DeserializeOwned>(&self, request: &Request<'_>) -> Result<T, ApiError> {
+    pub(super) fn needed<T: DeserializeOwned>(&self, request: &Request<'_>) -> Result<T, ApiError> {
         check_level(request)?;
         if json::is_empty(request.body) {
             return Err(errors::BAD_REQUEST);
@@ -217,7 +218,11 @@ impl Stream {
 fn saves_state(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::ConsumerCreate | Kind::DurableCreate | Kind::ConsumerPause | Kind::ConsumerReset
+        Kind::ConsumerCreate
+            | Kind::DurableCreate
+            | Kind::ConsumerPause
+            | Kind::ConsumerReset
+            | Kind::Snapshot
     )
 }
 
@@ -244,6 +249,7 @@ pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
         Kind::ConsumerNames | Kind::ConsumerList => {
             api::answer(call.answer, Err::<api::ConsumerList<String>, _>(error))
         }
+        Kind::Restore => api::answer(call.answer, Err::<api::RestoreShown, _>(error)),
         Kind::ConsumerPause => api::answer(call.answer, Err::<api::Paused, _>(error)),
         Kind::ConsumerReset => api::answer(call.answer, Err::<api::Reset, _>(error)),
         _ => api::answer(call.answer, Err::<Success, _>(error)),

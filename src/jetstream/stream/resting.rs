@@ -48,7 +48,12 @@ impl Resting {
         let (config, created) = Resting::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
-        if !is_empty && have_times || config.has_origins() || has_open_damage(states) {
+        let is_restoring = read::<Created<StreamConfig>>(states.get(STREAM)?)?.is_restoring;
+        if !is_empty && have_times
+            || is_restoring
+            || config.has_origins()
+            || has_open_damage(states)
+        {
             return None;
         }
         let mut consumers = 0;

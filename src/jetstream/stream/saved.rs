@@ -40,6 +40,9 @@ pub(super) struct Created<T> {
     /// Only of a stream in a cluster.
     #[serde(skip_serializing_if = "json::is_default")]
     pub(super) revision: u64,
+    /// Only of a stream whose restore is not finished.
+    #[serde(skip_serializing_if = "json::is_default")]
+    pub(super) is_restoring: bool,
 }
 
 /// The name of the stream's configuration.
@@ -62,6 +65,10 @@ impl Stream {
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.time = time;
         (stream.damage, stream.revision) = (own.damage, own.revision);
+        if own.is_restoring {
+            stream.give_up_restore();
+            return Some(stream);
+        }
         if stream.log.is_replicated() {
             stream.role = Role::Following;
         }
@@ -219,6 +226,7 @@ impl Stream {
                 created: self.created,
                 damage: self.damage.clone(),
                 revision: self.revision,
+                is_restoring: self.is_restoring,
             }));
         }
         if name == POSITIONS {
@@ -238,6 +246,7 @@ impl Stream {
             created: info.created,
             damage: Damage::default(),
             revision: 0,
+            is_restoring: false,
         }))
     }
 }

@@ -199,17 +199,25 @@ impl Port {
         }
     }
 
-    /// Publishes a request of a mirror or a source, as the server.
+    /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
     pub(super) fn ask(&mut self, ask: &Ask, context: &mut Context<'_>) {
-        let (router, headers) = (&mut *context.router, ask.headers.as_bytes());
+        let (reply, headers) = (ask.reply.as_bytes(), ask.headers.as_bytes());
+        if !ask.is_for_origin {
+            self.publish(
+                &Outgoing {
+                    to: &ask.to,
+                    shown: None,
+                    reply,
+                    headers,
+                    payload: &ask.payload,
+                },
+                context,
+            );
+            return;
+        }
+        let router = &mut *context.router;
         self.tail.clear();
-        let message = Message::write(
-            &ask.to,
-            ask.reply.as_bytes(),
-            headers,
-            &ask.payload,
-            &mut self.tail,
-        );
+        let message = Message::write(&ask.to, reply, headers, &ask.payload, &mut self.tail);
         router.charge(price::OPERATION + message.tail.len() / price::COPIED);
         context
             .services

@@ -11,7 +11,7 @@ use super::gathering::Gathering;
 use super::requests::{HELD_BYTES_MAX, HOLD_MAX, is_for_stream};
 use super::{Coordinator, Network, Seat};
 use crate::api::{self, Call, Kind, Success, needs_higher_level};
-use crate::catalog::{NOT_SUPPORTED, read, read_new, reservation};
+use crate::catalog::{read, read_new, reservation};
 use crate::cluster::catalog::{Catalog, Draft};
 use crate::cluster::messages::{Asked, Note, Standing};
 use crate::cluster::{Assignment, Phase, subjects};
@@ -73,6 +73,8 @@ pub(super) enum Outcome {
     Gather(Box<Gathering>),
     /// The leader hands over to this member, if there is one.
     StepDown(Option<u64>, Vec<u8>),
+    /// The founder of the stream answers.
+    LeftToFounder,
     /// Another change of its stream is under way.
     Later,
 }
@@ -318,6 +320,7 @@ impl Coordinator {
                 self.hold_as(asked, true);
             }
             Outcome::AwaitLeader => self.hold_as(asked, true),
+            Outcome::LeftToFounder => {}
             Outcome::Gather(_) | Outcome::Later => self.hold(asked),
         }
     }
@@ -346,7 +349,7 @@ impl Coordinator {
         let stream = self.catalog().named(&asked.account, call.stream).cloned();
         let found = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
         match call.kind {
-            Kind::StreamCreate => self.create(asked, &request, &limits, draft),
+            Kind::StreamCreate | Kind::Restore => self.create(asked, &request, &limits, draft),
             Kind::StreamUpdate => self.update(asked, &request, &limits, draft, network),
             Kind::StreamDelete if !json::is_empty(request.body) => Err(errors::NOT_EMPTY_REQUEST),
             Kind::StreamDelete => {
@@ -363,8 +366,7 @@ impl Coordinator {
             Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => {
                 self.plan_gathering(asked, &request)
             }
-            Kind::Snapshot => Err(errors::STREAM_SNAPSHOT.with(NOT_SUPPORTED)),
-            Kind::Restore => Err(errors::STREAM_RESTORE.with(NOT_SUPPORTED)),
+
             _ if is_for_stream(&call) => found().map(|_| Outcome::AwaitLeader),
             _ => self.decide_about_peers(found()?, &request, draft, network),
         }
@@ -408,7 +410,11 @@ impl Coordinator {
             .of_replicas(config.num_replicas.min(5))
             .ok_or(errors::NO_LIMITS)?;
         let config = self.check_config(&asked.account, config, &tier)?;
+        let is_restore = request.call.kind == Kind::Restore;
         if let Some(existing) = self.catalog().named(&asked.account, &config.name) {
+            if is_restore {
+                return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
+            }
             return match config::is_same(&existing.config, &config) {
                 true => Ok(Outcome::Show(existing.number, existing.revision, false)),
                 false => Err(errors::STREAM_NAME_IN_USE),
@@ -425,13 +431,18 @@ impl Coordinator {
             revision: 1,
             group: u64::from(wanted.len() > 1),
             founder: Some((wanted[0], self.boot_of(wanted[0]))),
+            restore_for: is_restore.then(|| asked.reply.clone()),
             active: wanted.clone(),
             holders: wanted.clone(),
             wanted,
             config,
             ..Assignment::default()
         });
-        Ok(Outcome::Show(number, 1, true))
+        Ok(if is_restore {
+            Outcome::LeftToFounder
+        } else {
+            Outcome::Show(number, 1, true)
+        })
     }
 
     fn update(

@@ -274,9 +274,8 @@ impl Coordinator {
                 .filter(|server| server.is_up);
             let has_restarted = server.is_some_and(|server| server.boot != boot);
             let since = *lead.creating.entry(stream.number).or_insert(now);
-            if stream.phase == Phase::Creating
-                && (has_restarted || server.is_none() || now.since(since) > CREATION_MAX)
-            {
+            let is_late = now.since(since) > CREATION_MAX && stream.restore_for.is_none();
+            if stream.phase == Phase::Creating && (has_restarted || server.is_none() || is_late) {
                 draft.put(Assignment {
                     phase: Phase::Deleted,
                     ..(**stream).clone()

@@ -2,6 +2,7 @@
 
 use super::{Duty, Lead, Stage};
 use crate::advisory::{Action, Advisory};
+use crate::api;
 use crate::capacity::AccountCapacity;
 use crate::cluster::messages::{Found, News, Note, Order, Report};
 use crate::cluster::{Assignment, Phase, subjects};
@@ -52,7 +53,7 @@ impl Host {
                         let (name, action) = (&slot.name.clone(), Action::Delete);
                         self.responder
                             .tell(&Advisory::Stream { name, action }, clients);
-                        self.stop_feeds(key, true);
+                        self.end_lines(key, true);
                     }
                     self.end_replica(key, None);
                 }
@@ -150,10 +151,25 @@ impl Host {
         let has_lost_all = stream.group == 0
             && stream.phase == Phase::Ready
             && stream.config.storage == Storage::File;
+        let restore_for = stream
+            .restore_for
+            .as_ref()
+            .filter(|_| is_founder)
+            .map(|it| &it.0[..]);
         self.by_name.remove(stream.name());
         let key = match self.create(StreamId(stream.number), stream.entry()) {
             Ok(key) => key,
             Err(error) => {
+                if let Some(to) = restore_for {
+                    self.responder.answer(
+                        to,
+                        b"",
+                        &api::answer(
+                            api::RESTORE_ANSWER,
+                            Err::<api::RestoreShown, _>(error.clone()),
+                        ),
+                    );
+                }
                 if is_founder {
                     let (number, group, revision) = (stream.number, stream.group, stream.revision);
                     let report = Report {
@@ -173,6 +189,9 @@ impl Host {
                 return;
             }
         };
+        if let Some((to, new)) = restore_for.zip(self.streams[key].open_stream()) {
+            new.begin_restore(to, self.responder.time);
+        }
         if has_lost_all {
             let what = "begins again without messages and consumers: its only replica was on this server, and its files are not there";
             self.responder.report(stream.name(), what);

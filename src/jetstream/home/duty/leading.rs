@@ -11,6 +11,7 @@ use crate::cluster::messages::{News, Note, Report};
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::consensus::{Peer, Reshaped, Roster, majority};
 use crate::consumer::{Interest, Status};
+use crate::errors::ApiError;
 use crate::home::held::Held;
 use crate::home::host::Host;
 use crate::home::interests::{Place, Role as Purpose};
@@ -307,11 +308,17 @@ impl Host {
     /// Returns when that is repeated.
     pub(super) fn report(&mut self, key: u32, duty: &mut Duty) -> Now {
         let (time, assigned) = (self.responder.time, Arc::clone(&duty.assignment));
+        let held = self.streams[key]
+            .held()
+            .filter(|_| assigned.phase == Phase::Creating);
+        if let Some(error) = held.and_then(|it| it.stream.restore_failure()) {
+            return self.report_failed_restore(duty, error.clone());
+        }
         let is_leading = matches!(duty.stage, Stage::Alone | Stage::Member);
         let stream = self.streams[key].open_stream();
-        let Some(stream) =
-            stream.filter(|it| is_leading && it.role() == Role::Leading && it.is_ready())
-        else {
+        let Some(stream) = stream.filter(|it| {
+            is_leading && it.role() == Role::Leading && it.is_ready() && !it.is_restoring()
+        }) else {
             duty.lead.handover.take_if(|(_, until)| {
                 *until <= time.now && !self.streams[key].is_serving && duty.lead.term == 0
             });
@@ -421,6 +428,25 @@ impl Host {
         duty.note_at
     }
 
+    /// The catalog then deletes the stream.
+    fn report_failed_restore(&mut self, duty: &mut Duty, error: ApiError) -> Now {
+        let (now, stream) = (self.responder.time.now, &duty.assignment);
+        if duty.note_at <= now {
+            let report = Report {
+                number: stream.number,
+                group: stream.group,
+                revision: stream.revision,
+                refusal: Some(error),
+                ..Report::default()
+            };
+            self.clustered()
+                .news
+                .push_back(News::Note(Note::Report(report)));
+            duty.note_at = now.after(NOTE_EVERY);
+        }
+        duty.note_at
+    }
+
     /// Begins and ends the subscriptions of a stream as its duty is now.
     pub(super) fn follow_duty(&mut self, key: u32, duty: &mut Duty, clients: &mut dyn Interest) {
         let slot = &mut self.streams[key];
@@ -480,7 +506,7 @@ impl Host {
         }
         match is_serving {
             true => self.scheduler.busy.add(key),
-            false => self.stop_feeds(key, false),
+            false => self.end_lines(key, false),
         }
         let stream = &duty.assignment;
         let config = self.streams[key].config().unwrap_or(&stream.config);

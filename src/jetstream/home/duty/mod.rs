@@ -6,6 +6,7 @@
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `leading` | takes over, serves, hands over and rolls back |
 //! | `asking` | requests: from the front to the leader, and at the leader |
+//! | `reading` | direct gets at a follower |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
 //! | `scrubbing` | looks for damage in the background |
 //! | `showing` | what requests and the monitor show of replicas |
@@ -17,6 +18,7 @@ mod accounting;
 mod asking;
 mod assigning;
 mod leading;
+mod reading;
 mod scrubbing;
 mod showing;
 mod stages;
@@ -81,6 +83,7 @@ pub(super) struct Duty {
     note_at: Now,
     /// It has been current, so it answers direct gets.
     has_caught_up: bool,
+    reads: reading::Reads,
     /// What the host has counted of it, and what the coordinator was told.
     counted: Option<accounting::Counted>,
     told: Option<Figures>,
@@ -158,6 +161,7 @@ impl Duty {
             leaderless: None,
             note_at: Now::ZERO,
             has_caught_up: false,
+            reads: reading::Reads::default(),
             counted: None,
             told: None,
         })
@@ -254,8 +258,14 @@ impl Host {
                 .map_or(Now::NEVER, RaftLog::next_time),
         );
         wake = wake.min(duty.lead.handover.map_or(Now::NEVER, |(_, until)| until));
+        self.streams[key].duty = Some(duty);
+        self.run_reads(key, clients);
         let slot = &mut self.streams[key];
-        slot.duty = Some(duty);
+        wake = wake.min(
+            slot.duty
+                .as_ref()
+                .map_or(Now::NEVER, |it| it.reads.next_time()),
+        );
         // A timer of the stream that is due has made it busy already.
         let own = Some(slot.wake)
             .filter(|wake| *wake > now)

@@ -312,7 +312,7 @@ impl Stream {
         Ok(())
     }
 
-    fn surroundings(&self) -> Surroundings<'_> {
+    pub(in crate::stream) fn surroundings(&self) -> Surroundings<'_> {
         Surroundings {
             stream: &self.config,
             account: &self.account,

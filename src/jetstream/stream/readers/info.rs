@@ -94,10 +94,10 @@ impl Show {
             kind => {
                 let mut info = stream.info(stream.time.wall);
                 add_server(&mut info.config.metadata, &stream.server.version);
-                if kind == Kind::StreamCreate {
+                if kind != Kind::StreamUpdate {
                     info.domain.clear();
-                    info.did_create = true;
                 }
+                info.did_create = kind == Kind::StreamCreate;
                 api::answer(self.answer, Ok(Some(info)))
             }
         };

@@ -4,13 +4,13 @@
 //! origin refuses the level of the API, and is asked again for less.
 
 use super::feed::{Feed, Phase, Reading};
-use super::{Ask, FeedId, Sourcing, Want};
+use super::{FeedId, Sourcing};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
 use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
 use crate::stream::admission::Backlog;
-use crate::stream::{Publication, Stream};
+use crate::stream::{Ask, Line, Publication, Stream, Want};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
@@ -198,10 +198,13 @@ impl Sourcing {
             reply: format!("$JSC.R.{}", stream.random_token()),
             headers,
             payload,
+            is_for_origin: true,
         };
         let wait = (ANSWER_WAIT_MIN * (1 << feed.failures.min(4))).min(ANSWER_WAIT_MAX);
-        self.wants
-            .extend([Want::Listen(id, Some(ask.reply.clone())), Want::Ask(ask)]);
+        self.wants.extend([
+            Want::Listen(Line::Feed(id), Some(ask.reply.clone())),
+            Want::Send(ask),
+        ]);
         self.feed(id).phase = Phase::Asking { level };
         self.wake_at(id, stream.time.now.after(wait));
     }
@@ -316,7 +319,8 @@ impl Sourcing {
             stalled: (Vec::new(), 0),
         }));
         (feed.error, feed.heard_at) = (None, Some(stream.time.now));
-        self.wants.push_back(Want::Listen(id, Some(subject)));
+        self.wants
+            .push_back(Want::Listen(Line::Feed(id), Some(subject)));
         self.wake_at(id, stream.time.now);
         self.review_direct_gets(stream);
     }
@@ -336,9 +340,10 @@ impl Sourcing {
             _ => feed.consumer_name(stream, account),
         };
         let request = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
-        self.wants.push_back(Want::Ask(Ask {
+        self.wants.push_back(Want::Send(Ask {
             to: feed.source.api_subject(&request).into_bytes(),
             reply: format!("$JSC.R.{}", stream.random_token()),
+            is_for_origin: true,
             ..Ask::default()
         }));
     }

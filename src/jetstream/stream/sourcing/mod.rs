@@ -22,12 +22,12 @@ mod positions;
 mod taking;
 
 use super::job::Rest;
-use super::{Publication, Quota, Role, Stream};
+use super::{Ask, Line, Publication, Quota, Role, Stream, Want};
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::consumer::Moment;
 use crate::errors::ApiError;
-use crate::store::{Position, SavedState};
+use crate::store::{Log, Position, SavedState};
 use feed::{Feed, Phase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,32 +36,11 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 
 pub(super) use asking::{IDENTITY, identity_of};
-pub(super) use positions::{POSITIONS, are_positions};
+pub(super) use positions::{Learned, POSITIONS, are_positions};
 
 /// Names a feed of a stream while it has that origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeedId(u16);
-
-/// What the host of a stream must do for its feeds, in this order.
-#[derive(Debug)]
-pub enum Want {
-    /// The one subject of a feed from now on.
-    Listen(FeedId, Option<String>),
-    Ask(Ask),
-    /// A mirror answers the direct gets for this stream.
-    AnswerFor(Option<String>),
-    /// The rest of a sentence about the stream, for the log.
-    Warn(String),
-}
-
-/// A message for the JetStream of an origin. Empty parts are left out.
-#[derive(Debug, Default)]
-pub struct Ask {
-    pub to: Vec<u8>,
-    pub reply: String,
-    pub headers: String,
-    pub payload: Vec<u8>,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
@@ -117,12 +96,6 @@ impl Stream {
         Some(result)
     }
 
-    /// Whether it has had origins. Otherwise the other calls of this module do nothing.
-    #[inline]
-    pub fn has_feeds(&self) -> bool {
-        self.sourcing.is_some()
-    }
-
     /// Does one slice of the feeds' work. The first call lets them begin.
     pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
         if self.role != Role::Leading || !self.is_ready() {
@@ -169,18 +142,6 @@ impl Stream {
         });
     }
 
-    #[inline]
-    pub fn next_want(&mut self) -> Option<Want> {
-        let (own, durable) = (self.sourcing.as_mut()?, self.log.durable());
-        if let Some(want) = own.wants.pop_front() {
-            return Some(want);
-        }
-        own.acks
-            .front()
-            .filter(|(position, _)| *position <= durable)?;
-        own.acks.pop_front().map(|(_, ask)| Want::Ask(ask))
-    }
-
     /// When [`Stream::run_feeds`] has something to do, if no event comes first.
     #[inline]
     pub fn feeds_next_time(&self) -> Now {
@@ -216,6 +177,17 @@ impl Stream {
 }
 
 impl Sourcing {
+    #[inline]
+    pub(super) fn next_want(&mut self, log: &Log) -> Option<Want> {
+        if let Some(want) = self.wants.pop_front() {
+            return Some(want);
+        }
+        self.acks
+            .front()
+            .filter(|(position, _)| *position <= log.durable())?;
+        self.acks.pop_front().map(|(_, ask)| Want::Send(ask))
+    }
+
     /// Whether an answer to flow control waits until the log is durable.
     pub(super) fn awaits_log(&self) -> bool {
         !self.acks.is_empty()
@@ -314,7 +286,7 @@ impl Sourcing {
                 self.behind.retain(|other| *other != id);
             }
         }
-        self.wants.push_back(Want::Listen(id, None));
+        self.wants.push_back(Want::Listen(Line::Feed(id), None));
     }
 
     /// Makes a new consumer after a pause. The position stays.

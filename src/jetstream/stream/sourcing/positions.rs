@@ -12,6 +12,7 @@ use super::{FeedId, Sourcing};
 use crate::codec::{Put, Take};
 use crate::json::Time;
 use crate::store::{LogState, SavedState, Sequence};
+use crate::stream::admission::{Name, PublishHeaders};
 use crate::stream::{Role, Stream};
 use std::collections::BTreeMap;
 
@@ -27,6 +28,34 @@ pub(super) struct Positions {
 }
 
 type Saved = BTreeMap<String, (Sequence, String)>;
+
+/// The positions that the headers of copied messages tell.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct Learned(Saved);
+
+/// Above the number of sources that a stream may have.
+const LEARNED_MAX: usize = 1 << 14;
+
+impl Learned {
+    /// Takes the headers of the next message.
+    pub(in crate::stream) fn learn(&mut self, block: &[u8]) {
+        let value = PublishHeaders::of(block)
+            .get(Name::Source)
+            .and_then(|it| std::str::from_utf8(it).ok());
+        let words: Vec<&str> = value.unwrap_or_default().splitn(7, ' ').collect();
+        if let [label, sequence, filters, destinations, rest @ ..] = &words[..]
+            && let Ok(sequence) = sequence.parse()
+        {
+            let (key, identity) = (
+                format!("{label} {filters} {destinations}"),
+                rest.get(1).copied().unwrap_or_default(),
+            );
+            if self.0.len() < LEARNED_MAX || self.0.contains_key(&key) {
+                self.0.insert(key, (sequence, identity.to_owned()));
+            }
+        }
+    }
+}
 
 /// Beyond so many, the positions of further removed sources are forgotten.
 const RETIRED_MAX: usize = 1024;
@@ -130,6 +159,22 @@ impl Sourcing {
 }
 
 impl Stream {
+    /// Makes the feeds of a stream that was restored from an archive.
+    pub(in crate::stream) fn begin_feeds_at(&mut self, learned: Learned) {
+        let positions = Positions {
+            retired: learned.0,
+            ..Positions::default()
+        };
+        self.sourcing = self.config.has_origins().then(|| {
+            Box::new(Sourcing {
+                positions,
+                ..Sourcing::default()
+            })
+        });
+        self.follow_origins();
+        self.save(POSITIONS);
+    }
+
     /// Writes the positions that have changed. To be called before a wave begins or an entry ends.
     #[inline]
     pub fn note_positions(&mut self) {

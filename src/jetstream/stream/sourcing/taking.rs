@@ -4,13 +4,13 @@
 //! behind it, so the origin gets no answer to flow control and soon stops.
 
 use super::feed::{Feed, Phase, Reading};
-use super::{Ask, FeedId, Sourcing};
+use super::{FeedId, Sourcing};
 use crate::consumer::{DeliveryNumbers, read_ack};
 use crate::errors::{self, ApiError};
 use crate::store::CHOSEN_SEQUENCE_MAX;
 use crate::stream::admission::{Declined, Origin, below, copy_for_origin};
 use crate::stream::job::{Rest, Slice};
-use crate::stream::{Publication, Quota, Stream};
+use crate::stream::{Ask, Publication, Quota, Stream};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::bytes::write_decimal;
@@ -241,6 +241,7 @@ impl Sourcing {
             headers: format!(
                 "NATS/1.0\r\nNats-Last-Consumer: {delivered}\r\nNats-Last-Stream: {position}\r\n\r\n"
             ),
+            is_for_origin: true,
             ..Ask::default()
         };
         self.acks.push_back((stream.log.end(), ask));

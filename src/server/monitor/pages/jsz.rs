@@ -14,7 +14,9 @@ use std::time::Duration;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::jetstream::SyncInterval;
-use trunkline_jetstream::api::{ApiCounts, Cluster, ConsumerInfo, StreamInfo, StreamState};
+use trunkline_jetstream::api::{
+    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState,
+};
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_jetstream::json;
@@ -53,6 +55,8 @@ pub(super) struct Wanted {
     accounts: bool,
     streams: bool,
     consumers: bool,
+    /// Also those that feed mirrors and sources.
+    direct_consumers: bool,
     config: bool,
     /// Only the leader of the catalog answers.
     leader_only: bool,
@@ -69,8 +73,7 @@ impl Wanted {
         let accounts = query.boolean("accounts")?;
         let streams = query.boolean("streams")?;
         let consumers = query.boolean("consumers")?;
-        // Only mirrors and sources have direct consumers.
-        query.boolean("direct-consumers")?;
+        let direct_consumers = query.boolean("direct-consumers")?;
         let config = query.boolean("config")?;
         let page = Some(query.page()?);
         let streams = streams || consumers;
@@ -79,6 +82,7 @@ impl Wanted {
             account,
             streams,
             consumers,
+            direct_consumers,
             config,
             leader_only: query.boolean("leader-only")?,
             raft: query.boolean("raft")?,
@@ -433,7 +437,9 @@ impl<'a> AccountDetail<'a> {
                     continue;
                 }
                 let name = &stream.config.name;
-                let consumers = match wanted.consumers && stream.state.consumer_count > 0 {
+                let consumers = match wanted.consumers
+                    && (stream.state.consumer_count > 0 || wanted.direct_consumers)
+                {
                     true => scan.consumers(of_account.shards[name], id, name).await?,
                     false => Vec::new(),
                 };
@@ -460,6 +466,12 @@ struct StreamDetail {
     state: StreamState,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumer_detail: Vec<ConsumerDetail>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    direct_consumer_detail: Vec<ConsumerDetail>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mirror: Option<Box<SourceInfo>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<SourceInfo>,
     #[serde(skip_serializing_if = "String::is_empty")]
     stream_raft_group: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -498,16 +510,19 @@ impl StreamDetail {
         } else {
             String::new()
         };
+        let (direct, consumers): (Vec<_>, Vec<_>) =
+            consumers.into_iter().partition(|it| it.config.direct);
         let grouped = consumers.iter().filter(|_| !group.is_empty());
         let grouped = grouped.map(|consumer| ConsumerGroup {
             name: consumer.name.clone(),
             raft_group: group.clone(),
         });
         let consumer_raft_groups = grouped.collect();
-        let details = consumers.into_iter().map(|consumer| match wanted.config {
+        let detail = |consumer| match wanted.config {
             true => ConsumerDetail::Full(Box::new(consumer)),
             false => ConsumerDetail::without_config(&consumer),
-        });
+        };
+        let direct = direct.into_iter().filter(|_| wanted.direct_consumers);
         StreamDetail {
             name: stream.config.name.clone(),
             created: stream.created,
@@ -516,7 +531,10 @@ impl StreamDetail {
             cluster,
             config: wanted.config.then_some(stream.config),
             state: stream.state,
-            consumer_detail: details.collect(),
+            consumer_detail: consumers.into_iter().map(detail).collect(),
+            direct_consumer_detail: direct.map(detail).collect(),
+            mirror: stream.mirror,
+            sources: stream.sources,
         }
     }
 }

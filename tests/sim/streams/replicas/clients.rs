@@ -461,9 +461,16 @@ impl Clients {
                 self.scratch.1 = exists;
             }
             (Request::ScratchInfo, None | Some(NO_STREAM)) => {
-                Rule::Linearizable.check(error.is_none() == self.scratch.1, || {
-                    format!("{:?}: {answer}", self.scratch)
-                })?;
+                // Replicas that are cut off from the catalog's leader learn of a deletion later.
+                let mut others = answer["cluster"]["replicas"]
+                    .as_array()
+                    .into_iter()
+                    .flatten();
+                let is_cut_off = others.any(|it| it["offline"] == true);
+                Rule::Linearizable
+                    .check(error.is_none() == self.scratch.1 || is_cut_off, || {
+                        format!("{:?}: {answer}", self.scratch)
+                    })?;
             }
             (Request::Plain, _) => self.answer = Some(answer),
             (

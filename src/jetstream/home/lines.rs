@@ -1,0 +1,116 @@
+//! What a host does for mirrors, sources and backups: their subscriptions and their messages. *Hot
+//! path* of such streams.
+
+use super::Home;
+use super::host::Host;
+use super::interests::{Place, Role, api_patterns};
+use super::letters::ToFront;
+use crate::advisory::Advisory;
+use crate::consumer::Interest;
+use crate::stream::{Ask, Line, Publication, Quota, Rest, Want};
+
+impl Host {
+    /// Gives a stream what one of its lines has got.
+    pub(super) fn take_on_line(&mut self, key: u32, line: Line, message: &Publication<'_>) {
+        let (Some(held), time) = (self.streams[key].held_mut(), self.responder.time) else {
+            return;
+        };
+        if let Line::Feed(id) = line {
+            let mut room = self.usage.room(held, Some(message));
+            if let Some(cluster) = &self.cluster {
+                room.account = cluster.room(&self.limits, held.stream.config());
+            }
+            held.stream.take_from_origin(id, message, &room, time);
+        } else {
+            held.stream.take_for_transfer(line, message, time);
+        }
+        self.touch(key);
+    }
+
+    /// Does one slice of the feeds and the transfers of a stream.
+    #[inline(never)]
+    pub(super) fn run_lines(&mut self, key: u32, mut room: Quota, clients: &mut dyn Interest) {
+        let (slot, time) = (&mut self.streams[key], self.responder.time);
+        let is_serving = (self.cluster.is_none() || slot.is_serving) && !self.scheduler.is_closing;
+        let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
+        let mut rest = Rest::Idle;
+        if is_serving {
+            rest = stream.run_feeds(&self.responder.account, &room, time);
+        } else {
+            // A cluster counts only the streams that serve.
+            room.account = room.account.saturating_sub(stream.log().bytes());
+        }
+        if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
+            self.scheduler.busy.add(key);
+        }
+    }
+
+    /// Ends the feeds and the transfers of a stream. `is_for_good`: a user has deleted it.
+    pub(super) fn end_lines(&mut self, key: u32, is_for_good: bool) {
+        if let Some(held) = self.streams[key].held_mut() {
+            held.stream.stop_feeds(is_for_good);
+            held.stream.stop_transfers();
+            self.serve_lines(key);
+        }
+    }
+
+    /// Does what a stream wants for them.
+    #[inline(never)]
+    pub(super) fn serve_lines(&mut self, key: u32) {
+        while let Some(want) = self.streams[key]
+            .held_mut()
+            .and_then(|it| it.stream.next_want())
+        {
+            let slot = &self.streams[key];
+            match want {
+                Want::Listen(line, subject) => self
+                    .interests
+                    .set((key, Role::Line(line)), subject.as_slice()),
+                Want::Send(ask) => self.asks.push_back(ask),
+                Want::AnswerFor(origin) => {
+                    let patterns = origin.map(|name| {
+                        let get = format!("DIRECT.GET.{name}");
+                        api_patterns(&self.responder.server.domain, &[&get, &format!("{get}.>")])
+                    });
+                    let purpose = (key, Role::GetsOfOrigin);
+                    self.interests
+                        .set_in(Place::Shared, purpose, &patterns.unwrap_or_default());
+                }
+                Want::Warn(what) => {
+                    let (name, account) = (&slot.name, &self.responder.account);
+                    let line = format!("JetStream stream {name:?} of account {account:?} {what}");
+                    self.refusals.warnings.push(line);
+                }
+                // In a cluster, its duty tells the catalog.
+                Want::Open | Want::GiveUp if self.cluster.is_some() => {}
+                Want::Open => {
+                    let subjects = slot.config().map_or(&[][..], |it| &it.subjects);
+                    self.interests.set((key, Role::Messages), subjects);
+                }
+                Want::GiveUp => self
+                    .letters
+                    .push_back(ToFront::GivenUp(slot.id, slot.name.clone())),
+            }
+        }
+    }
+
+    /// Tells of the snapshots and the restore of a stream.
+    pub(super) fn tell_of_transfers(&mut self, key: u32, clients: &mut dyn Interest) {
+        while let Some(event) = self.streams[key]
+            .held_mut()
+            .and_then(|it| it.stream.next_transfer())
+        {
+            let (stream, event) = (&self.streams[key].name, &event);
+            self.responder
+                .tell(&Advisory::Transfer { stream, event }, clients);
+        }
+    }
+}
+
+impl Home {
+    /// The next message of a feed or a transfer.
+    #[inline]
+    pub fn next_ask(&mut self) -> Option<Ask> {
+        self.host.asks.pop_front()
+    }
+}

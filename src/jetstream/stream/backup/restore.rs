@@ -1,0 +1,474 @@
+//! Fills a new stream from the chunks of an archive.
+//!
+//! Messages go into the log as on a follower: no limit removes any before the end. A chunk is answered
+//! when it is read and the disk keeps up. The last answer waits until all is durable.
+
+use super::{ArchivedConsumer, Backups, CONSUMER_ENTRY, SILENCE_MAX, STATE_ENTRY};
+use crate::advisory::Transfer;
+use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
+use crate::archive::{Entry, Next, Reader};
+use crate::config::{Storage, is_asset_name, memory_of};
+use crate::consumer::{Consumer, Moment, OWN_BYTES, config};
+use crate::errors::{self, ApiError};
+use crate::json::Time;
+use crate::replica::Machine;
+use crate::store::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
+use crate::stream::job::Rest;
+use crate::stream::publish::STORED_TOKENS_MAX;
+use crate::stream::readers::Show;
+use crate::stream::saved::{STREAM, config_of};
+use crate::stream::sourcing::Learned;
+use crate::stream::{Ask, Line, Publication, Quota, Stream, Want};
+use std::collections::BTreeMap;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::{Subject, has_white_space};
+
+#[derive(Debug)]
+pub(super) struct Restore {
+    step: Step,
+    reader: Reader,
+    content: Content,
+    /// The reply subjects of the chunks that are not answered. After the empty chunk, its own.
+    owed: Vec<Vec<u8>>,
+    has_last_chunk: bool,
+    /// When the client has last had its turn. Never while it waits for the server.
+    idle_since: Now,
+    start: Time,
+    bytes: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Entries,
+    /// The archive has ended, and its consumers are added.
+    Consumers,
+    /// The stream is whole, and waits until it may serve.
+    Whole,
+    Failed(ApiError),
+}
+
+/// What the entries have told so far, beside the messages.
+#[derive(Debug, Default)]
+struct Content {
+    state: Option<ArchivedState>,
+    consumers: BTreeMap<String, ArchivedConsumer>,
+    consumers_bytes: usize,
+    positions: Learned,
+}
+
+/// Of an entry that is no message.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+/// A stream adds headers to a message, so it may be larger than a client's.
+const ADDED_BYTES_MAX: usize = 64 << 10;
+/// For clients that send chunks without waiting for the answers.
+const UNREAD_BYTES_MAX: usize = 192 << 20;
+const OWED_MAX: usize = 4096;
+/// While so much waits for the disk, nothing is read.
+const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
+
+fn failure(why: impl std::fmt::Display) -> ApiError {
+    errors::STREAM_RESTORE.with(why)
+}
+
+impl Stream {
+    /// Whether it is not whole yet.
+    #[inline]
+    pub fn is_restoring(&self) -> bool {
+        self.is_restoring
+    }
+
+    /// Lets a new stream wait for its archive, and tells the client where to send that.
+    pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
+        let subject = format!(
+            "$JS.SNAPSHOT.RESTORE.{}.{}",
+            self.config.name,
+            self.random.name()
+        );
+        self.await_archive(Step::Entries, time);
+        self.save(STREAM);
+        let own = self.backups.get_or_insert_default();
+        own.wants
+            .push_back(Want::Listen(Line::Restore, Some(subject.clone())));
+        own.events.push_back(Transfer::RestoreBegins {});
+        let shown = RestoreShown {
+            deliver_subject: subject,
+        };
+        self.answer(reply, b"", &api::answer(api::RESTORE_ANSWER, Ok(shown)));
+    }
+
+    /// A start has found the stream half restored. It never becomes ready.
+    pub(in crate::stream) fn give_up_restore(&mut self) {
+        let error = failure("the server has stopped");
+        self.await_archive(Step::Failed(error), self.time);
+        self.is_recovering = true;
+        let what = "is deleted: its restore was not finished".to_owned();
+        self.backups
+            .get_or_insert_default()
+            .wants
+            .extend([Want::Warn(what), Want::GiveUp]);
+    }
+
+    fn await_archive(&mut self, step: Step, time: Moment) {
+        (self.time, self.is_restoring, self.sourcing) = (time, true, None);
+        self.backups.get_or_insert_default().restore = Some(Box::new(Restore {
+            step,
+            reader: Reader::default(),
+            content: Content::default(),
+            owed: Vec::new(),
+            has_last_chunk: false,
+            idle_since: time.now,
+            start: Time::since_epoch(time.wall),
+            bytes: 0,
+        }));
+    }
+
+    /// Why its restore has failed.
+    pub fn restore_failure(&self) -> Option<&ApiError> {
+        match &self.backups.as_ref()?.restore.as_ref()?.step {
+            Step::Failed(error) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// The reply subject of the client of a restore that has failed, and its answer. It gets that when
+    /// the name of the stream is free again.
+    pub fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
+        let to = self.backups.as_ref()?.restore.as_ref()?.owed.last()?;
+        let error = self.restore_failure()?.clone();
+        Some((to, api::answer(CREATION_ANSWER, Err::<Success, _>(error))))
+    }
+}
+
+impl Backups {
+    pub(super) fn take_chunk(&mut self, stream: &mut Stream, chunk: &Publication<'_>) {
+        let Some(own) = self.restore.as_mut().filter(|it| !it.has_last_chunk) else {
+            return;
+        };
+        own.owed
+            .extend((!chunk.reply.is_empty()).then(|| chunk.reply.to_vec()));
+        if chunk.reply.is_empty() {
+            return self.fail(stream, failure("each chunk needs a reply subject"));
+        }
+        if own.reader.bytes() > UNREAD_BYTES_MAX || own.owed.len() > OWED_MAX {
+            return self.fail(
+                stream,
+                failure("chunks come without waiting for their answers"),
+            );
+        }
+        (own.has_last_chunk, own.idle_since) = (chunk.payload.is_empty(), Now::NEVER);
+        own.bytes += chunk.payload.len() as u64;
+        if own.step == Step::Entries {
+            own.reader.take(chunk.payload);
+        }
+    }
+
+    pub(super) fn run_restore(
+        &mut self,
+        stream: &mut Stream,
+        quota: &Quota,
+        is_serving: bool,
+    ) -> Rest {
+        let Some(own) = &mut self.restore else {
+            return Rest::Idle;
+        };
+        let result = match own.step {
+            Step::Entries | Step::Consumers if own.next_time() <= stream.time.now => {
+                Err(failure("no chunk has come for 5 s"))
+            }
+            Step::Entries => own.read(stream, quota),
+            Step::Consumers if own.has_last_chunk => own.add_consumers(stream),
+            Step::Whole if is_serving && stream.is_ready() => return self.conclude(stream),
+            Step::Consumers => Ok(Rest::Idle),
+            Step::Whole | Step::Failed(_) => return Rest::Idle,
+        };
+        match result {
+            Ok(Rest::Idle) => {
+                let answered = own.owed.len() - usize::from(own.has_last_chunk);
+                for to in own.owed.drain(..answered) {
+                    self.wants.push_back(Want::Send(Ask {
+                        to,
+                        ..Ask::default()
+                    }));
+                    own.idle_since = stream.time.now;
+                }
+                Rest::Idle
+            }
+            Ok(rest) => rest,
+            Err(error) => {
+                self.fail(stream, error);
+                Rest::Idle
+            }
+        }
+    }
+
+    fn conclude(&mut self, stream: &mut Stream) -> Rest {
+        let own = self.restore.take().expect("it is restored");
+        self.wants
+            .extend([Want::Listen(Line::Restore, None), Want::Open]);
+        self.events.push_back(own.end(stream));
+        let to = own.owed.last().expect("the last chunk has a reply subject");
+        stream.begin_showing(Show::new(
+            to,
+            Kind::Restore,
+            CREATION_ANSWER,
+            &InfoRequest::default(),
+        ));
+        Rest::More
+    }
+
+    pub(super) fn stop_restore(&mut self, stream: &Stream) {
+        self.end_restore(
+            stream,
+            failure("the stream is deleted, or the server stops"),
+        );
+    }
+
+    fn fail(&mut self, stream: &Stream, error: ApiError) {
+        let what = format!("is deleted: {:?}", error.description);
+        if self.end_restore(stream, error) {
+            self.wants.extend([Want::Warn(what), Want::GiveUp]);
+        }
+    }
+
+    /// Returns whether one was under way.
+    fn end_restore(&mut self, stream: &Stream, error: ApiError) -> bool {
+        let Some(own) = self
+            .restore
+            .as_mut()
+            .filter(|it| !matches!(it.step, Step::Failed(_)))
+        else {
+            return false;
+        };
+        (own.step, own.reader, own.content) =
+            (Step::Failed(error), Reader::default(), Content::default());
+        self.wants.push_back(Want::Listen(Line::Restore, None));
+        self.events.push_back(own.end(stream));
+        true
+    }
+}
+
+impl Restore {
+    pub(super) fn next_time(&self) -> Now {
+        match self.step {
+            Step::Entries | Step::Consumers if !self.has_last_chunk => {
+                self.idle_since.after(SILENCE_MAX)
+            }
+            _ => Now::NEVER,
+        }
+    }
+
+    fn end(&self, stream: &Stream) -> Transfer {
+        Transfer::RestoreEnds {
+            start: self.start,
+            end: Time::since_epoch(stream.time.wall),
+            bytes: self.bytes,
+        }
+    }
+
+    /// Does one slice of the entries that have come.
+    fn read(&mut self, stream: &mut Stream, quota: &Quota) -> Result<Rest, ApiError> {
+        let (slice, before) = (stream.log.slice(), stream.log.bytes());
+        let message_bytes_max =
+            (stream.server.max_payload + ADDED_BYTES_MAX).min(MESSAGE_BYTES_MAX) as u64;
+        if stream.log.fault().is_some() {
+            return Err(failure("the files cannot be written"));
+        }
+        if stream.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
+            return Ok(Rest::Reading);
+        }
+        let mut room = quota.account.min(quota.server);
+        if stream.config.storage == Storage::File {
+            room = room.min(stream.server.capacity.disk.room());
+        }
+        let mut rest = Rest::More;
+        while rest == Rest::More && !stream.log.meter.has_reached(slice) {
+            let has_files = self.content.awaits_files();
+            match self
+                .reader
+                .next(if has_files {
+                    FILE_BYTES_MAX
+                } else {
+                    message_bytes_max
+                })
+                .map_err(failure)?
+            {
+                Next::Unpacked(bytes) => stream
+                    .log
+                    .meter
+                    .count(price::RECORD + bytes / price::RECORD_BYTES),
+                Next::Entry(entry) if has_files => self.content.take_file(stream, &entry, room)?,
+                Next::Entry(entry) => self.content.take_message(stream, &entry)?,
+                Next::Hungry if !self.has_last_chunk => rest = Rest::Idle,
+                Next::End if !has_files => {
+                    self.content.end_messages(stream);
+                    self.step = Step::Consumers;
+                    break;
+                }
+                Next::Hungry | Next::End => return Err(failure("backup was truncated")),
+            }
+        }
+        let grown = stream.log.bytes() - before;
+        match grown > room || grown > 0 && !quota.has_index {
+            true => Err(lack_of_room(stream)),
+            false => Ok(rest),
+        }
+    }
+
+    /// Adds some of the consumers. After the last one, the stream is whole.
+    fn add_consumers(&mut self, stream: &mut Stream) -> Result<Rest, ApiError> {
+        let (slice, time) = (stream.log.slice(), stream.time);
+        while let Some((name, own)) = self.content.consumers.pop_first() {
+            let (parent, log) = (stream.parent(), &stream.log);
+            let consumer = match own.state.within(log.state().last, &own.config) {
+                Some(state) => Consumer::restored(&name, own.config, &parent, &state, log, time),
+                None => Consumer::new(&name, own.config, &parent, log, time),
+            };
+            stream
+                .consumers
+                .insert(consumer, Time::since_epoch(time.wall));
+            stream.save(&config_of(&name));
+            stream.save(name.as_bytes());
+            if stream.log.meter.has_reached(slice) {
+                return Ok(Rest::More);
+            }
+        }
+        for name in stream
+            .consumers
+            .names_after("")
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+        {
+            stream.consumers.start(&name);
+        }
+        (self.step, self.reader, stream.is_restoring) = (Step::Whole, Reader::default(), false);
+        stream.save(STREAM);
+        stream.begin_feeds_at(std::mem::take(&mut self.content.positions));
+        stream.resume_leading();
+        Ok(Rest::More)
+    }
+}
+
+fn lack_of_room(stream: &Stream) -> ApiError {
+    match stream.config.storage {
+        Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
+        Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
+    }
+}
+
+impl Content {
+    fn awaits_files(&self) -> bool {
+        self.state
+            .is_none_or(|state| self.consumers.len() < state.consumer_count)
+    }
+
+    fn take_file(
+        &mut self,
+        stream: &mut Stream,
+        entry: &Entry<'_>,
+        room: u64,
+    ) -> Result<(), ApiError> {
+        stream
+            .log
+            .meter
+            .count(price::STREAM_REQUEST + entry.payload.len() * price::JSON_BYTE);
+        if self.state.is_some() {
+            return self.take_consumer(stream, entry);
+        }
+        if entry.name != STATE_ENTRY {
+            return Err(failure("expected state.json first"));
+        }
+        let state: ArchivedState = serde_json::from_slice(entry.payload)
+            .map_err(|error| failure(format_args!("error in state.json: {error}")))?;
+        if state.last_seq >= CHOSEN_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
+            return Err(failure(
+                "invalid stream state: inconsistent message count or sequence range",
+            ));
+        }
+        self.state = Some(state);
+        match state.bytes > room {
+            true => Err(lack_of_room(stream)),
+            false => Ok(()),
+        }
+    }
+
+    fn take_consumer(&mut self, stream: &Stream, entry: &Entry<'_>) -> Result<(), ApiError> {
+        let shown = String::from_utf8_lossy(&entry.name[..entry.name.len().min(300)]);
+        let name = shown
+            .strip_prefix(CONSUMER_ENTRY)
+            .filter(|it| is_asset_name(it) && it.len() <= 255);
+        let name =
+            name.ok_or_else(|| failure(format_args!("expected consumer, found {shown:?}")))?;
+        let refuse = |why: &dyn std::fmt::Display| {
+            failure(format_args!("failed to add consumer {name:?}: {why}"))
+        };
+        let mut own: ArchivedConsumer =
+            serde_json::from_slice(entry.payload).map_err(|error| refuse(&error))?;
+        name.clone_into(&mut own.config.name);
+        // The stream may have fewer replicas than it had.
+        if own.config.num_replicas != stream.config.num_replicas {
+            own.config.num_replicas = 0;
+        }
+        let around = stream.surroundings();
+        self.consumers_bytes += OWN_BYTES + memory_of(&own.config) + entry.payload.len();
+        config::fill_in(&mut own.config, &around, false)
+            .and_then(|()| config::check(&own.config, &around))
+            .and_then(|()| stream.check_growth(0, self.consumers_bytes))
+            .map_err(|error| refuse(&error.description))?;
+        match self.consumers.insert(name.to_owned(), own) {
+            Some(_) => Err(refuse(&"it is in the archive twice")),
+            None => Ok(()),
+        }
+    }
+
+    #[inline]
+    fn take_message(&mut self, stream: &mut Stream, entry: &Entry<'_>) -> Result<(), ApiError> {
+        let (sequence, last) = (entry.sequence, self.state.map_or(0, |state| state.last_seq));
+        if !(stream.log.next_sequence()..=last).contains(&sequence) {
+            return Err(failure(format_args!(
+                "message sequence {sequence} out of order"
+            )));
+        }
+        let is_short = |it: &Subject<'_>| {
+            entry.name.len() <= STORED_TOKENS_MAX || it.tokens().nth(STORED_TOKENS_MAX).is_none()
+        };
+        let subject =
+            Subject::new(entry.name).filter(|it| !has_white_space(entry.name) && is_short(it));
+        let subject = subject.ok_or_else(|| {
+            failure(format_args!(
+                "message sequence {sequence} has no valid subject"
+            ))
+        })?;
+        let (headers, payload) = (entry.headers, entry.payload);
+        let time = u64::try_from(entry.time)
+            .unwrap_or(0)
+            .max(stream.log.last_time());
+        stream.apply(&Change::Append(
+            sequence,
+            NewMessage {
+                subject,
+                headers,
+                payload,
+                time,
+            },
+        ));
+        stream
+            .log
+            .meter
+            .count(price::STORED + (headers.len() + payload.len()) / price::COPIED);
+        if !stream.config.sources.is_empty() {
+            self.positions.learn(headers);
+        }
+        Ok(())
+    }
+
+    /// The last messages may have been deleted.
+    fn end_messages(&self, stream: &mut Stream) {
+        let state = self.state.expect("it comes first");
+        let time = u64::try_from(state.last_ts.nanos()).unwrap_or(0);
+        stream.apply(&Change::SkipTo(
+            state.last_seq + 1,
+            time.max(stream.log.last_time()),
+        ));
+    }
+}

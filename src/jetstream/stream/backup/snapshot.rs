@@ -1,0 +1,361 @@
+//! Sends the archive of a stream in chunks. It reads only as far as the client's acks allow.
+
+use super::{ArchivedConsumer, Backups, CONSUMER_ENTRY, SILENCE_MAX, STATE_ENTRY};
+use crate::advisory::Transfer;
+use crate::api::{self, SnapshotRequest, SnapshotShown, StreamState};
+use crate::archive::{Entry, Writer};
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{ConsumerState, Interest, PortableState};
+use crate::errors::{self, ApiError};
+use crate::json::{self, Time};
+use crate::store::{Lookup, Position, Sequence};
+use crate::stream::job::Rest;
+use crate::stream::{Ask, Line, Request, Stream, Want};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::subject::{is_pedantic_publish, is_publishable};
+
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    to: Vec<u8>,
+    /// What the reply subjects of its chunks begin with.
+    acks: String,
+    start: Time,
+    /// What must be durable before a chunk leaves.
+    rests_on: Position,
+    /// Until when it waits for a subscriber. `None`: it sends.
+    waits_until: Option<Now>,
+    writer: Writer,
+    /// Those that are not written yet, each with its progress.
+    consumers: Vec<(ConsumerConfig, Vec<u8>)>,
+    /// The next message, and the last one. `None`: all is written.
+    left: Option<(Sequence, Sequence)>,
+    chunk_bytes: usize,
+    /// Chunks that may leave without an ack, now and at most.
+    window: (usize, usize),
+    sent: u64,
+    /// When it has last got further.
+    moved_at: Now,
+    pub(super) wake: Now,
+}
+
+const SNAPSHOTS_MAX: u8 = 8;
+/// Bytes of a chunk and of the window: the least, the default and the most.
+const CHUNK_BYTES: [usize; 3] = [1 << 10, 128 << 10, 1 << 20];
+const WINDOW_BYTES: [usize; 3] = [1 << 10, 8 << 20, 32 << 20];
+const SUBSCRIBER_WAIT: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// How long the disk may hold it up.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
+
+fn size(wanted: i64, [least, default, most]: [usize; 3]) -> usize {
+    match wanted {
+        0 => default,
+        _ => usize::try_from(wanted).unwrap_or(0).clamp(least, most),
+    }
+}
+
+impl Stream {
+    pub(in crate::stream) fn begin_snapshot(
+        &mut self,
+        request: &Request<'_>,
+    ) -> Result<(), ApiError> {
+        let wanted: SnapshotRequest = self.needed(request)?;
+        let to = wanted.deliver_subject.into_bytes();
+        if !is_publishable(&to) || !is_pedantic_publish(&to) {
+            return Err(errors::SNAPSHOT_DELIVER_SUBJECT_INVALID);
+        }
+        if !wanted.no_consumers && !self.damage.offline_consumers.is_empty() {
+            return Err(errors::STREAM_SNAPSHOT
+                .with("a consumer is damaged: delete it, or leave out consumers"));
+        }
+        let is_taken = |number: &u8| {
+            self.backups
+                .as_ref()
+                .is_some_and(|own| own.snapshots.contains_key(number))
+        };
+        let number = (0..SNAPSHOTS_MAX).find(|number| !is_taken(number));
+        let number = number.ok_or_else(|| {
+            errors::STREAM_SNAPSHOT.with("too many snapshots of this stream are under way")
+        })?;
+        let consumers = if wanted.no_consumers {
+            Vec::new()
+        } else {
+            self.capture_consumers()
+        };
+        let (state, start) = (self.state(), Time::since_epoch(self.time.wall));
+        let mut writer = Writer::default();
+        let payload = &json::write(&StreamState::new(&state, consumers.len()));
+        writer.add(&Entry {
+            name: STATE_ENTRY,
+            time: start.nanos(),
+            payload,
+            ..Entry::default()
+        });
+        let shown = StreamState::new(&state, self.consumer_count());
+        let answer = SnapshotShown {
+            config: Some(self.config.clone()),
+            state: Some(shown.clone()),
+        };
+        self.answer(
+            request.reply,
+            b"",
+            &api::answer(request.call.answer, Ok(answer)),
+        );
+
+        let chunk_bytes = size(wanted.chunk_size, CHUNK_BYTES).min(self.server.max_payload.max(1));
+        let window = (size(wanted.window_size, WINDOW_BYTES) / chunk_bytes).max(1);
+        let acks = format!(
+            "$JS.SNAPSHOT.ACK.{}.{}",
+            self.config.name,
+            self.random.name()
+        );
+        let (now, own) = (self.time.now, self.backups.get_or_insert_default());
+        own.wants.push_back(Want::Listen(
+            Line::Snapshot(number),
+            Some(format!("{acks}.>")),
+        ));
+        own.events.push_back(Transfer::SnapshotBegins {
+            state: Box::new(shown),
+        });
+        let snapshot = Snapshot {
+            to,
+            acks,
+            start,
+            rests_on: self.log.end(),
+            waits_until: Some(now.after(SUBSCRIBER_WAIT)),
+            writer,
+            consumers,
+            left: Some((state.first, state.last)),
+            chunk_bytes,
+            window: (window, window),
+            sent: 0,
+            moved_at: now,
+            wake: now.after(LOOK_EVERY),
+        };
+        own.snapshots.insert(number, snapshot);
+        Ok(())
+    }
+
+    fn capture_consumers(&mut self) -> Vec<(ConsumerConfig, Vec<u8>)> {
+        let listed = self.consumers.iter().filter(|it| !it.config().direct);
+        let configs: Vec<_> = listed
+            .map(|it| ConsumerConfig {
+                name: it.name().to_owned(),
+                ..it.config().clone()
+            })
+            .collect();
+        let with_progress = |config: ConsumerConfig| {
+            let progress = self.consumers.get_mut(&config.name)?.whole_state();
+            self.log
+                .meter
+                .count(price::LOOK_UP + progress.len() / price::COPIED);
+            // Its next changes follow this value.
+            if !config.mem_storage || self.log.is_replicated() {
+                self.log.put_state(config.name.as_bytes(), &progress);
+            }
+            Some((config, progress))
+        };
+        configs
+            .into_iter()
+            .rev()
+            .filter_map(with_progress)
+            .collect()
+    }
+}
+
+impl Backups {
+    pub(super) fn take_ack(&mut self, number: u8, now: Now) {
+        if let Some(snapshot) = self.snapshots.get_mut(&number) {
+            let (open, most) = snapshot.window;
+            (snapshot.window.0, snapshot.moved_at) = (most.min(open + 1), now);
+        }
+    }
+
+    pub(super) fn run_snapshots(
+        &mut self,
+        stream: &mut Stream,
+        clients: &mut dyn Interest,
+    ) -> Rest {
+        let (mut rest, mut ended) = (Rest::Idle, Vec::new());
+        for (number, snapshot) in &mut self.snapshots {
+            match snapshot.run(stream, clients, &mut |chunk| {
+                self.wants.push_back(Want::Send(chunk))
+            }) {
+                Ok(Some(own)) => rest = rest.or(own),
+                Ok(None) => ended.push((*number, None)),
+                Err(status) => ended.push((*number, Some(status))),
+            }
+        }
+        for (number, failure) in ended {
+            self.end_snapshot(stream, number, failure.as_deref());
+        }
+        rest
+    }
+
+    pub(super) fn stop_snapshots(&mut self, stream: &Stream) {
+        while let Some(number) = self.snapshots.keys().next().copied() {
+            self.end_snapshot(stream, number, Some("500 the stream has left this server"));
+        }
+    }
+
+    /// `failure` is the status for the client.
+    fn end_snapshot(&mut self, stream: &Stream, number: u8, failure: Option<&str>) {
+        let snapshot = self.snapshots.remove(&number).expect("it ends once");
+        let status = failure.or_else(|| (snapshot.sent > 0).then_some("204"));
+        let headers = status
+            .map(|it| format!("NATS/1.0 {it}\r\n\r\n"))
+            .unwrap_or_default();
+        let error = failure
+            .and_then(|it| it.split_once(' '))
+            .map(|(_, why)| why.to_lowercase());
+        let end = Ask {
+            to: snapshot.to,
+            headers,
+            ..Ask::default()
+        };
+        self.wants
+            .extend([Want::Send(end), Want::Listen(Line::Snapshot(number), None)]);
+        self.wants.extend(
+            error
+                .iter()
+                .map(|why| Want::Warn(format!("has not sent its backup: {why}"))),
+        );
+        self.events.push_back(Transfer::SnapshotEnds {
+            start: snapshot.start,
+            end: Time::since_epoch(stream.time.wall),
+            error: error.unwrap_or_default(),
+        });
+    }
+}
+
+impl Snapshot {
+    /// Does one slice. `None`: all has left.
+    fn run(
+        &mut self,
+        stream: &mut Stream,
+        clients: &mut dyn Interest,
+        send: &mut dyn FnMut(Ask),
+    ) -> Result<Option<Rest>, String> {
+        let (now, slice) = (stream.time.now, stream.log.slice());
+        if let Some(until) = self.waits_until {
+            if stream.log.durable() < self.rests_on {
+                return self.await_disk(now, LOOK_EVERY);
+            }
+            // The answer leaves first.
+            if self.wake > now || until > now && !clients.has_receiver(&self.to, b"") {
+                self.wake = if self.wake > now {
+                    self.wake
+                } else {
+                    now.after(LOOK_EVERY)
+                };
+                return Ok(Some(Rest::Idle));
+            }
+            (self.waits_until, self.moved_at) = (None, now);
+        }
+        let mut taken = 0;
+        let result = loop {
+            let packed = &self.writer.packed[taken..];
+            if self.window.0 == 0 {
+                self.wake = self.moved_at.after(SILENCE_MAX);
+                break if self.wake > now {
+                    Ok(Some(Rest::Idle))
+                } else {
+                    Err("408 No Flow Response".to_owned())
+                };
+            } else if stream.log.meter.has_reached(slice) {
+                break Ok(Some(Rest::More));
+            } else if let Some(chunk) = packed.get(..self.chunk_bytes) {
+                (self.sent, self.window.0, self.moved_at) = (self.sent + 1, self.window.0 - 1, now);
+                let reply = format!("{}.{}.{}", self.acks, chunk.len(), self.sent);
+                stream
+                    .log
+                    .meter
+                    .count(price::OPERATION + chunk.len() / price::COPIED);
+                send(Ask {
+                    to: self.to.clone(),
+                    reply,
+                    payload: chunk.to_vec(),
+                    ..Ask::default()
+                });
+                taken += chunk.len();
+            } else if self.left.is_none() {
+                if !packed.is_empty() {
+                    send(Ask {
+                        to: self.to.clone(),
+                        payload: packed.to_vec(),
+                        ..Ask::default()
+                    });
+                }
+                break Ok(None);
+            } else if self.write_next(stream)? {
+                self.moved_at = now;
+            } else {
+                break self.await_disk(now, Duration::from_secs(1));
+            }
+        };
+        self.writer.packed.drain(..taken);
+        result
+    }
+
+    fn await_disk(&mut self, now: Now, pause: Duration) -> Result<Option<Rest>, String> {
+        self.wake = now.after(pause);
+        match self.moved_at.after(DISK_WAIT_MAX) > now {
+            true => Ok(Some(Rest::Reading)),
+            false => Err("500 the files of the stream cannot be read or written".to_owned()),
+        }
+    }
+
+    /// Writes one entry. Returns `false` if it must be read first.
+    #[inline]
+    fn write_next(&mut self, stream: &mut Stream) -> Result<bool, String> {
+        if let Some((config, progress)) = self.consumers.pop() {
+            let state = ConsumerState::read(&progress).map_err(|error| format!("500 {error}"))?;
+            let (name, state) = (
+                format!("{CONSUMER_ENTRY}{}", config.name),
+                PortableState::of(&state, &config),
+            );
+            let payload = &json::write(&ArchivedConsumer { config, state });
+            stream.log.meter.count(payload.len() * price::JSON_BYTE);
+            self.writer.add(&Entry {
+                name: name.as_bytes(),
+                time: self.start.nanos(),
+                payload,
+                ..Entry::default()
+            });
+            return Ok(true);
+        }
+        let Some((sequence, last)) = self
+            .left
+            .and_then(|(next, last)| Some((stream.log.first_in(next, last)?, last)))
+        else {
+            self.writer.finish();
+            self.left = None;
+            return Ok(true);
+        };
+        let bytes = match stream.log.get(sequence) {
+            Lookup::Reading => return Ok(false),
+            Lookup::Damaged => return Err(format!("500 message {sequence} is damaged")),
+            Lookup::Gone => 0,
+            Lookup::Ready(stored) => {
+                let (headers, payload) = (stored.headers(), stored.payload());
+                let time = i64::try_from(stored.time).unwrap_or(i64::MAX);
+                self.writer.add(&Entry {
+                    name: stored.subject,
+                    time,
+                    sequence,
+                    headers,
+                    payload,
+                });
+                headers.len() + payload.len()
+            }
+        };
+        stream
+            .log
+            .meter
+            .count(price::LOOK_UP + bytes / price::RECORD_BYTES);
+        self.left = Some((sequence + 1, last));
+        Ok(true)
+    }
+}
