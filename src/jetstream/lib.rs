@@ -10,6 +10,7 @@
 //! | `cluster` | the catalog of a cluster, and the coordinator of each server |
 //! | `replica` | keeps a log in step with those on other servers |
 //! | `consensus` | Raft groups |
+//! | `foreign` | the files of nats-server, for import and export |
 //! | `codec` | numbers and strings in entries and frames |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
@@ -40,6 +41,7 @@ pub mod config;
 pub mod consensus;
 pub mod consumer;
 pub mod errors;
+pub mod foreign;
 pub mod home;
 pub mod json;
 mod patterns;

@@ -11,7 +11,9 @@ use trunkline::runtime::probe;
 use trunkline::runtime::store::{command, measure};
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
-use trunkline::supervisor::{self, config_file, explain_command, jwt_command, signal_command};
+use trunkline::supervisor::{
+    self, config_file, explain_command, jwt_command, migrate_command, signal_command,
+};
 use trunkline::{health, top};
 
 // Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
@@ -51,7 +53,12 @@ fn main() -> ExitCode {
         } => doctor(shards, pin, io, store.as_deref()),
         Action::Store(words) => {
             let say = &mut |line: &str| println!("{line}");
-            ExitCode::from(command::run(&identity.program, &words, say))
+            let program = &identity.program;
+            ExitCode::from(command::run(program, &words, &ProcessSurroundings, say))
+        }
+        Action::Migrate(words) => {
+            let say = &mut |line: &str| println!("{line}");
+            ExitCode::from(migrate_command::run(&identity, &words, say))
         }
         Action::Health(words) => ExitCode::from(health::run(&identity, &words)),
         Action::Top(words) => ExitCode::from(top::run(&words)),
@@ -83,6 +90,9 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
         if let Err(error) = supervisor::check(&configured.options) {
             eprintln!("{program}: {error}");
             return ExitCode::FAILURE;
+        }
+        if let Some(warning) = migrate_command::warning(&configured.options) {
+            eprintln!("{program}: warning: {warning}");
         }
         let file = configured.options.config_file;
         for note in file.iter().flat_map(|file| &file.notes) {

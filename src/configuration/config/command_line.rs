@@ -52,6 +52,8 @@ pub enum Action {
     },
     /// Run `trunkline store` with these words.
     Store(Vec<String>),
+    /// Run `trunkline migrate` with these words.
+    Migrate(Vec<String>),
     /// Run `trunkline health` with these words.
     Health(Vec<String>),
     /// Run `trunkline top` with these words.
@@ -173,6 +175,7 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
             });
         }
         Some("store") => return Ok(Action::Store(words.split_off(1))),
+        Some("migrate") => return Ok(Action::Migrate(words.split_off(1))),
         Some("health") => return Ok(Action::Health(words.split_off(1))),
         Some("top") => return Ok(Action::Top(words.split_off(1))),
         Some("explain") => return Ok(Action::Explain(words.split_off(1))),

@@ -29,6 +29,7 @@ mod mappings;
 mod operators;
 mod permissions;
 mod proxies;
+mod store_keys;
 mod tls;
 mod unused;
 mod users;
@@ -50,6 +51,7 @@ use gathered::Gathered;
 use std::fmt;
 use values::wrong_type;
 
+pub use store_keys::{StoreCipher, StoreKeys};
 pub use values::shown;
 
 /// A configuration file, and the flags that win over it.
@@ -100,12 +102,27 @@ impl FileRequest {
         known: &[Account],
     ) -> Result<Configured, Vec<Fault>> {
         let document = parse(&self.path, surroundings).map_err(|fault| vec![fault])?;
-        let mut reader = Reader::new(&document, known, surroundings);
+        self.read(&document, surroundings, known, &[])
+    }
+
+    /// The keys at the positions `excused` are no mistakes.
+    fn read(
+        &self,
+        document: &Document,
+        surroundings: &dyn Surroundings,
+        known: &[Account],
+        excused: &[Position],
+    ) -> Result<Configured, Vec<Fault>> {
+        let mut reader = Reader::new(document, known, surroundings);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
             reader.warnings.push(Fault::general(text));
         }
         reader.section("", &document.root);
+        for position in excused {
+            let place = document.fault(*position, "").place;
+            reader.faults.retain(|fault| fault.place != place);
+        }
         reader.settle();
         self.flags.apply(&mut reader.draft);
         reader.note_missing_jetstream();

@@ -43,7 +43,7 @@ pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
 pub use file::shown;
-pub use file::{Configured, FileRequest};
+pub use file::{Configured, FileRequest, StoreCipher, StoreKeys};
 pub use host_port::{HostPort, host_port, listening_host};
 pub use identity::{Identity, JETSTREAM_API_LEVEL, NATS_SERVER_VERSION};
 pub use io::Io;

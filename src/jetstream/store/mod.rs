@@ -75,6 +75,7 @@ mod space;
 mod states;
 mod subjects;
 mod tally;
+mod walking;
 mod waves;
 
 pub use cache::Shortage;

@@ -9,6 +9,7 @@ pub mod explain_command;
 pub mod jwt_command;
 mod lame_duck;
 pub mod listening;
+pub mod migrate_command;
 mod pinning;
 mod process;
 pub mod process_files;

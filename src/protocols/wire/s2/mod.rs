@@ -136,6 +136,29 @@ impl S2 {
     }
 }
 
+/// Whether `bytes` begin as a stream of S2 does.
+pub fn begins_stream(bytes: &[u8]) -> bool {
+    bytes.starts_with(IDENTIFIER)
+}
+
+/// The content of a whole stream, such as a file.
+///
+/// # Errors
+/// If the stream is damaged or cut, or its content is longer than `bytes_max`.
+pub fn unpack(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
+    let (mut content, mut plain) = (Vec::new(), Vec::new());
+    while !stream.is_empty() {
+        let len = chunk_len(stream)?;
+        plain.clear();
+        decode(stream.split_off(..len).ok_or(block::CORRUPT)?, &mut plain)?;
+        if plain.len() > bytes_max - content.len() {
+            return Err("its content is too long");
+        }
+        content.extend_from_slice(&plain);
+    }
+    Ok(content)
+}
+
 /// The length of the chunk that begins with `bytes`; that of a head until it is known.
 fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
     let Some(&[_, low, middle, high]) = bytes.first_chunk() else {

@@ -102,17 +102,22 @@ pub(super) fn run(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, Stri
 
 /// What is known of a stream's files.
 #[derive(Debug, Default)]
-struct Checked {
+pub(super) struct Checked {
     /// `None` if they cannot be read.
-    opened: Option<Opened>,
+    pub(super) opened: Option<Opened>,
     /// What is lost or damaged.
-    faults: Vec<String>,
+    pub(super) faults: Vec<String>,
     /// What a crash may leave, and what does no harm.
     notes: Vec<String>,
 }
 
 /// `is_internal`: the log has no stream.
-fn check_log(mut found: Found, is_internal: bool, path: &Path, replay: &Replay) -> Checked {
+pub(super) fn check_log(
+    mut found: Found,
+    is_internal: bool,
+    path: &Path,
+    replay: &Replay,
+) -> Checked {
     replay.lengthen(path, &mut found.files);
     let mut checked = Checked::default();
     let mut opening = Opening::new(Arc::new(found.directory.clone()), found.files.clone(), 1, 0)

@@ -100,9 +100,9 @@ impl StoreDirectory {
         if is_in_parent || is_new && is_of_nats_server(&path).map_err(failed)? {
             let shown = if is_in_parent { parent } else { &path }.display();
             return Err(format!(
-                "The store directory {shown} was written by nats-server, and Trunkline cannot read \
-                 its files. Use another directory. To take the data along, let clients copy it \
-                 from one server to the other"
+                "The store directory {shown} was written by nats-server. To take its streams \
+                 along, run `trunkline migrate` with the flags of this server, or `trunkline store \
+                 import FROM TO`. Otherwise use another directory"
             ));
         }
         let mut file = OpenOptions::new()
@@ -474,8 +474,15 @@ fn sync_ancestors(store: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a start with the `store_dir` `parent` would meet streams of nats-server.
+pub fn has_nats_store(parent: &Path) -> bool {
+    let store = parent.join("jetstream");
+    let has_streams = |path: &Path| is_of_nats_server(path).unwrap_or(false);
+    !is_store(&store) && (has_streams(&store) || has_streams(parent))
+}
+
 /// Whether nats-server has streams here: they have a file `meta.inf`.
-fn is_of_nats_server(store: &Path) -> io::Result<bool> {
+pub(super) fn is_of_nats_server(store: &Path) -> io::Result<bool> {
     for (_, account) in entries(fs::read_dir(store)?)? {
         let Ok(streams) = fs::read_dir(account.join("streams")) else {
             continue;

@@ -22,6 +22,7 @@
 //! | [`command`] | `trunkline store` |
 //! | `check` | verifies a store, without a server |
 //! | `detach` | makes the store of a cluster's server that of a single one |
+//! | [`transfer`] | converts a store of nats-server into ours, and back |
 //! | [`measure`] | what the disk can do |
 
 mod accounts;
@@ -41,6 +42,7 @@ pub mod recovery;
 mod removal;
 mod reserve;
 mod server_name;
+pub mod transfer;
 pub mod unlisted;
 mod unsynced;
 mod work;

@@ -1,0 +1,103 @@
+//! The progress of a consumer as far as nats-server has it too, so that it can move between the two.
+//! *In commands that move a store.*
+
+use super::config::ConsumerConfig;
+use super::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait, Progress};
+use crate::store::Sequence;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortableProgress {
+    pub delivered: Progress,
+    pub floor: Progress,
+    pub pending: BTreeMap<Sequence, PortablePending>,
+    /// Messages that were delivered as often as allowed.
+    pub given_up: BTreeSet<Sequence>,
+}
+
+/// A message without its ack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortablePending {
+    /// Of the first delivery.
+    pub consumer_sequence: u64,
+    pub deliveries: u32,
+    /// When its ack wait has begun, since the Unix epoch. For a delayed message, that is one ack
+    /// wait before the end of the delay.
+    pub since_seconds: u64,
+}
+
+/// Later times are cut to this one, so that they fit into nanoseconds.
+const SECONDS_MAX: u64 = i64::MAX.cast_unsigned() / 1_000_000_000;
+
+impl PortableProgress {
+    pub(crate) fn of(state: &ConsumerState, config: &ConsumerConfig) -> PortableProgress {
+        let portable = |delivered: &Delivered| PortablePending {
+            consumer_sequence: delivered.consumer_sequence,
+            deliveries: delivered.deliveries,
+            since_seconds: match delivered.wait {
+                NotedWait::Unknown => 0,
+                NotedWait::Since(millis) => millis / 1000,
+                NotedWait::Until(millis) => millis.saturating_sub(ack_wait_millis(config)) / 1000,
+            },
+        };
+        let (pending, given_up) = (state.pending.iter(), state.given_up.ranges());
+        PortableProgress {
+            delivered: state.marks.delivered,
+            floor: state.marks.floor,
+            pending: pending.map(|(at, one)| (*at, portable(one))).collect(),
+            given_up: given_up.flat_map(|(first, last)| first..=last).collect(),
+        }
+    }
+
+    /// Removes what contradicts the rest, or a stream that ends at `last`. A consumer that is
+    /// beyond its stream, as after a power cut, would miss the next messages.
+    pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
+        let (delivered, floor) = (&mut self.delivered, &mut self.floor);
+        let end = last.max(config.opt_start_seq.saturating_sub(1));
+        delivered.stream_sequence = delivered.stream_sequence.min(end);
+        floor.stream_sequence = floor.stream_sequence.min(delivered.stream_sequence);
+        floor.consumer_sequence = floor.consumer_sequence.min(delivered.consumer_sequence);
+        let open = floor.stream_sequence + 1..=delivered.stream_sequence;
+        self.pending.retain(|sequence, pending| {
+            let first = pending.consumer_sequence.min(delivered.consumer_sequence);
+            pending.consumer_sequence = first.max(1);
+            pending.deliveries = pending.deliveries.max(1);
+            pending.since_seconds = pending.since_seconds.min(SECONDS_MAX);
+            open.contains(sequence)
+        });
+        let seen = 1..=delivered.stream_sequence;
+        self.given_up.retain(|sequence| seen.contains(sequence));
+    }
+
+    /// The value of its state, once it [fits](Self::fit). `now_seconds` is the time of day.
+    pub(crate) fn to_state(&self, config: &ConsumerConfig, now_seconds: u64) -> Vec<u8> {
+        let marks = Marks {
+            next: self.delivered.stream_sequence + 1,
+            delivered: self.delivered,
+            floor: self.floor,
+            ..Marks::default()
+        };
+        let mut whole = Changes::default();
+        for sequence in &self.given_up {
+            whole.given_up.insert(*sequence);
+        }
+        state::write(&marks, &whole, self.pending.len(), |note| {
+            for (sequence, pending) in &self.pending {
+                let since = pending.since_seconds * 1000;
+                let delivered = Delivered {
+                    consumer_sequence: pending.consumer_sequence,
+                    deliveries: pending.deliveries,
+                    wait: match pending.since_seconds > now_seconds {
+                        true => NotedWait::Until(since + ack_wait_millis(config)),
+                        false => NotedWait::Since(since),
+                    },
+                };
+                note(*sequence, delivered);
+            }
+        })
+    }
+}
+
+fn ack_wait_millis(config: &ConsumerConfig) -> u64 {
+    u64::try_from(config.ack_wait.0 / 1_000_000).unwrap_or(0)
+}

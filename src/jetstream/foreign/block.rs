@@ -1,0 +1,230 @@
+//! A block of nats-server: a run of records, each with a checksum. Numbers are little endian.
+//!
+//! ```text
+//! length u32 (bit 31: has headers) | sequence u64 | time i64 | subject length u16 | subject |
+//! [headers length u32 | headers] | payload | checksum [8]
+//! ```
+//!
+//! A compressed block is `cmp`, the byte 1, its plain length, an S2 stream of all but its last 8
+//! bytes, and those bytes.
+
+use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
+use crate::codec::Take;
+use crate::store::{NewMessage, Sequence};
+use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_protocols::wire::s2;
+
+/// No block is longer, packed or plain. nats-server closes one at 8 MiB, or after one message.
+pub const BYTES_MAX: usize = 128 << 20;
+
+/// nats-server takes a longer record for damage.
+const RECORD_BYTES_MAX: usize = 32 << 20;
+const HEAD_BYTES: usize = 22;
+const HAS_HEADERS: u32 = 1 << 31;
+/// Bits of the sequence.
+const IS_GONE: u64 = 1 << 63;
+const IS_TOMBSTONE: u64 = 1 << 62;
+const COMPRESSED: &[u8] = b"cmp\x01";
+
+/// A search for records behind damage computes checksums of so many bytes at most.
+const SEARCHED_BYTES_MAX: usize = 256 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Record<'a> {
+    pub sequence: Sequence,
+    pub time: u64,
+    pub content: Content<'a>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Content<'a> {
+    Message(NewMessage<'a>),
+    /// A message whose subject is none.
+    Unusable,
+    /// The sequence was skipped, or its message is erased.
+    Gone,
+    /// The message with this sequence is deleted, in whichever block it is.
+    Tombstone,
+}
+
+/// The records of a plain block, up to the first bad one.
+#[derive(Debug)]
+pub struct Records<'a> {
+    rest: &'a [u8],
+    checksum: Checksum,
+}
+
+/// The checksum of the records in a block.
+pub fn checksum(stream: &str, number: u32) -> Checksum {
+    Checksum::named(&format!("{stream}-{number}"))
+}
+
+/// The plain bytes of a block that may be compressed.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn unpack(block: Vec<u8>) -> Result<Vec<u8>, &'static str> {
+    let Some(mut rest) = block.strip_prefix(COMPRESSED) else {
+        return Ok(block);
+    };
+    // The length of a plain record may look the same.
+    let Some(said) = rest.number().filter(|_| s2::begins_stream(rest)) else {
+        return Ok(block);
+    };
+    let (packed, end) = rest
+        .split_last_chunk::<CHECKSUM_BYTES>()
+        .ok_or("it is cut")?;
+    let bytes_max = usize::try_from(said).map_or(BYTES_MAX, |said| said.min(BYTES_MAX));
+    let mut plain = s2::unpack(packed, bytes_max)?;
+    plain.extend_from_slice(end);
+    Ok(plain)
+}
+
+impl<'a> Records<'a> {
+    pub fn new(plain: &'a [u8], checksum: Checksum) -> Records<'a> {
+        let rest = plain;
+        Records { rest, checksum }
+    }
+
+    /// The bytes that were not read. After the last record, they are bad.
+    pub fn bytes_left(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// Whether the bad bytes are what a crash leaves: the beginning of a record or zeros, and no
+    /// good record behind them.
+    pub fn is_torn(&self) -> bool {
+        let written = self.rest.iter().rposition(|byte| *byte != 0);
+        let written = &self.rest[..written.map_or(0, |last| last + 1)];
+        if first(written).is_some() {
+            return false;
+        }
+        let mut searched = 0;
+        let mut later = (1..self.rest.len()).filter_map(|at| first(&self.rest[at..]));
+        !later.any(|record| {
+            searched += record.len();
+            searched > SEARCHED_BYTES_MAX || read(record, &self.checksum).is_some()
+        })
+    }
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = Record<'a>;
+
+    fn next(&mut self) -> Option<Record<'a>> {
+        let bytes = first(self.rest)?;
+        let record = read(bytes, &self.checksum)?;
+        self.rest = &self.rest[bytes.len()..];
+        Some(record)
+    }
+}
+
+/// The bytes of the first record, if its length is possible.
+fn first(bytes: &[u8]) -> Option<&[u8]> {
+    let length = (u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_HEADERS) as usize;
+    bytes
+        .get(..length)
+        .filter(|_| length >= HEAD_BYTES + CHECKSUM_BYTES)
+}
+
+fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
+    let (mut rest, expected) = record.split_last_chunk()?;
+    let has_headers = u32::from_le_bytes(take_array(&mut rest)?) & HAS_HEADERS != 0;
+    let (sequence, time) = (take_array(&mut rest)?, take_array(&mut rest)?);
+    let subject_bytes = u16::from_le_bytes(take_array(&mut rest)?);
+    let subject = rest.split_off(..usize::from(subject_bytes))?;
+    let headers_bytes = match has_headers {
+        true => u32::from_le_bytes(take_array(&mut rest)?) as usize,
+        false => 0,
+    };
+    if checksum.of(&[&record[4..20], subject, rest]) != *expected {
+        return None;
+    }
+    let sequence = u64::from_le_bytes(sequence);
+    let time = unsigned_time(i64::from_le_bytes(time));
+    let content = if sequence & IS_TOMBSTONE != 0 {
+        Content::Tombstone
+    } else if sequence & IS_GONE != 0 || sequence == 0 {
+        Content::Gone
+    } else {
+        let (headers, payload) = rest.split_at_checked(headers_bytes)?;
+        let subject = Subject::new(subject).filter(|_| !has_white_space(subject));
+        subject.map_or(Content::Unusable, |subject| {
+            Content::Message(NewMessage {
+                subject,
+                headers,
+                payload,
+                time,
+            })
+        })
+    };
+    Some(Record {
+        sequence: sequence & !(IS_GONE | IS_TOMBSTONE),
+        time,
+        content,
+    })
+}
+
+/// Appends a message.
+///
+/// # Errors
+/// Why nats-server cannot store it.
+pub fn write_message(
+    out: &mut Vec<u8>,
+    checksum: &Checksum,
+    sequence: Sequence,
+    message: &NewMessage<'_>,
+) -> Result<(), &'static str> {
+    let parts = [message.subject.as_bytes(), message.headers, message.payload];
+    write(out, checksum, usable(sequence)?, message.time, parts)
+}
+
+/// Appends a record that uses up a sequence.
+///
+/// # Errors
+/// Why nats-server cannot store it.
+pub fn write_gone(
+    out: &mut Vec<u8>,
+    checksum: &Checksum,
+    sequence: Sequence,
+    time: u64,
+) -> Result<(), &'static str> {
+    write(out, checksum, usable(sequence)? | IS_GONE, time, [&[]; 3])
+}
+
+fn usable(sequence: Sequence) -> Result<Sequence, &'static str> {
+    let is_usable = sequence < IS_TOMBSTONE;
+    is_usable
+        .then_some(sequence)
+        .ok_or("nats-server has no sequences from 2^62 on")
+}
+
+fn write(
+    out: &mut Vec<u8>,
+    checksum: &Checksum,
+    sequence: u64,
+    time: u64,
+    [subject, headers, payload]: [&[u8]; 3],
+) -> Result<(), &'static str> {
+    const TOO_LARGE: &str = "nats-server stores no message of more than 32 MiB";
+    let headers_bytes = u32::try_from(headers.len()).map_err(|_| TOO_LARGE)?;
+    let headers_bytes = headers_bytes.to_le_bytes();
+    let (flag, headers_bytes) = match headers.is_empty() {
+        true => (0, &[][..]),
+        false => (HAS_HEADERS, &headers_bytes[..]),
+    };
+    let parts = [subject, headers_bytes, headers, payload];
+    let content: usize = parts.iter().map(|part| part.len()).sum();
+    let length = Some(HEAD_BYTES + content + CHECKSUM_BYTES);
+    let length = length.filter(|length| *length <= RECORD_BYTES_MAX);
+    let length = length.and_then(|length| u32::try_from(length).ok());
+    let length = length.ok_or(TOO_LARGE)?;
+    let subject_bytes = u16::try_from(subject.len()).map_err(|_| "its subject is too long")?;
+    let numbers = [sequence, time].map(u64::to_le_bytes);
+    out.extend_from_slice(&(length | flag).to_le_bytes());
+    out.extend_from_slice(numbers.as_flattened());
+    out.extend_from_slice(&subject_bytes.to_le_bytes());
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+    out.extend_from_slice(&checksum.of(&[numbers.as_flattened(), subject, headers, payload]));
+    Ok(())
+}

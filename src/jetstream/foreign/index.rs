@@ -1,0 +1,142 @@
+//! `msgs/index.db` of nats-server, versions 1 to 4. It says which messages of the blocks are alive:
+//! removals by limits leave no other trace. It holds only if nothing was written after it.
+
+use super::sealing::Seed;
+use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
+use crate::codec::Take;
+use crate::store::Sequence;
+use std::collections::BTreeMap;
+
+#[derive(Debug)]
+pub struct Index {
+    pub last: Sequence,
+    pub last_time: u64,
+    /// Those with messages, by their numbers.
+    pub blocks: BTreeMap<u32, IndexedBlock>,
+    last_block: u32,
+    /// The last bytes of that block.
+    last_bytes: [u8; CHECKSUM_BYTES],
+}
+
+#[derive(Debug)]
+pub struct IndexedBlock {
+    pub first: Sequence,
+    pub last: Sequence,
+    pub last_time: u64,
+    pub messages: u64,
+    /// Bits for the deleted sequences from each key on.
+    deleted: BTreeMap<Sequence, Box<[u8]>>,
+}
+
+const MAGIC: u8 = 11;
+const SET_MAGIC: u8 = 22;
+
+impl Index {
+    /// `None` if the file is damaged, contradicts itself, or has another version. nats-server does
+    /// without it then.
+    pub fn read(file: &[u8], stream: &str, seed: Option<&Seed>) -> Option<Index> {
+        let (content, expected) = file.split_last_chunk()?;
+        if Checksum::named(stream).of(&[content]) != *expected {
+            return None;
+        }
+        match seed {
+            Some(seed) => Index::parse(&seed.open(content)?),
+            None => Index::parse(content),
+        }
+    }
+
+    fn parse(mut rest: &[u8]) -> Option<Index> {
+        let rest = &mut rest;
+        let [MAGIC, version @ 1..=4] = take_array(rest)? else {
+            return None;
+        };
+        let [mut messages, _bytes, _first] = rest.numbers()?;
+        let first_time = take_signed(rest)?;
+        let (last, last_time) = (take_sequence(rest)?, unsigned_time(take_signed(rest)?));
+        for _ in 0..rest.number()? {
+            if !rest.string()?.is_empty() {
+                let [total, _first_block] = rest.numbers()?;
+                if total > 1 || version >= 4 {
+                    rest.number()?;
+                }
+            }
+        }
+        let mut blocks = BTreeMap::new();
+        for _ in 0..rest.number()? {
+            let number = u32::try_from(rest.number()?).ok()?;
+            let block = IndexedBlock::parse(rest, version, first_time)?;
+            messages = messages.checked_sub(block.messages)?;
+            if block.messages > 0 && (block.last > last || blocks.insert(number, block).is_some()) {
+                return None;
+            }
+        }
+        let index = Index {
+            last,
+            last_time,
+            blocks,
+            last_block: u32::try_from(rest.number()?).ok()?,
+            last_bytes: take_array(rest)?,
+        };
+        (messages == 0).then_some(index)
+    }
+
+    /// Whether nothing was written after it. The arguments are of the highest block.
+    pub fn is_current(&self, number: u32, plain: &[u8]) -> bool {
+        let last_bytes = plain.last_chunk().copied().unwrap_or_default();
+        (number, last_bytes) == (self.last_block, self.last_bytes)
+    }
+}
+
+impl IndexedBlock {
+    /// Its times count from `base_time`.
+    fn parse(rest: &mut &[u8], version: u8, base_time: i64) -> Option<IndexedBlock> {
+        let (_bytes, first, _first_time) = (rest.number()?, rest.number()?, take_signed(rest)?);
+        let (last, last_time) = (take_sequence(rest)?, take_signed(rest)?);
+        let deleted = rest.number()?;
+        // The counts of lifetimes and of schedules.
+        for _ in 1..version.min(3) {
+            rest.number()?;
+        }
+        let sequences = (last + 1).saturating_sub(first.max(1));
+        Some(IndexedBlock {
+            first,
+            last,
+            last_time: unsigned_time(base_time.wrapping_add(last_time)),
+            messages: sequences.saturating_sub(deleted),
+            deleted: match deleted {
+                0 => BTreeMap::new(),
+                _ => take_set(rest)?,
+            },
+        })
+    }
+
+    pub fn is_alive(&self, sequence: Sequence) -> bool {
+        let is_deleted = || {
+            let (base, bits) = self.deleted.range(..=sequence).next_back()?;
+            let bit = usize::try_from(sequence - base).ok()?;
+            Some(bits.get(bit / 8)? >> (bit % 8) & 1 == 1)
+        };
+        (self.first..=self.last).contains(&sequence) && is_deleted() != Some(true)
+    }
+}
+
+fn take_sequence(rest: &mut &[u8]) -> Option<Sequence> {
+    rest.number().filter(|sequence| *sequence < 1 << 62)
+}
+
+/// The nodes of a tree of sequences: each has a base, its bits, and a height.
+fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
+    let bytes = match take_array(rest)? {
+        [SET_MAGIC, 1] => 512,
+        [SET_MAGIC, 2] => 256,
+        _ => return None,
+    };
+    let (nodes, _size) = (take_array(rest)?, take_array::<4>(rest)?);
+    let mut set = BTreeMap::new();
+    for _ in 0..u32::from_le_bytes(nodes) {
+        let base = u64::from_le_bytes(take_array(rest)?);
+        set.insert(base, rest.split_off(..bytes)?.into());
+        take_array::<2>(rest)?;
+    }
+    Some(set)
+}

@@ -1,0 +1,138 @@
+//! The encryption of nats-server's files.
+//!
+//! Each stream, consumer and block has a *seed* in a key file. *Sealed* bytes are a nonce, the
+//! ciphertext and a tag, of XChaCha20-Poly1305 or of AES-256-GCM with a nonce of 16 bytes. A key
+//! file is sealed with the HMAC-SHA-256 of its account and its context under the configured key. A
+//! block has no tag: the plain stream cipher covers it, with the nonce of its key file.
+
+use aes_gcm::AesGcm;
+use aes_gcm::aead::consts::U16;
+use aes_gcm::aead::{Aead, KeyInit};
+use aes_gcm::aes::Aes256;
+use aws_lc_rs::hmac;
+use chacha20::XChaCha20;
+use chacha20::cipher::{KeyIvInit, StreamCipher};
+use chacha20poly1305::XChaCha20Poly1305;
+use std::fmt;
+use trunkline_configuration::config::{StoreCipher, StoreKeys};
+
+const SEED_BYTES: usize = 32;
+const TAG_BYTES: usize = 16;
+
+/// Random bytes, for one use. AES takes the first 16.
+pub type Nonce = [u8; 24];
+
+/// The key of one stream, consumer or block.
+pub struct Seed {
+    cipher: StoreCipher,
+    key: [u8; SEED_BYTES],
+    /// That of its key file.
+    nonce: Nonce,
+}
+
+/// What a key file belongs to.
+#[derive(Clone, Copy, Debug)]
+pub enum Owner<'a> {
+    Stream(&'a str),
+    Consumer(&'a str, &'a str),
+    Block(&'a str, u32),
+}
+
+impl Seed {
+    /// Opens a key file. `None` if none of the keys fits, or if it is damaged.
+    pub fn read(file: &[u8], keys: &StoreKeys, account: &str, owner: Owner<'_>) -> Option<Seed> {
+        let mut ciphers = [StoreCipher::ChaCha, StoreCipher::Aes].into_iter();
+        let cipher =
+            ciphers.find(|one| file.len() == nonce_bytes(*one) + SEED_BYTES + TAG_BYTES)?;
+        let nonce = *file.first_chunk()?;
+        let mut configured = keys.key.iter().chain(&keys.previous);
+        let key =
+            configured.find_map(|key| Seed::derived(cipher, key, account, owner).open(file))?;
+        let key = key.try_into().ok()?;
+        Some(Seed { cipher, key, nonce })
+    }
+
+    /// A seed of random bytes, and its key file. `None` if no key is configured.
+    pub fn create(
+        keys: &StoreKeys,
+        account: &str,
+        owner: Owner<'_>,
+        (key, nonce): ([u8; SEED_BYTES], Nonce),
+    ) -> Option<(Seed, Vec<u8>)> {
+        let cipher = keys.cipher;
+        let file = Seed::derived(cipher, keys.key.as_ref()?, account, owner).seal(&key, &nonce);
+        Some((Seed { cipher, key, nonce }, file))
+    }
+
+    /// What seals a key file.
+    fn derived(cipher: StoreCipher, key: &str, account: &str, owner: Owner<'_>) -> Seed {
+        let context = match owner {
+            Owner::Stream(stream) => format!("{account}{stream}"),
+            Owner::Consumer(stream, consumer) => format!("{account}{stream}.{consumer}"),
+            Owner::Block(stream, number) => format!("{account}{stream}:{number}"),
+        };
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
+        let tag = hmac::sign(&key, context.as_bytes());
+        Seed {
+            cipher,
+            key: tag.as_ref().try_into().expect("SHA-256 has 32 bytes"),
+            nonce: Nonce::default(),
+        }
+    }
+
+    /// `None` if a byte is not what was sealed.
+    pub fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+        let key = &self.key.into();
+        let (nonce, rest) = sealed.split_at_checked(nonce_bytes(self.cipher))?;
+        let plain = match self.cipher {
+            StoreCipher::ChaCha => {
+                XChaCha20Poly1305::new(key).decrypt(nonce.try_into().ok()?, rest)
+            }
+            StoreCipher::Aes => {
+                AesGcm::<Aes256, U16>::new(key).decrypt(nonce.try_into().ok()?, rest)
+            }
+        };
+        plain.ok()
+    }
+
+    pub fn seal(&self, plain: &[u8], nonce: &Nonce) -> Vec<u8> {
+        let key = &self.key.into();
+        let sealed = match self.cipher {
+            StoreCipher::ChaCha => XChaCha20Poly1305::new(key).encrypt(&(*nonce).into(), plain),
+            StoreCipher::Aes => {
+                AesGcm::<Aes256, U16>::new(key).encrypt(&short(nonce).into(), plain)
+            }
+        };
+        let sealed = sealed.expect("the ciphers take 64 GiB");
+        [&nonce[..nonce_bytes(self.cipher)], &sealed].concat()
+    }
+
+    /// Encrypts a whole block, or decrypts it.
+    pub fn apply_to_block(&self, block: &mut [u8]) {
+        let key = &self.key.into();
+        match self.cipher {
+            StoreCipher::ChaCha => XChaCha20::new(key, &self.nonce.into()).apply_keystream(block),
+            StoreCipher::Aes => {
+                let nonce = &short(&self.nonce).into();
+                ctr::Ctr128BE::<Aes256>::new(key, nonce).apply_keystream(block);
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Seed").finish_non_exhaustive()
+    }
+}
+
+fn nonce_bytes(cipher: StoreCipher) -> usize {
+    match cipher {
+        StoreCipher::ChaCha => 24,
+        StoreCipher::Aes => 16,
+    }
+}
+
+fn short(nonce: &Nonce) -> [u8; 16] {
+    std::array::from_fn(|at| nonce[at])
+}

@@ -1,0 +1,84 @@
+//! Which messages are alive in blocks without a current index, as after a crash: those that have no
+//! tombstone and that the limits of the stream allow. Messages that are too old are left to the
+//! server.
+//!
+//! The survey goes from the newest record to the oldest, so it meets each tombstone before its
+//! message, and each limit ends with the messages that it keeps.
+
+use super::block::{Content, Record};
+use crate::config::{Discard, StreamConfig};
+use crate::consumer::SequenceSet;
+use crate::store::{Sequence, Storage};
+use std::collections::BTreeMap;
+
+#[derive(Debug)]
+pub struct Survey {
+    /// No message before this one is alive.
+    first: Sequence,
+    removed: SequenceSet,
+    per_subject: Option<u64>,
+    /// The messages that each subject has so far, if there is a limit.
+    subjects: BTreeMap<Box<[u8]>, u64>,
+    /// What the limits leave for older messages.
+    messages_left: u64,
+    bytes_left: u64,
+}
+
+impl Survey {
+    pub fn new(config: &StreamConfig) -> Survey {
+        let total = |limit| {
+            let limit = StreamConfig::limit(limit).filter(|_| config.discard == Discard::Old);
+            limit.unwrap_or(u64::MAX)
+        };
+        Survey {
+            first: config.first_seq,
+            removed: SequenceSet::default(),
+            per_subject: StreamConfig::limit(config.max_msgs_per_subject),
+            subjects: BTreeMap::new(),
+            messages_left: total(config.max_msgs),
+            bytes_left: total(config.max_bytes),
+        }
+    }
+
+    /// Takes in the block before those that it has had.
+    pub fn add_block<'a>(&mut self, records: impl Iterator<Item = Record<'a>>) {
+        let records: Vec<Record<'a>> = records.collect();
+        for record in records.iter().rev() {
+            let message = match record.content {
+                Content::Message(message) if self.is_alive(record.sequence) => message,
+                Content::Tombstone => {
+                    self.removed.insert(record.sequence);
+                    continue;
+                }
+                _ => continue,
+            };
+            if !self.has_room_in(message.subject.as_bytes()) {
+                self.removed.insert(record.sequence);
+                continue;
+            }
+            let bytes = Storage::File.message_bytes(&message);
+            let messages_left = self.messages_left.checked_sub(1);
+            match messages_left.zip(self.bytes_left.checked_sub(bytes)) {
+                Some(left) => (self.messages_left, self.bytes_left) = left,
+                None => self.first = record.sequence + 1,
+            }
+        }
+    }
+
+    /// Counts one more message of a subject. Returns whether its limit allows that.
+    fn has_room_in(&mut self, subject: &[u8]) -> bool {
+        let Some(max) = self.per_subject else {
+            return true;
+        };
+        match self.subjects.get_mut(subject) {
+            Some(count) if *count >= max => return false,
+            Some(count) => *count += 1,
+            None => drop(self.subjects.insert(subject.into(), 1)),
+        }
+        true
+    }
+
+    pub fn is_alive(&self, sequence: Sequence) -> bool {
+        sequence >= self.first && !self.removed.contains(sequence)
+    }
+}

@@ -1,0 +1,173 @@
+//! What is written is read again, and no bytes make a reader panic. Files of the real nats-server
+//! are in `tests/migration`.
+
+use super::block::{self, Content, Record, Records};
+use super::index::Index;
+use super::sealing::{Owner, Seed};
+use super::survey::Survey;
+use super::{Checksum, meta, progress, sources};
+use crate::codec::Put;
+use crate::config::StreamConfig;
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{ConsumerState, PortableProgress};
+use crate::json::Nanos;
+use crate::store::NewMessage;
+use crate::stream::SourcePositions;
+use proptest::prelude::*;
+use trunkline_configuration::config::{StoreCipher, StoreKeys};
+use trunkline_configuration::subject::Subject;
+use trunkline_protocols::wire::s2::S2;
+
+fn message(subject: &str) -> NewMessage<'_> {
+    NewMessage {
+        subject: Subject::new(subject.as_bytes()).expect("a subject"),
+        headers: b"NATS/1.0\r\n\r\n",
+        payload: b"payload",
+        time: 7,
+    }
+}
+
+/// A block with the messages 1 to 3, of 54 bytes each.
+fn three_messages() -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for sequence in 1..=3 {
+        let checksum = block::checksum("S", 1);
+        block::write_message(&mut bytes, &checksum, sequence, &message("a")).unwrap();
+    }
+    bytes
+}
+
+/// The count of good records, and whether the rest is torn.
+fn outcome(bytes: &[u8]) -> (usize, bool) {
+    let mut records = Records::new(bytes, block::checksum("S", 1));
+    (records.by_ref().count(), records.is_torn())
+}
+
+#[test]
+fn a_torn_end_is_told_from_damage() {
+    let whole = three_messages();
+    for cut in 109..whole.len() {
+        assert_eq!(outcome(&whole[..cut]), (2, true), "{cut}");
+        assert_eq!(outcome(&[&whole[..109], &[0; 99]].concat()), (2, true));
+    }
+    // A length that lies, a payload in the middle, and the last payload.
+    for (at, good) in [(56, 1), (95, 1), (150, 2)] {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 0x40;
+        assert_eq!(outcome(&damaged), (good, false), "{at}");
+    }
+}
+
+#[test]
+fn what_nats_server_cannot_store_is_refused() {
+    let (checksum, mut out) = (block::checksum("S", 1), Vec::new());
+    let payload = &vec![0; 32 << 20];
+    let large = NewMessage {
+        payload,
+        ..message("a")
+    };
+    assert!(block::write_message(&mut out, &checksum, 1, &large).is_err());
+    assert!(block::write_gone(&mut out, &checksum, 1 << 62, 0).is_err());
+    assert!(out.is_empty());
+}
+
+#[test]
+fn a_compressed_block_is_no_longer_than_it_says() {
+    let plain = three_messages();
+    let (body, end) = plain.split_at(plain.len() - 8);
+    for (said, is_read) in [(plain.len() as u64, true), (u64::MAX, true), (20, false)] {
+        let mut packed = b"cmp\x01".to_vec();
+        packed.number(said);
+        S2::new(true).wrap([body].into_iter(), &mut packed);
+        packed.extend_from_slice(end);
+        assert_eq!(block::unpack(packed).ok(), is_read.then(|| plain.clone()));
+    }
+}
+
+#[test]
+fn a_survey_applies_tombstones_and_limits() {
+    let config = StreamConfig {
+        max_msgs: 3,
+        max_bytes: -1,
+        max_msgs_per_subject: 2,
+        ..StreamConfig::default()
+    };
+    let record = |sequence, content| Record {
+        sequence,
+        time: 0,
+        content,
+    };
+    let messages = ["c", "b", "a", "b", "a", "a"].map(|name| Content::Message(message(name)));
+    let mut survey = Survey::new(&config);
+    survey.add_block([record(4, Content::Tombstone)].into_iter());
+    survey.add_block((1..).zip(messages).map(|(at, one)| record(at, one)));
+    let alive = (1..=6).filter(|sequence| survey.is_alive(*sequence));
+    assert_eq!(alive.collect::<Vec<_>>(), [2, 5, 6]);
+}
+
+#[test]
+fn only_the_right_key_and_owner_open_a_key_file() {
+    for cipher in [StoreCipher::ChaCha, StoreCipher::Aes] {
+        let keys = |key: &str, previous: &str| StoreKeys {
+            key: Some(key.to_owned()),
+            previous: Some(previous.to_owned()),
+            cipher,
+        };
+        let (owner, random) = (Owner::Block("S", 1), ([1; 32], [2; 24]));
+        let (seed, file) = Seed::create(&keys("old", ""), "A", owner, random).unwrap();
+        let read = Seed::read(&file, &keys("new", "old"), "A", owner).expect("the previous key");
+        assert_eq!(read.open(&seed.seal(b"text", &[3; 24])).unwrap(), b"text");
+        assert!(Seed::read(&file, &keys("new", ""), "A", owner).is_none());
+        assert!(Seed::read(&file, &keys("old", ""), "A", Owner::Block("S", 2)).is_none());
+    }
+}
+
+#[test]
+fn headers_move_the_positions_of_sources() {
+    let mut positions = SourcePositions::default();
+    for value in ["A 3 > > a.1 id1", "B 9 b.* >", "A 4 > > a.2 id2", "C 1"] {
+        let block = format!("NATS/1.0\r\nNats-Stream-Source: {value}\r\n\r\n");
+        sources::follow(&mut positions, block.as_bytes());
+    }
+    let expected = [("A > >", 4, "id2"), ("B b.* >", 9, "")];
+    let expected = expected.map(|(key, at, identity)| (key.into(), (at, identity.into())));
+    assert_eq!(positions.0, expected.into());
+    let file = sources::write(&positions, 20);
+    assert_eq!(sources::read(&file), Some((positions, 21)));
+    assert!((0..file.len()).all(|cut| sources::read(&file[..cut]).is_none()));
+}
+
+proptest! {
+    #[test]
+    fn progress_that_fits_goes_there_and_back(
+        marks in [0..50_u64, 0..50, 0..50, 0..50],
+        pending in prop::collection::vec([0..50_u64, any::<u64>(), 0..9000], 1..9),
+        again in prop::collection::vec([0..50_u64, any::<u64>()], 0..9),
+    ) {
+        let mut file = vec![22, 2];
+        file.numbers(&marks);
+        file.numbers(&[pending.len() as u64, 8000]);
+        file.numbers(pending.as_flattened());
+        file.number(again.len() as u64);
+        file.numbers(again.as_flattened());
+        let config = ConsumerConfig { ack_wait: Nanos::from_millis(1500), ..Default::default() };
+        let mut read = progress::read(&file).expect("a state");
+        read.fit(&config, 40);
+        let state = ConsumerState::read(&read.to_state(&config, 4000)).expect("our own");
+        let back = progress::write(&PortableProgress::of(&state, &config), 3);
+        prop_assert_eq!(progress::read(&back), Some(read));
+        prop_assert!((1..file.len()).all(|cut| progress::read(&file[..cut]).is_none()));
+    }
+
+    #[test]
+    fn no_bytes_make_a_reader_panic(bytes: Vec<u8>, version in 1..=4_u8) {
+        let behind = |start: &[u8]| [start, &bytes].concat();
+        outcome(&bytes);
+        let _ = block::unpack(behind(b"cmp\x01\x7f\xff\x06\0\0S2sTwO"));
+        let index = behind(&[11, version]);
+        Index::read(&[&index, &Checksum::named("S").of(&[&index])[..]].concat(), "S", None);
+        progress::read(&behind(&[22, 2]));
+        sources::read(&behind(&[1]));
+        prop_assert!(meta::read_stream("S", &bytes, &mut Vec::new()).is_err());
+    }
+}

@@ -1,0 +1,136 @@
+//! All of a stream but its messages, as values that can move between two kinds of store, and the
+//! states of a log for them (`saved.rs`). *In commands that move a store.*
+
+use super::saved::{Created, STREAM, config_of, progress, read};
+use crate::codec::{Put, Take};
+use crate::config::StreamConfig;
+use crate::consumer::PortableProgress;
+use crate::consumer::config::ConsumerConfig;
+use crate::json::{self, Time};
+use crate::store::{Change, Log, Sequence};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug)]
+pub struct PortableStream {
+    pub config: StreamConfig,
+    pub created: Time,
+    pub consumers: BTreeMap<String, PortableConsumer>,
+    pub sources: SourcePositions,
+    /// The last sequence that was used, and its time.
+    pub last: Sequence,
+    pub last_time: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct PortableConsumer {
+    pub config: ConsumerConfig,
+    pub created: Time,
+    /// `None`: it has yet to find the start of its deliver policy.
+    pub progress: Option<PortableProgress>,
+}
+
+/// For the key of each source, the last sequence of its origin that the stream has, and the
+/// identity of that origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
+
+const SOURCES: &[u8] = b".sources";
+
+impl PortableStream {
+    /// A stream that has had no messages and no consumers.
+    pub fn new(config: StreamConfig, created: Time) -> PortableStream {
+        PortableStream {
+            config,
+            created,
+            consumers: BTreeMap::new(),
+            sources: SourcePositions::default(),
+            last: 0,
+            last_time: 0,
+        }
+    }
+
+    /// The stream in a log, without the states that cannot be read: `store check` names those.
+    /// `None` if its configuration is one of them.
+    pub fn of(log: &Log) -> Option<PortableStream> {
+        let states = log.states();
+        let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
+        let mut stream = PortableStream::new(own.config, own.created);
+        (stream.last, stream.last_time) = (log.state().last, log.last_time());
+        let consumers = states.iter().filter_map(|(state, saved)| {
+            let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
+            let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
+            let progress = match states.get(name.as_bytes()) {
+                Some(saved) => Some(PortableProgress::of(&progress(saved)?, &own.config)),
+                None => None,
+            };
+            let consumer = PortableConsumer {
+                config: own.config,
+                created: own.created,
+                progress,
+            };
+            Some((name.to_owned(), consumer))
+        });
+        stream.consumers = consumers.collect();
+        if let Some(saved) = states.get(SOURCES) {
+            for run in std::iter::once(&saved.value).chain(&saved.changes) {
+                stream.sources.add_run(run);
+            }
+        }
+        stream.fit_consumers();
+        Some(stream)
+    }
+
+    /// To be called once `last` is known: see [`PortableProgress::fit`].
+    pub fn fit_consumers(&mut self) {
+        for consumer in self.consumers.values_mut() {
+            if let Some(progress) = &mut consumer.progress {
+                progress.fit(&consumer.config, self.last);
+            }
+        }
+    }
+
+    /// Writes it into a log that has its messages. `now_seconds` is the time of day.
+    pub fn save(&self, log: &mut Log, now_seconds: u64) {
+        log.apply(&Change::SkipTo(self.last + 1, self.last_time));
+        log.put_state(STREAM, &with_time(&self.config, self.created));
+        for (name, consumer) in &self.consumers {
+            let config = &consumer.config;
+            log.put_state(&config_of(name), &with_time(config, consumer.created));
+            if let Some(progress) = &consumer.progress {
+                log.put_state(name.as_bytes(), &progress.to_state(config, now_seconds));
+            }
+        }
+        if !self.sources.0.is_empty() {
+            log.put_state(SOURCES, &self.sources.to_run());
+        }
+    }
+}
+
+fn with_time<T: Clone + Default + serde::Serialize>(config: &T, created: Time) -> Vec<u8> {
+    json::write(&Created {
+        config: config.clone(),
+        created,
+        ..Created::default()
+    })
+}
+
+impl SourcePositions {
+    /// Takes in a run of keys, each with its position and identity. `None` if it is cut.
+    pub(crate) fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
+        while !run.is_empty() {
+            let (key, position, identity) = (run.string()?, run.number()?, run.string()?);
+            self.0.insert(key.to_vec(), (position, identity.to_vec()));
+        }
+        Some(())
+    }
+
+    pub(crate) fn to_run(&self) -> Vec<u8> {
+        let mut run = Vec::new();
+        for (key, (position, identity)) in &self.0 {
+            run.string(key);
+            run.number(*position);
+            run.string(identity);
+        }
+        run
+    }
+}

@@ -1,0 +1,90 @@
+//! `trunkline migrate`: converts the store of a stopped nats-server in its place, or back.
+//! *Control path*, in a process that is no broker.
+//!
+//! It takes the flags of a server, so that it finds the store and the port as that server does.
+
+use super::config_file::{self, ProcessSurroundings};
+use crate::runtime::listener;
+use crate::runtime::store::command::exit_code;
+use crate::runtime::store::directory::has_nats_store;
+use crate::runtime::store::transfer::Transfer;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use trunkline_configuration::config::{Action, Identity, Options, StoreKeys, parse_command_line};
+
+/// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
+pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
+    exit_code(migrate(identity, words, say), say)
+}
+
+/// What `-t` says if the start would refuse the store.
+pub fn warning(options: &Options) -> Option<String> {
+    let directory = options.jetstream.as_ref()?.directory();
+    has_nats_store(directory).then(|| {
+        format!(
+            "the store in {} was written by nats-server: run `trunkline migrate` before the start",
+            directory.display()
+        )
+    })
+}
+
+fn migrate(
+    identity: &Identity,
+    words: &[String],
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let (mut transfer, mut words) = Transfer::from_words(words)?;
+    transfer.is_export = words.iter().any(|word| word == "--back");
+    words.retain(|word| word != "--back");
+    let (options, keys) = configure(identity, &words)?;
+    let has_keys = keys.key.is_some() || keys.previous.is_some();
+    transfer.keys = keys;
+    let jetstream = options.jetstream.as_ref();
+    let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
+    let directory = jetstream.store_dir.as_deref().ok_or(
+        "This server has no store_dir, and the two programs have different defaults. Set one, and \
+         fill it with `trunkline store import` or `store export`",
+    )?;
+    if !transfer.is_export {
+        super::check(&options)?;
+    }
+    // nats-server does not lock its store.
+    let (host, port) = (&options.host, options.port);
+    let is_in_use = |error: std::io::Error| error.kind() == ErrorKind::AddrInUse;
+    if !transfer.is_dry_run && listener::open(host, port).is_err_and(is_in_use) {
+        return Err(format!(
+            "The port {port} is in use: stop the server first. Only --dry-run works beside it"
+        ));
+    }
+    let is_done = transfer.replace(directory, say)?;
+    if options.cluster.is_some() && !transfer.is_export {
+        say(
+            "A cluster adopts each stream from the first server that has it. Start the server with \
+             the newest copies first",
+        );
+    }
+    if has_keys && !transfer.is_export {
+        say(
+            "Trunkline does NOT encrypt its files, and does not start with a key. Take `key`, \
+             `prev_key` and `cipher` out of the configuration, and use an encrypted volume instead",
+        );
+    }
+    Ok(is_done)
+}
+
+fn configure(identity: &Identity, words: &[String]) -> Result<(Options, StoreKeys), String> {
+    let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
+    match parse_command_line(identity, &arguments).map_err(|error| error.to_string())? {
+        Action::Configure(request) => {
+            let read = request.configure_with_keys(&ProcessSurroundings);
+            let (configured, keys) = read.map_err(|faults| config_file::lines(&faults))?;
+            Ok((configured.options, keys))
+        }
+        Action::Run(options) if !words.is_empty() => Ok((*options, StoreKeys::default())),
+        _ => Err(format!(
+            "Usage: {} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+             Other flags of the server, such as -js and -sd DIR, work as well",
+            identity.program
+        )),
+    }
+}
