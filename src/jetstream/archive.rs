@@ -2,12 +2,16 @@
 //!
 //! ```text
 //! archive: an S2 stream of "NATSARC1", then entries, then an entry of five zeros
-//! entry:   name length, time (signed), sequence, header bytes, payload bytes | name, headers, payload
+//! entry:   name length, time (signed), sequence, header bytes, payload bytes |
+//!          name, headers, payload
 //! ```
+//!
+//! Versions up to 2.14 write an S2 stream of a tar file of the stream's directory, which is read.
 //!
 //! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
 
 use crate::codec::{Put, Take};
+use crate::foreign::block;
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 
@@ -23,12 +27,11 @@ pub struct Entry<'a> {
 }
 
 const MAGIC: &[u8] = b"NATSARC1";
-/// What the tar file of an earlier version begins with.
-const OLD_MAGIC: &[u8] = b"meta.inf";
 const BLOCK_BYTES: usize = 64 << 10;
 const NAME_BYTES_MAX: u64 = u16::MAX as u64;
 /// Five numbers.
 const HEAD_BYTES_MAX: usize = 50;
+const TAR_BLOCK: usize = 512;
 
 #[derive(Debug)]
 pub struct Writer {
@@ -84,13 +87,24 @@ pub struct Reader {
     unpacked: usize,
     plain: Plain,
     read: usize,
-    has_begun: bool,
+    version: Version,
+    /// The name that an extended header has given the next file of a tar archive.
+    long_name: Option<Vec<u8>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Version {
+    Unknown,
+    Entries,
+    Tar,
 }
 
 /// What [`Reader::next`] has found.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next<'a> {
     Entry(Entry<'a>),
+    /// The name and the content of a file of a stream's directory, in a tar archive.
+    File(String, Vec<u8>),
     End,
     /// So many bytes were unpacked. There may be an entry now.
     Unpacked(usize),
@@ -125,7 +139,8 @@ impl Default for Reader {
             unpacked: 0,
             plain: Plain(Vec::new()),
             read: 0,
-            has_begun: false,
+            version: Version::Unknown,
+            long_name: None,
         }
     }
 }
@@ -148,21 +163,23 @@ impl Reader {
     /// If the archive is damaged or of another version, with a text for the user.
     #[inline]
     pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
-        if !self.has_begun {
-            match self.plain.0.get(..MAGIC.len()) {
-                None => return self.unpack(),
-                Some(MAGIC) => (self.has_begun, self.read) = (true, MAGIC.len()),
-                Some(OLD_MAGIC) => {
-                    return Err(
-                        "archives of nats-server 2.14 and older are not supported by this \
-                                server: restore it on nats-server, and migrate that store"
-                            .to_owned(),
-                    );
+        if self.version == Version::Unknown {
+            match &self.plain.0[..] {
+                start if start.starts_with(MAGIC) => {
+                    (self.version, self.read) = (Version::Entries, MAGIC.len())
                 }
-                Some(_) => {
-                    return Err("it is no archive of a stream, or of a later version".to_owned());
+                start
+                    if start.len() < TAR_BLOCK && !start.starts_with(&MAGIC[..7])
+                        || start.len() < MAGIC.len() =>
+                {
+                    return self.unpack();
                 }
+                start if start.get(257..262) == Some(b"ustar") => self.version = Version::Tar,
+                _ => return Err("it is no archive of a stream, or of a later version".to_owned()),
             }
+        }
+        if self.version == Version::Tar {
+            return self.next_file();
         }
         let mut rest = &self.plain.0[self.read..];
         let left = rest.len();
@@ -200,6 +217,43 @@ impl Reader {
         })
     }
 
+    fn next_file(&mut self) -> Result<Next<'_>, String> {
+        let rest = &self.plain.0[self.read..];
+        let Some((head, rest)) = rest.split_first_chunk::<TAR_BLOCK>() else {
+            return self.unpack();
+        };
+        if *head == [0; TAR_BLOCK] {
+            return Ok(Next::End);
+        }
+        let head = tar::Header::from_byte_slice(head);
+        let bytes = head
+            .entry_size()
+            .ok()
+            .and_then(|bytes| usize::try_from(bytes).ok());
+        let bytes = bytes
+            .filter(|bytes| *bytes <= block::BYTES_MAX)
+            .ok_or("a file is too long")?;
+        let padded = bytes.next_multiple_of(TAR_BLOCK);
+        if rest.len() < padded {
+            return self.unpack();
+        }
+        self.read += TAR_BLOCK + padded;
+        if head.entry_type().is_pax_local_extensions() {
+            let mut fields = tar::PaxExtensions::new(&rest[..bytes]).map_while(Result::ok);
+            let path = fields.find(|field| field.key_bytes() == b"path");
+            self.long_name = path.map(|field| field.value_bytes().to_vec());
+            return Ok(Next::Unpacked(bytes));
+        }
+        let name = self
+            .long_name
+            .take()
+            .unwrap_or_else(|| head.path_bytes().into_owned());
+        Ok(Next::File(
+            String::from_utf8_lossy(&name).into_owned(),
+            rest[..bytes].to_vec(),
+        ))
+    }
+
     fn unpack(&mut self) -> Result<Next<'_>, String> {
         if self.unpacked == self.packed.len() {
             return Ok(Next::Hungry);
@@ -227,7 +281,7 @@ mod tests {
             match reader.next(1 << 20)? {
                 Next::Entry(entry) => all.push((entry.sequence, entry.payload.to_vec())),
                 Next::End => return Ok(all),
-                Next::Unpacked(_) => {}
+                Next::Unpacked(_) | Next::File(..) => {}
                 Next::Hungry => reader.take(pieces.next().ok_or("cut short")?),
             }
         }

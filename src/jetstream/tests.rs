@@ -109,7 +109,10 @@ impl Account {
     fn subscribe(&mut self) {
         while let Some(change) = self.home.next_interest() {
             match change {
-                InterestChange::Add { id, pattern } => self.subscriptions.insert(id, pattern),
+                InterestChange::Add { id, pattern }
+                | InterestChange::AddForDeliveries { id, pattern } => {
+                    self.subscriptions.insert(id, pattern)
+                }
                 InterestChange::Remove { id } => self.subscriptions.remove(&id),
                 InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
                     unreachable!("it is in no cluster")

@@ -102,27 +102,12 @@ impl FileRequest {
         known: &[Account],
     ) -> Result<Configured, Vec<Fault>> {
         let document = parse(&self.path, surroundings).map_err(|fault| vec![fault])?;
-        self.read(&document, surroundings, known, &[])
-    }
-
-    /// The keys at the positions `excused` are no mistakes.
-    fn read(
-        &self,
-        document: &Document,
-        surroundings: &dyn Surroundings,
-        known: &[Account],
-        excused: &[Position],
-    ) -> Result<Configured, Vec<Fault>> {
-        let mut reader = Reader::new(document, known, surroundings);
+        let mut reader = Reader::new(&document, known, surroundings);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
             reader.warnings.push(Fault::general(text));
         }
         reader.section("", &document.root);
-        for position in excused {
-            let place = document.fault(*position, "").place;
-            reader.faults.retain(|fault| fault.place != place);
-        }
         reader.settle();
         self.flags.apply(&mut reader.draft);
         reader.note_missing_jetstream();

@@ -3,6 +3,7 @@
 //! *Control path.* Pure. `config::file` reads the block; `docs/jetstream.md` says what each option
 //! costs.
 
+use super::StoreKeys;
 use super::duration::GoDuration;
 use crate::model::{Destination, Mapping};
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ pub struct Jetstream {
     pub max_asset_memory: Option<u64>,
     /// Those shares, as the server has found them at its start.
     pub found: FoundStores,
+    pub keys: StoreKeys,
     /// Empty: none.
     pub domain: String,
     /// Always [`SyncInterval::Always`] in a cluster.
@@ -153,6 +155,9 @@ impl Jetstream {
             format!("  Max Assets:      {}", friendly_bytes(self.asset_memory())),
             format!("  Store Directory: {:?}", self.shown_directory()),
         ];
+        if self.keys.key.is_some() {
+            lines.push(format!("  Encryption:      {}", self.keys.cipher.name()));
+        }
         if !self.domain.is_empty() {
             lines.push(format!("  Domain:          {}", self.domain));
         }
@@ -217,6 +222,7 @@ impl Default for Jetstream {
             max_index: None,
             max_asset_memory: None,
             found: FoundStores::default(),
+            keys: StoreKeys::default(),
             domain: String::new(),
             sync_interval: SyncInterval::Always,
             ignores_sync_interval: false,

@@ -1,8 +1,8 @@
 //! What cannot be. The order is nats-server's: of several mistakes, a client learns of the first.
 
 use super::{
-    AccountLimits, Compression, Discard, PersistMode, Retention, ServerLimits, Storage,
-    StreamConfig, defaults, metadata, transforms,
+    AccountLimits, Discard, PersistMode, Retention, ServerLimits, Storage, StreamConfig, defaults,
+    metadata, transforms,
 };
 use crate::errors::{ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
@@ -137,10 +137,6 @@ const ABOUT_FEATURES: &[Rule] = &[
     (
         |config| config.first_seq > CHOSEN_SEQUENCE_MAX,
         "a first sequence above 9223372036854775807 is not supported by this server",
-    ),
-    (
-        |config| config.compression != Compression::None,
-        "stream compression is not supported by this server",
     ),
 ];
 

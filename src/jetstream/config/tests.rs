@@ -25,17 +25,6 @@ fn checked(fields: &str, account: &AccountLimits) -> Result<StreamConfig, ApiErr
     check(config, account, &SERVER)
 }
 
-/// Accepted and ignored, they would lose messages or keep them too long.
-#[test]
-fn features_that_are_not_there_are_refused_by_name() {
-    for (fields, word) in [(r#","compression":"s2""#, "compression")] {
-        let refusal = checked(fields, &AccountLimits::default()).expect_err(fields);
-        assert_eq!(refusal.err_code, STREAM_INVALID_CONFIG.err_code);
-        assert!(refusal.description.contains(word), "{refusal:?}");
-        assert!(refusal.description.contains("not supported"), "{refusal:?}");
-    }
-}
-
 #[test]
 fn names_and_texts_may_be_as_long_as_allowed() {
     let description = "x".repeat(4096);

@@ -51,7 +51,7 @@ mod status;
 
 pub use ack_subject::{ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
 pub use activity::LOOK_EVERY_MIN;
-pub use archived::PortableState;
+pub use archived::ArchivedProgress;
 pub use changes::Removal;
 pub use deliver::Rest;
 pub use displaced::MessageCopy;

@@ -5,7 +5,7 @@
 //! setting of a later nats-server.
 
 use super::Checksum;
-use crate::config::{self, AccountLimits, Compression, ServerLimits, Storage, StreamConfig};
+use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
 use crate::consumer::config::{self as consumer, ConsumerConfig, Surroundings};
 use crate::errors::ApiError;
 use crate::json::{self, Time, UnknownFields};
@@ -43,9 +43,7 @@ pub fn read_stream(
     if config.name != name || config.storage != Storage::File {
         return Err("its configuration is that of another stream".to_owned());
     }
-    if std::mem::take(&mut config.compression) != Compression::None {
-        notes.push("it is unpacked, and its compression is set to none".to_owned());
-    }
+
     if config.num_replicas > 1 {
         notes.push(format!(
             "it had {} replicas, and has one now. A cluster adopts it: scale it up there",
@@ -67,8 +65,8 @@ pub fn read_consumer(
     stream: &StreamConfig,
 ) -> Result<PortableConsumer, String> {
     let (mut config, created): (ConsumerConfig, _) = read(plain)?;
-    let mut names = [&config.name, &config.durable].into_iter();
-    if !config::is_asset_name(name) || names.any(|own| !own.is_empty() && own != name) {
+    let is_other = [&config.name, &config.durable].iter().any(|own| !own.is_empty() && *own != name);
+    if !config::is_asset_name(name) || is_other {
         return Err("its configuration is that of another consumer".to_owned());
     }
     name.clone_into(&mut config.name);
@@ -106,7 +104,11 @@ pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
     })
 }
 
-fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
+/// The configuration in a `meta.inf`, unchecked, and the time of creation.
+///
+/// # Errors
+/// Why it cannot be read.
+pub(crate) fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
     let unreadable = |why: String| format!("its configuration cannot be read: {why}");
     let fields = serde_json::from_slice::<Map<String, Value>>(plain);
     let mut fields = fields.map_err(|error| unreadable(error.to_string()))?;

@@ -26,6 +26,11 @@ pub enum InterestChange {
         id: InterestId,
         pattern: Box<str>,
     },
+    /// For the deliveries of a consumer, which it gets under the subjects that they are stored with.
+    AddForDeliveries {
+        id: InterestId,
+        pattern: Box<str>,
+    },
     /// In the system account.
     AddInSystem {
         id: InterestId,
@@ -40,6 +45,7 @@ pub enum InterestChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Own,
+    Deliveries,
     Shared,
     System,
 }
@@ -133,6 +139,7 @@ impl<T: Copy + Ord> Interests<T> {
                 self.ids.insert(place, id);
                 self.changes.push_back(match kind {
                     Place::Own => InterestChange::Add { id, pattern },
+                    Place::Deliveries => InterestChange::AddForDeliveries { id, pattern },
                     Place::Shared => InterestChange::AddShared { id, pattern },
                     Place::System => InterestChange::AddInSystem { id, pattern },
                 });

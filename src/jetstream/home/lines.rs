@@ -63,6 +63,11 @@ impl Host {
         {
             let slot = &self.streams[key];
             match want {
+                Want::Listen(line @ Line::Feed(_), subject) => self.interests.set_in(
+                    Place::Deliveries,
+                    (key, Role::Line(line)),
+                    subject.as_slice(),
+                ),
                 Want::Listen(line, subject) => self
                     .interests
                     .set((key, Role::Line(line)), subject.as_slice()),

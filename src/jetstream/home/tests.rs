@@ -88,7 +88,7 @@ impl Disk {
                 self.files.clear();
                 self.directory = None;
             }
-            Work::Sync | Work::SyncDirectory | Work::Quarantine | Work::List => {}
+            Work::Sync | Work::Pack | Work::SyncDirectory | Work::Quarantine | Work::List => {}
             // Without index files, the entries come from the segments.
             Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
         }
@@ -209,7 +209,10 @@ impl World {
 
     fn change_interest(&mut self, change: InterestChange) {
         match change {
-            InterestChange::Add { id, pattern } => self.subscriptions.insert(id, pattern),
+            InterestChange::Add { id, pattern }
+            | InterestChange::AddForDeliveries { id, pattern } => {
+                self.subscriptions.insert(id, pattern)
+            }
             InterestChange::Remove { id } => self.subscriptions.remove(&id),
             InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
                 unreachable!("it is in no cluster")

@@ -45,6 +45,8 @@ pub(super) struct Compactor {
     /// Closed segments of which more than half was removed.
     sparse: BTreeSet<FileNumber>,
     present: Option<Box<Compaction>>,
+    /// The segment that is being compressed. No other is copied meanwhile.
+    pub(super) packed: Option<FileNumber>,
     /// Copies that have failed, one after the other.
     failures: u32,
     /// After a failure, the work goes on after so many calls of [`super::Log::retry`].
@@ -146,9 +148,17 @@ impl Compactor {
 
     /// Whether this file is being copied, or was replaced just now.
     pub(super) fn has(&self, file: FileNumber) -> bool {
-        self.present
-            .as_ref()
-            .is_some_and(|present| present.old == file)
+        self.packed == Some(file)
+            || self
+                .present
+                .as_ref()
+                .is_some_and(|present| present.old == file)
+    }
+
+    /// Whether a file of so many bytes may be written beside its segment now.
+    pub(super) fn can_pack(&self, bytes: u32) -> bool {
+        let has_room = self.scarce_room.is_none_or(|room| room > u64::from(bytes));
+        self.packed.is_none() && self.present.is_none() && !self.is_resting() && has_room
     }
 
     /// Whether messages of this file cannot be read at the moment.
@@ -178,7 +188,7 @@ impl Log {
 
 impl Files {
     /// Whether nothing else is to be done to the file of a closed segment.
-    fn is_settled(&self, segment: &Segment) -> bool {
+    pub(super) fn is_settled(&self, segment: &Segment) -> bool {
         segment.file.as_ref().is_some_and(|file| {
             file.durable == segment.content.end()
                 && !self.leftovers.has_tail(file.number)
@@ -244,7 +254,10 @@ impl Files {
 
     fn begin_compaction(&mut self, segments: &Segments, bytes_max: usize) {
         self.compactor.room_wanted = 0;
-        if self.compactor.is_resting() || self.checkpoints.is_pending() {
+        if self.compactor.is_resting()
+            || self.checkpoints.is_pending()
+            || self.compactor.packed.is_some()
+        {
             return;
         }
         // Not the last segment, and not the last closed one.
@@ -394,6 +407,7 @@ impl Files {
                 self.cache.forget(|number| number == present.old);
                 segments[index].replace_file(&copied, present.to);
                 self.index.write_later(present.old);
+                self.packer.look_again(present.old);
                 self.index.recount(&mut segments[index]);
             }
             (Copying::SyncNames, Ok(_)) => {
@@ -422,7 +436,7 @@ impl Files {
 }
 
 impl Compactor {
-    fn rest(&mut self) {
+    pub(super) fn rest(&mut self) {
         self.rests = 1 << self.failures.min(REST_DOUBLINGS_MAX);
         self.failures += 1;
     }

@@ -26,7 +26,7 @@ pub(super) struct Erasures {
 /// The record of a removed message.
 #[derive(Clone, Debug)]
 pub(super) struct Erasure {
-    file: FileNumber,
+    pub(super) file: FileNumber,
     range: Range<u32>,
     /// The changes that must be durable first.
     due: u64,

@@ -9,6 +9,7 @@
 //! | `emptied.rs` | removes files without messages |
 //! | `leftovers.rs` | clears away reserved space, and what failed work has left |
 //! | `compaction.rs` | copies what is left of others |
+//! | `packing.rs` | has closed segments compressed |
 //! | `erasing.rs` | overwrites deleted messages |
 //! | `states.rs` | knows where the states beside the messages are |
 //! | `manifest.rs` | writes down which files there are |
@@ -27,6 +28,7 @@ use super::indexing::{Index, Indexing};
 use super::leftovers::Leftovers;
 use super::manifest::Manifests;
 use super::orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
+use super::packing::Packer;
 use super::ranges::Ranges;
 use super::reading::Reads;
 use super::record::Salt;
@@ -52,6 +54,7 @@ pub(super) struct Files {
     pub(super) index: Index,
     pub(super) emptied: Emptied,
     pub(super) compactor: Compactor,
+    pub(super) packer: Packer,
     pub(super) leftovers: Leftovers,
     pub(super) end_mark: EndMark,
     pub(super) manifests: Manifests,
@@ -99,6 +102,8 @@ pub(super) enum Purpose {
     Erase(Vec<Erasure>),
     /// Copy what is left of a segment.
     Copy(Copying),
+    /// Compress a closed segment.
+    Pack(FileNumber),
     MarkEnd,
     Checkpoint,
     /// Remove all files, and with them the stream.
@@ -124,6 +129,7 @@ impl Files {
             index: Index::default(),
             emptied: Emptied::default(),
             compactor: Compactor::default(),
+            packer: Packer::default(),
             leftovers: Leftovers::default(),
             end_mark: EndMark::default(),
             manifests: Manifests::default(),
@@ -167,7 +173,10 @@ impl Orders {
         let last = Ticket(self.next_ticket + works.len() as u64 - 1);
         let can_wait = matches!(
             purpose,
-            Purpose::Copy(Copying::Slice) | Purpose::MarkEnd | Purpose::Checkpoint
+            Purpose::Copy(Copying::Slice)
+                | Purpose::Pack(_)
+                | Purpose::MarkEnd
+                | Purpose::Checkpoint
         );
         let is_append = matches!(purpose, Purpose::Wave(_));
         for (file, work) in works {
@@ -240,6 +249,7 @@ impl Log {
             self.write_end_mark();
             if let Some(files) = &mut self.files {
                 files.compact(&self.segments, self.segment_bytes_max);
+                files.pack(&self.segments);
             }
             self.order_index_work();
         }
@@ -285,7 +295,11 @@ impl Log {
             (Purpose::CutOff(number), None) => files.leftovers.mark_cut(number, &mut self.segments),
             (Purpose::RemoveStrays(strays), None) => files.leftovers.forget_removed(&strays),
             (Purpose::CutOff(_) | Purpose::RemoveStrays(_), Some(_)) => files.is_resting = true,
-            (Purpose::Erase(_) | Purpose::MarkEnd, None) | (Purpose::Checkpoint, _) => {}
+            (Purpose::Erase(erasures), None) => erasures
+                .iter()
+                .for_each(|it| files.packer.look_again(it.file)),
+            (Purpose::Pack(number), error) => files.finish_packing(number, error.is_some()),
+            (Purpose::MarkEnd, None) | (Purpose::Checkpoint, _) => {}
             (Purpose::MarkEnd, Some(_)) => files.end_mark.note_failure(),
             (Purpose::Copy(part), error) => {
                 let result = error.map_or(result, Err);

@@ -69,6 +69,8 @@ pub enum Work {
     Replace { by: FileNumber },
     /// Move the file out of the way, where an operator finds it.
     Quarantine,
+    /// Compress a closed segment, unless it is compressed. All other work sees the same content.
+    Pack,
     /// Write the index file of this segment anew, and do not sync it.
     WriteIndex { bytes: Bytes },
     /// Read a range of the index file. If there is none, the result is empty.
@@ -85,6 +87,8 @@ pub type FileResult = Result<Bytes, FileError>;
 pub enum FileError {
     /// No space is left, or a quota is used up.
     Full,
+    /// The file takes no further wave, and nothing is wrong with the disk.
+    Closed,
     Failed,
 }
 

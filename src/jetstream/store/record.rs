@@ -137,6 +137,19 @@ pub(super) fn erased(bytes: usize, salt: Salt, offset: u32) -> Vec<u8> {
     record
 }
 
+/// If `bytes` are one such record for `offset`, lets `fill` replace its zeros. A stream cipher must
+/// not cover known bytes where it has covered a message.
+pub fn refill_erased(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
+    let is_one = first(bytes).is_some_and(|record| record.len() == bytes.len());
+    if is_one && bytes[8] == ERASED {
+        let before = checksum(bytes, Salt(0), offset);
+        fill(&mut bytes[HEAD_BYTES..]);
+        // A checksum changes by the same bits with any salt.
+        let crc = u32_at(bytes, 4).unwrap_or(0) ^ before ^ checksum(bytes, Salt(0), offset);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    }
+}
+
 fn head(kind: u8, name: &[u8], bytes: usize) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
     head[..4].copy_from_slice(&length(bytes).to_le_bytes());
@@ -296,6 +309,13 @@ pub(super) fn length(bytes: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_erased_record_stays_good_with_other_content() {
+        let mut record = erased(100, Salt(77), 64);
+        refill_erased(&mut record, 64, |content| content.fill(9));
+        assert!(verified(&record, Salt(77), 64).is_some() && record.ends_with(&[9; 68]));
+    }
 
     #[test]
     fn a_record_tells_its_salt_and_what_it_was_before_one_bit_changed() {

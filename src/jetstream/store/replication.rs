@@ -161,8 +161,22 @@ impl Log {
         };
         lead.closed.push_back(whole);
         (lead.committed.position, lead.committed.next) = (durable.0.min(own), next);
-        // The first wave must not wait for a group that begins after it.
         self.hold_back_waves(false);
+        self.widen_first_entry();
+    }
+
+    /// Makes the changes so far a part of entry 1, unless the first wave is out. That wave may have
+    /// failed, and no group closes entries before it is durable.
+    pub fn widen_first_entry(&mut self) {
+        if self.has_wave_out() {
+            return;
+        }
+        let (next, last_time) = (self.next, self.last_time);
+        let (position, lead) = self.leading();
+        assert_eq!(lead.closed.len(), 1, "the group has not begun");
+        lead.open.clear();
+        let first = &mut lead.closed[0];
+        (first.position, first.next, first.last_time) = (position, next, last_time);
         self.flush();
         self.submit();
     }

@@ -4,6 +4,7 @@
 //! go on: the disk has a reserve for their records, and then they free space.
 
 use super::{Quota, Stream};
+use crate::config::Compression;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
@@ -77,6 +78,8 @@ impl Stream {
         let own = StreamConfig::limit(self.config.max_bytes).unwrap_or(u64::MAX);
         let bytes_max = own.min(self.log.bytes().saturating_add(left));
         self.log.set_disk_room(disk.room());
+        self.log
+            .set_packing(self.config.compression == Compression::S2);
         self.log.fit_segments(bytes_max, disk.is_full());
     }
 }

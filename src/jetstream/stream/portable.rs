@@ -1,7 +1,9 @@
 //! All of a stream but its messages, as values that can move between two kinds of store, and the
 //! states of a log for them (`saved.rs`). *In commands that move a store.*
 
-use super::saved::{Created, STREAM, config_of, progress, read};
+use super::damage::safe_progress;
+use super::saved::{Created, STREAM, config_of, read};
+use super::sourcing::POSITIONS;
 use crate::codec::{Put, Take};
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
@@ -34,8 +36,6 @@ pub struct PortableConsumer {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
 
-const SOURCES: &[u8] = b".sources";
-
 impl PortableStream {
     /// A stream that has had no messages and no consumers.
     pub fn new(config: StreamConfig, created: Time) -> PortableStream {
@@ -60,7 +60,13 @@ impl PortableStream {
             let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
             let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
             let progress = match states.get(name.as_bytes()) {
-                Some(saved) => Some(PortableProgress::of(&progress(saved)?, &own.config)),
+                Some(saved) => {
+                    let doubt = log.damage().and_then(|it| it.doubts.get(name.as_bytes()));
+                    Some(PortableProgress::of(
+                        &safe_progress(saved, doubt.copied())?.0,
+                        &own.config,
+                    ))
+                }
                 None => None,
             };
             let consumer = PortableConsumer {
@@ -71,7 +77,7 @@ impl PortableStream {
             Some((name.to_owned(), consumer))
         });
         stream.consumers = consumers.collect();
-        if let Some(saved) = states.get(SOURCES) {
+        if let Some(saved) = states.get(POSITIONS) {
             for run in std::iter::once(&saved.value).chain(&saved.changes) {
                 stream.sources.add_run(run);
             }
@@ -101,7 +107,7 @@ impl PortableStream {
             }
         }
         if !self.sources.0.is_empty() {
-            log.put_state(SOURCES, &self.sources.to_run());
+            log.put_state(POSITIONS, &self.sources.to_run());
         }
     }
 }

@@ -267,7 +267,7 @@ pub(super) fn config_of(consumer: &str) -> Vec<u8> {
 }
 
 /// The consumer whose configuration or progress a state is.
-fn consumer_of(state: &[u8]) -> Option<&str> {
+pub(super) fn consumer_of(state: &[u8]) -> Option<&str> {
     let name = std::str::from_utf8(state.strip_suffix(b".").unwrap_or(state));
     name.ok()
         .filter(|name| !name.is_empty() && !name.starts_with('.'))

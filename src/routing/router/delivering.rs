@@ -259,8 +259,13 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let is_client = |_: &&[u8]| self.outboxes.dialect(slot) != Dialect::Internal;
-        let Some(shown) = self.watch.shown().filter(is_client) else {
+        let sees_it = |_: &&[u8]| {
+            self.outboxes.dialect(slot) != Dialect::Internal
+                || client::split_head(head)
+                    .1
+                    .starts_with(SINK_SEES_SHOWN.as_bytes())
+        };
+        let Some(shown) = self.watch.shown().filter(sees_it) else {
             return self.deliver_with(copy, slot, id, head);
         };
         if self.subscribers.hides_some() && self.subscribers.is_shown_hidden(id, shown) {
@@ -544,6 +549,10 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 }
+
+/// A subscription of a sink sees the subject by which a message is routed, unless its number has
+/// this in front.
+pub const SINK_SEES_SHOWN: &str = "00";
 
 /// A message for a sink. The ids of the subscriptions of a sink are decimal numbers.
 #[inline]

@@ -65,7 +65,7 @@ use trunkline_configuration::subject::{Pattern, PatternSet};
 
 pub use crate::lanes::{Origin, Sender};
 pub use batch::Batch;
-pub use delivering::Copy;
+pub use delivering::{Copy, SINK_SEES_SHOWN};
 pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{

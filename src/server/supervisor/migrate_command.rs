@@ -10,7 +10,7 @@ use crate::runtime::store::directory::has_nats_store;
 use crate::runtime::store::transfer::Transfer;
 use std::ffi::OsString;
 use std::io::ErrorKind;
-use trunkline_configuration::config::{Action, Identity, Options, StoreKeys, parse_command_line};
+use trunkline_configuration::config::{Action, Identity, Options, parse_command_line};
 
 /// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
 pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
@@ -36,11 +36,10 @@ fn migrate(
     let (mut transfer, mut words) = Transfer::from_words(words)?;
     transfer.is_export = words.iter().any(|word| word == "--back");
     words.retain(|word| word != "--back");
-    let (options, keys) = configure(identity, &words)?;
-    let has_keys = keys.key.is_some() || keys.previous.is_some();
-    transfer.keys = keys;
+    let options = configure(identity, &words)?;
     let jetstream = options.jetstream.as_ref();
     let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
+    transfer.keys = jetstream.keys.clone();
     let directory = jetstream.store_dir.as_deref().ok_or(
         "This server has no store_dir, and the two programs have different defaults. Set one, and \
          fill it with `trunkline store import` or `store export`",
@@ -63,24 +62,18 @@ fn migrate(
              the newest copies first",
         );
     }
-    if has_keys && !transfer.is_export {
-        say(
-            "Trunkline does NOT encrypt its files, and does not start with a key. Take `key`, \
-             `prev_key` and `cipher` out of the configuration, and use an encrypted volume instead",
-        );
-    }
     Ok(is_done)
 }
 
-fn configure(identity: &Identity, words: &[String]) -> Result<(Options, StoreKeys), String> {
+fn configure(identity: &Identity, words: &[String]) -> Result<Options, String> {
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
     match parse_command_line(identity, &arguments).map_err(|error| error.to_string())? {
         Action::Configure(request) => {
-            let read = request.configure_with_keys(&ProcessSurroundings);
-            let (configured, keys) = read.map_err(|faults| config_file::lines(&faults))?;
-            Ok((configured.options, keys))
+            let read = request.configure(&ProcessSurroundings);
+            let configured = read.map_err(|faults| config_file::lines(&faults))?;
+            Ok(configured.options)
         }
-        Action::Run(options) if !words.is_empty() => Ok((*options, StoreKeys::default())),
+        Action::Run(options) if !words.is_empty() => Ok(*options),
         _ => Err(format!(
             "Usage: {} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
              Other flags of the server, such as -js and -sd DIR, work as well",

@@ -200,7 +200,7 @@ impl OpenStore {
         let Some(options) = options.jetstream.clone() else {
             return Ok(None);
         };
-        let directory = StoreDirectory::open_for(options.directory(), member)?;
+        let directory = StoreDirectory::open_for(options.directory(), member, &options.keys)?;
         let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
         Ok(Some(OpenStore {
             directory,

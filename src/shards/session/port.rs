@@ -26,7 +26,7 @@ use trunkline_jetstream::stream::{Ask, Outgoing, Publication};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};
 use trunkline_routing::router::{
-    Origin, Published, Publisher, Sender, SinkBatch, SinkMessage, StreamTicket,
+    Origin, Published, Publisher, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
 use trunkline_routing::services::is_for_jetstream;
 
@@ -252,6 +252,10 @@ impl Port {
                 let sid = id.0.to_string();
                 self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Own, context);
             }
+            InterestChange::AddForDeliveries { id, pattern } => {
+                let sid = format!("{SINK_SEES_SHOWN}{}", id.0);
+                self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Own, context);
+            }
             InterestChange::AddShared { id, pattern } => {
                 let sid = id.0.to_string();
                 self.subscribe(sid.as_bytes(), pattern.as_bytes(), Kind::Shared, context);
@@ -266,6 +270,9 @@ impl Port {
                     all.end_after(sid.as_bytes(), None, None, context);
                 }
                 self.shared.remove(sid.as_bytes());
+                let sid = format!("{SINK_SEES_SHOWN}{sid}");
+                self.subscriptions
+                    .end_after(sid.as_bytes(), None, None, context);
             }
         }
     }

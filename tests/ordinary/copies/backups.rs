@@ -188,7 +188,8 @@ fn a_restore_that_fails_leaves_nothing() {
     let (request, archive) = back_up(&mut client, "O");
     client.must("STREAM.DELETE.O", "");
     let mut changed = archive.clone();
-    changed[archive.len() * 3 / 4] ^= 1;
+    // In the checksum of the first block.
+    changed[15] ^= 1;
     for (wrong, why) in [
         (&archive[..archive.len() - 1], "backup was truncated"),
         (&changed, "corrupt"),

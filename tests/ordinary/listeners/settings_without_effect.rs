@@ -23,7 +23,7 @@ fn a_server_starts_and_warns() {
     let (certificates, store) = (Certificates::create(), Folder::create().expect("a folder"));
     let operator = operator();
     let jetstream = format!(
-        "jetstream {{ store_dir: '{}', max_outstanding_catchup: 64MB, cipher: aes }}",
+        "jetstream {{ store_dir: '{}', max_outstanding_catchup: 64MB }}",
         store.path().display()
     );
     let tls = certificates.block(
@@ -74,7 +74,7 @@ fn a_server_starts_and_warns() {
             &format!("{operator}resolver_tls {{ timeout: 2 }}"),
             "timeout",
         ),
-        (&jetstream, "max_outstanding_catchup cipher"),
+        (&jetstream, "max_outstanding_catchup"),
         (&tls, "ocsp_peer SecP384r1MLKEM1024 CBC_SHA"),
     ] {
         let [ours, _theirs] = both_servers().map(|launch| start(launch, config));

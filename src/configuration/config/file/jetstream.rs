@@ -3,7 +3,7 @@
 //! *Control path.* Pure.
 
 use super::values::shown;
-use super::{Field, Reader};
+use super::{Field, Reader, StoreCipher};
 use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
 use crate::config::language::{Map, Value};
 use crate::model::JetstreamLimits;
@@ -72,6 +72,9 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "domain" => settings.domain = domain(reader, &part),
             "sync_interval" => settings.sync_interval = sync_interval(reader, &part),
             "unique_tag" => settings.unique_tag = part.text().trim().to_lowercase(),
+            "encryption_key" => settings.keys.key = secret(&part),
+            "prev_encryption_key" => settings.keys.previous = secret(&part),
+            "cipher" => settings.keys.cipher = cipher(reader, &part),
             "strict" => settings.strict = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
             // Messages and requests wait in the outbox of the account's home.
@@ -83,6 +86,21 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
         }
     }
     (settings, is_on)
+}
+
+fn secret(field: &Field<'_>) -> Option<String> {
+    Some(field.text().to_owned()).filter(|text| !text.is_empty())
+}
+
+fn cipher<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> StoreCipher {
+    StoreCipher::named(field.text()).unwrap_or_else(|| {
+        let reason = format!(
+            "Unknown cipher type: {}: use chacha or aes",
+            shown(field.text())
+        );
+        reader.fault(field.position(), reason);
+        StoreCipher::default()
+    })
 }
 
 fn server_limits<'a>(reader: &mut Reader<'a>, map: &'a Map, settings: &mut Jetstream) {

@@ -112,6 +112,9 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {size}"));
         }
     }
+    if old.keys.key != new.keys.key || old.keys.cipher != new.keys.cipher {
+        return Err("config reload not supported for JetStreamKey and JetStreamCipher".to_owned());
+    }
     if old.domain != new.domain {
         return refuse("JetStreamDomain", &old.domain, &new.domain);
     }

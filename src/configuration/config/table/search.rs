@@ -46,7 +46,7 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
                 let is_secret = SECRETS.iter().any(|word| name.contains(word));
                 // The URL of a route may have a password.
                 let may = is_known
-                    && !matches!(name, "key" | "routes")
+                    && !matches!(name, "key" | "ek" | "prev_key" | "prev_ek" | "routes")
                     && (!is_secret || name == "account_token_position");
                 keys.entry(name)
                     .and_modify(|before| *before &= may)
@@ -72,6 +72,7 @@ const SECRETS: &[&str] = &[
     "secret",
     "nkey",
     "public_key",
+    "encryption_key",
 ];
 
 /// Whether `path` is a map whose keys are options. A block is not: it has a reader of its own.

@@ -37,6 +37,8 @@ pub(super) struct Membership {
     proposal: (u64, Now),
     /// Since when its seat knows no leader.
     leaderless_since: Now,
+    /// When it has taken its seat.
+    seated_at: Now,
     /// Until when a rescue may begin a group, and the servers that it needs.
     rescue: Option<(Now, usize)>,
     /// The group that begins when the catalog's log has stored its mark.
@@ -74,6 +76,7 @@ impl Membership {
             member: member | 1,
             proposal: (0, now),
             leaderless_since: now,
+            seated_at: now,
             rescue: None,
             founding: None,
             inbox: (FIRST_INBOX, 0),
@@ -187,6 +190,7 @@ impl Coordinator {
             replica,
         });
         (self.membership.leaderless_since, self.membership.cluster) = (self.time.now, 0);
+        self.membership.seated_at = self.time.now;
         self.servers.beat_soon();
         self.has_work = true;
     }
@@ -289,7 +293,11 @@ impl Coordinator {
             },
             Some(seat) => {
                 let group = &seat.replica.group;
+                // A founder that has lost its seat is a new server, which cannot join yet.
+                let has_others = self.membership.seated_at.after(FOUNDING_MAX) <= now
+                    && self.servers.up().any(|(_, beat)| beat.cluster == 0);
                 let is_stuck = self.membership.leaderless_since.after(FOUNDING_MAX) <= now
+                    || has_others
                     || group.leader().is_some()
                         && self.servers.up().any(|(_, beat)| beat.is_established);
                 let is_founder = group.identity().group == 1 && group.last().0 > 0;

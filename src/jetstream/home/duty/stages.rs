@@ -69,6 +69,11 @@ impl Host {
                         }
                         self.begin_group(key, duty, group);
                     }
+                    Some(own) if own.log().is_leading() => {
+                        own.note_positions();
+                        own.log_mut().widen_first_entry();
+                        return Rest::Reading;
+                    }
                     _ => return Rest::Reading,
                 }
             }

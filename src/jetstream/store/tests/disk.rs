@@ -206,7 +206,7 @@ impl Disk {
                 let end = rest.len().min(*bytes as usize);
                 return Ok(rest[..end].to_vec().into());
             }
-            Work::Remove => {}
+            Work::Remove | Work::Pack => {}
             Work::Quarantine => {
                 file.is_there = false;
                 self.quarantine.push(order.file);

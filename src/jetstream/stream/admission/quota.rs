@@ -102,7 +102,7 @@ impl Target<'_> {
                 || bytes + self.log.room_for_copies() <= self.server.capacity.disk.room()
         };
         match self.log.fault() {
-            Some(FileError::Failed) => {
+            Some(FileError::Failed | FileError::Closed) => {
                 Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
             }
             Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),

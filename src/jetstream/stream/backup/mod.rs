@@ -6,6 +6,7 @@
 //! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration says
 //!   so meanwhile, and a start that finds it deletes the stream.
 
+mod older;
 mod restore;
 mod snapshot;
 
@@ -13,7 +14,7 @@ use super::job::Rest;
 use super::{Line, Publication, Quota, Stream, Want};
 use crate::advisory::Transfer;
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{Interest, Moment, PortableState};
+use crate::consumer::{ArchivedProgress, Interest, Moment};
 use restore::Restore;
 use serde::{Deserialize, Serialize};
 use snapshot::Snapshot;
@@ -34,7 +35,7 @@ pub(super) struct Backups {
 #[derive(Debug, Serialize, Deserialize)]
 struct ArchivedConsumer {
     config: ConsumerConfig,
-    state: PortableState,
+    state: ArchivedProgress,
 }
 
 const STATE_ENTRY: &[u8] = b"state.json";

@@ -3,6 +3,7 @@
 //! Messages go into the log as on a follower: no limit removes any before the end. A chunk is answered
 //! when it is read and the disk keeps up. The last answer waits until all is durable.
 
+use super::older::Older;
 use super::{ArchivedConsumer, Backups, CONSUMER_ENTRY, SILENCE_MAX, STATE_ENTRY};
 use crate::advisory::Transfer;
 use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
@@ -29,6 +30,8 @@ pub(super) struct Restore {
     step: Step,
     reader: Reader,
     content: Content,
+    /// If the archive is one of nats-server 2.14 or older.
+    older: Option<Box<Older>>,
     /// The reply subjects of the chunks that are not answered. After the empty chunk, its own.
     owed: Vec<Vec<u8>>,
     has_last_chunk: bool,
@@ -50,8 +53,8 @@ enum Step {
 
 /// What the entries have told so far, beside the messages.
 #[derive(Debug, Default)]
-struct Content {
-    state: Option<ArchivedState>,
+pub(super) struct Content {
+    pub(super) state: Option<ArchivedState>,
     consumers: BTreeMap<String, ArchivedConsumer>,
     consumers_bytes: usize,
     positions: Learned,
@@ -67,7 +70,7 @@ const OWED_MAX: usize = 4096;
 /// While so much waits for the disk, nothing is read.
 const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
-fn failure(why: impl std::fmt::Display) -> ApiError {
+pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
     errors::STREAM_RESTORE.with(why)
 }
 
@@ -115,6 +118,7 @@ impl Stream {
             step,
             reader: Reader::default(),
             content: Content::default(),
+            older: None,
             owed: Vec::new(),
             has_last_chunk: false,
             idle_since: time.now,
@@ -242,6 +246,7 @@ impl Backups {
         };
         (own.step, own.reader, own.content) =
             (Step::Failed(error), Reader::default(), Content::default());
+        own.older = None;
         self.wants.push_back(Want::Listen(Line::Restore, None));
         self.events.push_back(own.end(stream));
         true
@@ -283,6 +288,10 @@ impl Restore {
         }
         let mut rest = Rest::More;
         while rest == Rest::More && !stream.log.meter.has_reached(slice) {
+            if let Some(older) = self.older.as_mut().filter(|it| it.has_records()) {
+                rest = older.take_records(&mut self.content, stream)?;
+                continue;
+            }
             let has_files = self.content.awaits_files();
             match self
                 .reader
@@ -299,6 +308,21 @@ impl Restore {
                     .count(price::RECORD + bytes / price::RECORD_BYTES),
                 Next::Entry(entry) if has_files => self.content.take_file(stream, &entry, room)?,
                 Next::Entry(entry) => self.content.take_message(stream, &entry)?,
+                Next::File(name, bytes) => self.older.get_or_insert_default().take_file(
+                    &mut self.content,
+                    stream,
+                    &name,
+                    bytes,
+                )?,
+                Next::End if self.older.is_some() => {
+                    self.older
+                        .take()
+                        .expect("it is there")
+                        .finish(&mut self.content, stream)?;
+                    self.content.end_messages(stream);
+                    self.step = Step::Consumers;
+                    break;
+                }
                 Next::Hungry if !self.has_last_chunk => rest = Rest::Idle,
                 Next::End if !has_files => {
                     self.content.end_messages(stream);
@@ -320,10 +344,16 @@ impl Restore {
         let (slice, time) = (stream.log.slice(), stream.time);
         while let Some((name, own)) = self.content.consumers.pop_first() {
             let (parent, log) = (stream.parent(), &stream.log);
-            let consumer = match own.state.within(log.state().last, &own.config) {
-                Some(state) => Consumer::restored(&name, own.config, &parent, &state, log, time),
-                None => Consumer::new(&name, own.config, &parent, log, time),
-            };
+            let consumer =
+                match own
+                    .state
+                    .within(log.state().last, &own.config, time.wall / 1_000_000_000)
+                {
+                    Some(state) => {
+                        Consumer::restored(&name, own.config, &parent, &state, log, time)
+                    }
+                    None => Consumer::new(&name, own.config, &parent, log, time),
+                };
             stream
                 .consumers
                 .insert(consumer, Time::since_epoch(time.wall));
@@ -347,6 +377,10 @@ impl Restore {
         stream.resume_leading();
         Ok(Rest::More)
     }
+}
+
+pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
+    failure(format_args!("failed to add consumer {consumer:?}: {why}"))
 }
 
 fn lack_of_room(stream: &Stream) -> ApiError {
@@ -394,23 +428,33 @@ impl Content {
 
     fn take_consumer(&mut self, stream: &Stream, entry: &Entry<'_>) -> Result<(), ApiError> {
         let shown = String::from_utf8_lossy(&entry.name[..entry.name.len().min(300)]);
-        let name = shown
-            .strip_prefix(CONSUMER_ENTRY)
-            .filter(|it| is_asset_name(it) && it.len() <= 255);
+        let name = shown.strip_prefix(CONSUMER_ENTRY);
         let name =
             name.ok_or_else(|| failure(format_args!("expected consumer, found {shown:?}")))?;
-        let refuse = |why: &dyn std::fmt::Display| {
-            failure(format_args!("failed to add consumer {name:?}: {why}"))
-        };
-        let mut own: ArchivedConsumer =
-            serde_json::from_slice(entry.payload).map_err(|error| refuse(&error))?;
+
+        let own = serde_json::from_slice(entry.payload).map_err(|error| refusal(name, &error))?;
+        self.add_consumer(stream, name, own, entry.payload.len())
+    }
+
+    /// `bytes` is its length in the archive.
+    pub(super) fn add_consumer(
+        &mut self,
+        stream: &Stream,
+        name: &str,
+        mut own: ArchivedConsumer,
+        bytes: usize,
+    ) -> Result<(), ApiError> {
+        let refuse = |why: &dyn std::fmt::Display| refusal(name, why);
+        if !is_asset_name(name) || name.len() > 255 {
+            return Err(refuse(&"that is no name of a consumer"));
+        }
         name.clone_into(&mut own.config.name);
         // The stream may have fewer replicas than it had.
         if own.config.num_replicas != stream.config.num_replicas {
             own.config.num_replicas = 0;
         }
         let around = stream.surroundings();
-        self.consumers_bytes += OWN_BYTES + memory_of(&own.config) + entry.payload.len();
+        self.consumers_bytes += OWN_BYTES + memory_of(&own.config) + bytes;
         config::fill_in(&mut own.config, &around, false)
             .and_then(|()| config::check(&own.config, &around))
             .and_then(|()| stream.check_growth(0, self.consumers_bytes))
@@ -422,8 +466,16 @@ impl Content {
     }
 
     #[inline]
-    fn take_message(&mut self, stream: &mut Stream, entry: &Entry<'_>) -> Result<(), ApiError> {
-        let (sequence, last) = (entry.sequence, self.state.map_or(0, |state| state.last_seq));
+    pub(super) fn take_message(
+        &mut self,
+        stream: &mut Stream,
+        entry: &Entry<'_>,
+    ) -> Result<(), ApiError> {
+        let (sequence, last) = (
+            entry.sequence,
+            self.state
+                .map_or(CHOSEN_SEQUENCE_MAX, |state| state.last_seq),
+        );
         if !(stream.log.next_sequence()..=last).contains(&sequence) {
             return Err(failure(format_args!(
                 "message sequence {sequence} out of order"

@@ -5,7 +5,7 @@ use crate::advisory::Transfer;
 use crate::api::{self, SnapshotRequest, SnapshotShown, StreamState};
 use crate::archive::{Entry, Writer};
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{ConsumerState, Interest, PortableState};
+use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::store::{Lookup, Position, Sequence};
@@ -314,7 +314,7 @@ impl Snapshot {
             let state = ConsumerState::read(&progress).map_err(|error| format!("500 {error}"))?;
             let (name, state) = (
                 format!("{CONSUMER_ENTRY}{}", config.name),
-                PortableState::of(&state, &config),
+                ArchivedProgress::of(&state, &config),
             );
             let payload = &json::write(&ArchivedConsumer { config, state });
             stream.log.meter.count(payload.len() * price::JSON_BYTE);

@@ -8,10 +8,11 @@ use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
 use super::journal::Replay;
 use super::raft_logs::CATALOG;
 use bytes::Bytes;
-use std::fs;
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
+use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::store::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
@@ -19,8 +20,12 @@ use trunkline_jetstream::store::{
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
 
 /// Checks all streams. Returns whether they are good.
-pub(super) fn run(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
-    let store = StoreDirectory::inspect(parent)?;
+pub(super) fn run(
+    parent: &Path,
+    keys: &StoreKeys,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let store = StoreDirectory::inspect(parent, keys)?;
     let shown = store.path().display();
     let replay = Replay::read(store.path())?;
     for fault in &replay.faults {
@@ -73,7 +78,14 @@ pub(super) fn run(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, Stri
             opened,
             faults,
             notes,
-        } = check_log(found, is_internal, &path, &replay);
+        } = check_log(
+            found,
+            Files {
+                store: &store,
+                path: &path,
+                replay: &replay,
+            },
+        );
         let state = opened.map(|opened| opened.log.state()).unwrap_or_default();
         let verdict = if faults.is_empty() { "good" } else { "DAMAGED" };
         let LogState {
@@ -111,14 +123,27 @@ pub(super) struct Checked {
     notes: Vec<String>,
 }
 
-/// `is_internal`: the log has no stream.
-pub(super) fn check_log(
-    mut found: Found,
-    is_internal: bool,
-    path: &Path,
-    replay: &Replay,
-) -> Checked {
-    replay.lengthen(path, &mut found.files);
+/// The files of one log, as they are after a replay of the journal.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Files<'a> {
+    pub(super) store: &'a StoreDirectory,
+    pub(super) path: &'a Path,
+    pub(super) replay: &'a Replay,
+}
+
+impl Files<'_> {
+    pub(super) fn read(self, name: &str, offset: u32, bytes: u32) -> io::Result<Bytes> {
+        let file = self.replay.open(self.store, &self.path.join(name))?;
+        let left = file.length()?.saturating_sub(offset.into());
+        file.read(
+            offset,
+            u32::try_from(left).map_or(bytes, |left| left.min(bytes)),
+        )
+    }
+}
+
+pub(super) fn check_log(mut found: Found, of: Files<'_>) -> Checked {
+    of.replay.lengthen(of.store, of.path, &mut found.files);
     let mut checked = Checked::default();
     let mut opening = Opening::new(Arc::new(found.directory.clone()), found.files.clone(), 1, 0)
         .without_checkpoint();
@@ -126,10 +151,7 @@ pub(super) fn check_log(
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
         for order in orders {
-            let (ticket, result) = (
-                order.ticket,
-                checked.look(order, &found.files, path, replay),
-            );
+            let (ticket, result) = (order.ticket, checked.look(order, &found.files, of));
             opening.completed(ticket, result);
         }
         match opening.step() {
@@ -139,8 +161,8 @@ pub(super) fn check_log(
         }
     };
     checked.add_report(&opened.report);
-    if !is_internal {
-        checked.check_stream(&found, path, &opened);
+    if !of.store.is_internal(&found.directory) {
+        checked.check_stream(&found, of, &opened);
     }
     for other in found.others {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
@@ -153,13 +175,8 @@ pub(super) fn check_log(
 
 impl Checked {
     /// Checks what only the log of a stream has.
-    fn check_stream(&mut self, found: &Found, path: &Path, opened: &Opened) {
-        self.compare(
-            &path.join(CHECKPOINT),
-            found.directory.number,
-            &found.files,
-            opened,
-        );
+    fn check_stream(&mut self, found: &Found, of: Files<'_>, opened: &Opened) {
+        self.compare(of, found.directory.number, &found.files, opened);
         let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
         if is_unfinished && self.faults.is_empty() && found.others.is_empty() {
             match found.files.is_empty() {
@@ -188,17 +205,11 @@ impl Checked {
     }
 
     /// Does an order if it reads. Otherwise notes what it would do.
-    fn look(
-        &mut self,
-        order: FileOp,
-        files: &[(FileNumber, u64)],
-        path: &Path,
-        replay: &Replay,
-    ) -> FileResult {
+    fn look(&mut self, order: FileOp, files: &[(FileNumber, u64)], of: Files<'_>) -> FileResult {
         let name = order.file.name();
         match order.work {
             Work::Read { offset, bytes } => {
-                return self.read(&path.join(&name), offset, bytes, replay);
+                return self.read(of, &name, offset, bytes);
             }
             Work::Remove => {
                 let note = format!("{name} is left of an interrupted write. A start removes it");
@@ -210,7 +221,7 @@ impl Checked {
                 let rest = u32::try_from(length)
                     .unwrap_or(u32::MAX)
                     .saturating_sub(bytes);
-                let rest = self.read(&path.join(&name), bytes, rest, replay)?;
+                let rest = self.read(of, &name, bytes, rest)?;
                 // Space that is reserved for later messages is zero.
                 let written = rest.iter().rposition(|byte| *byte != 0);
                 if let Some(last) = written {
@@ -228,18 +239,22 @@ impl Checked {
         Ok(Bytes::new())
     }
 
-    fn read(&mut self, file: &Path, offset: u32, bytes: u32, replay: &Replay) -> FileResult {
-        let read = replay.read_file(file, offset, bytes);
-        read.map_err(|error| {
-            let name = file.file_name().unwrap_or_default().to_string_lossy();
+    fn read(&mut self, of: Files<'_>, name: &str, offset: u32, bytes: u32) -> FileResult {
+        of.read(name, offset, bytes).map_err(|error| {
             self.faults.push(format!("{name} cannot be read: {error}"));
             FileError::Failed
         })
     }
 
     /// Compares the checkpoint with the stream, if it is for the same files.
-    fn compare(&mut self, file: &Path, number: u64, files: &[(FileNumber, u64)], opened: &Opened) {
-        let Ok(bytes) = fs::read(file) else {
+    fn compare(
+        &mut self,
+        of: Files<'_>,
+        number: u64,
+        files: &[(FileNumber, u64)],
+        opened: &Opened,
+    ) {
+        let Ok(bytes) = of.read(CHECKPOINT, 0, u32::MAX) else {
             return;
         };
         match Checkpoint::from_bytes(&bytes, number) {

@@ -1,6 +1,6 @@
 //! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
 
-use super::transfer::Transfer;
+use super::transfer::{Transfer, repair};
 use super::{check, detach};
 use std::path::Path;
 use trunkline_configuration::config::StoreKeys;
@@ -14,14 +14,7 @@ pub fn run(
     surroundings: &dyn Surroundings,
     say: &mut dyn FnMut(&str),
 ) -> u8 {
-    let result = match words {
-        [command, directory] if command == "check" => check::run(Path::new(directory), say),
-        [command, directory] if command == "detach" => detach::run(Path::new(directory), say),
-        [command, words @ ..] if command == "import" || command == "export" => {
-            transfer(program, command == "export", words, surroundings, say)
-        }
-        _ => Err(usage(program)),
-    };
+    let result = run_words(program, words, surroundings, say);
     exit_code(result, say)
 }
 
@@ -37,37 +30,45 @@ pub fn exit_code(result: Result<bool, String>, say: &mut dyn FnMut(&str)) -> u8 
     }
 }
 
-fn transfer(
+fn run_words(
     program: &str,
-    is_export: bool,
     words: &[String],
     surroundings: &dyn Surroundings,
     say: &mut dyn FnMut(&str),
 ) -> Result<bool, String> {
-    let (mut transfer, mut words) = Transfer::from_words(words)?;
-    transfer.is_export = is_export;
+    let (mut transfer, mut others) = Transfer::from_words(words)?;
+    let has_flags = others.len() < words.len();
     let is_config = |pair: &[String]| pair[0] == "-c" || pair[0] == "--config";
-    if let Some(at) = words.windows(2).position(is_config) {
-        let keys = StoreKeys::read(&words[at + 1], surroundings);
+    if let Some(at) = others.windows(2).position(is_config) {
+        let keys = StoreKeys::read(&others[at + 1], surroundings);
         transfer.keys = keys.map_err(|fault| fault.to_string())?;
-        words.drain(at..at + 2);
+        others.drain(at..at + 2);
     }
-    match &words[..] {
-        [from, to]
-            if words
-                .iter()
-                .all(|word| !word.is_empty() && !word.starts_with('-')) =>
+    let (words, keys): (Vec<&str>, _) =
+        (others.iter().map(String::as_str).collect(), &transfer.keys);
+    match words[..] {
+        _ if words
+            .iter()
+            .any(|word| word.is_empty() || word.starts_with('-')) =>
         {
+            Err(usage(program))
+        }
+        [command @ ("import" | "export"), from, to] => {
+            transfer.is_export = command == "export";
             transfer.copy(Path::new(from), Path::new(to), say)
         }
+        _ if has_flags => Err(usage(program)),
+        ["check", directory] => check::run(Path::new(directory), keys, say),
+        ["repair", directory] => repair::run(Path::new(directory), keys, say),
+        ["detach", directory] => detach::run(Path::new(directory), keys, say),
         _ => Err(usage(program)),
     }
 }
 
 fn usage(program: &str) -> String {
-    let flags = "[-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]";
     format!(
-        "Usage: {program} store check DIR\n       {program} store detach DIR\n       \
-         {program} store import FROM TO {flags}\n       {program} store export FROM TO {flags}"
+        "Usage: {program} store check|repair|detach DIR [-c FILE]\n       {program} store \
+         import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+         -c names the configuration with the key of an encrypted store"
     )
 }

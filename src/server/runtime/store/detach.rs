@@ -20,7 +20,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::config::{Options, RAFT_ACCOUNT};
+use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::cluster::detach::{self, Detached};
 use trunkline_jetstream::store::{FileNumber, Log, Opened, Opening};
 
@@ -29,8 +29,12 @@ use trunkline_jetstream::store::{FileNumber, Log, Opened, Opening};
 ///
 /// # Errors
 /// When it cannot go on, with a text for the operator.
-pub(super) fn run(parent: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
-    let mut store = StoreDirectory::take_over(parent)?;
+pub(super) fn run(
+    parent: &Path,
+    keys: &StoreKeys,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let mut store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path().to_owned();
     let mut is_whole = true;
     if store.is_replicated() {

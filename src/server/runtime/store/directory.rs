@@ -10,24 +10,24 @@
 //! The directory and its files are for the user of the server only.
 
 use super::accounts::AccountDirectories;
+use super::format::{self, Format};
+use super::layers::keys::{self, Unlocked};
+use super::layers::rewriting::UNFINISHED;
+use super::layers::{LogFile, StoreKey};
 use super::removal::{self, DELETED, DELETED_FILE};
 use super::{names, server_name};
 use crate::runtime::files::ownership;
 use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use trunkline_configuration::config::RAFT_ACCOUNT;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
-/// What the format file has: the version is at the end.
-const FORMAT: &str = "trunkline store 3\n";
-/// The format of a server in a cluster.
-const REPLICATED_FORMAT: &str = "trunkline store 4\n";
-/// Earlier formats that this version reads. A start makes them the present one.
-const EARLIER_FORMATS: [&str; 2] = ["trunkline store 1\n", "trunkline store 2\n"];
-const FORMAT_FILE: &str = "trunkline";
+pub use super::format::is_store;
 
 /// The file with the checkpoint of a stream.
 pub(super) const CHECKPOINT: &str = "checkpoint";
@@ -38,6 +38,8 @@ pub struct StoreDirectory {
     path: PathBuf,
     accounts: AccountDirectories,
     is_replicated: bool,
+    has_layers: AtomicBool,
+    key: Option<Arc<StoreKey>>,
     /// The lock ends when it is dropped.
     format_file: File,
 }
@@ -49,6 +51,8 @@ pub(super) struct Found {
     pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
     pub(super) others: Vec<PathBuf>,
+    /// What a crash has left of files that were getting other layers.
+    pub(super) unfinished: Vec<PathBuf>,
 }
 
 /// What is in the store.
@@ -69,17 +73,21 @@ impl StoreDirectory {
     /// # Errors
     /// When it cannot be used, with a text for the operator.
     pub fn open(parent: &Path) -> Result<StoreDirectory, String> {
-        StoreDirectory::open_for(parent, None)
+        StoreDirectory::open_for(parent, None, &StoreKeys::default())
     }
 
     /// The same for any server. `member` is its name, if it is in a cluster.
     ///
     /// # Errors
     /// When it cannot be used, with a text for the operator.
-    pub fn open_for(parent: &Path, member: Option<&str>) -> Result<StoreDirectory, String> {
+    pub fn open_for(
+        parent: &Path,
+        member: Option<&str>,
+        keys: &StoreKeys,
+    ) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
         let shown = path.display();
-        let format_file = path.join(FORMAT_FILE);
+        let format_file = path.join(format::FILE);
         let failed = |error: io::Error| {
             let advice = ownership::advice(&format_file, &error);
             format!("Could not use the store directory {shown}: {error}{advice}")
@@ -120,16 +128,16 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let format = read_format(&mut file).map_err(failed)?;
-        if is_unfinished(&format) {
+        let text = format::read(&mut file).map_err(failed)?;
+        if format::is_unfinished(&text) {
             // While the format is unfinished, each start does this again.
             sync_ancestors(&path).map_err(failed)?;
-        } else if !is_known(&format) {
-            return Err(other_format(&path, &format));
         }
-        let mut store = StoreDirectory::locked(&path, file, &format).map_err(failed)?;
-        let wanted = match member {
-            Some(name) => store.claim(name).map(|()| REPLICATED_FORMAT)?,
+        let found = Format::parse(&text, &path)?;
+        let unlocked = unlock(&path, found, keys)?;
+        let mut store = StoreDirectory::locked(&path, file, found).map_err(failed)?;
+        match member {
+            Some(name) => store.claim(name)?,
             None if store.is_replicated => {
                 return Err(format!(
                     "The store directory {shown} belongs to a server of a cluster. Configure the \
@@ -138,10 +146,19 @@ impl StoreDirectory {
                     parent.display()
                 ));
             }
-            None => FORMAT,
-        };
-        if format != wanted {
-            store.write_format(wanted).map_err(failed)?;
+            None => {}
+        }
+        store.is_replicated = member.is_some();
+        *store.has_layers.get_mut() |= keys.key.is_some();
+        if text != store.format().text() {
+            store.format().write(&store.format_file).map_err(failed)?;
+        }
+        if let Some(key) = &keys.key {
+            let unlocked = unlocked
+                .map_or_else(|| Unlocked::create(&path), Ok)
+                .map_err(failed)?;
+            unlocked.save(&path, key).map_err(failed)?;
+            store.key = Some(Arc::new(unlocked.key(keys).map_err(failed)?));
         }
         Ok(store)
     }
@@ -179,21 +196,57 @@ impl StoreDirectory {
 
     /// Gives the store the format of a single server.
     pub(super) fn end_replication(&mut self) -> io::Result<()> {
-        self.write_format(FORMAT)
+        self.is_replicated = false;
+        self.format().write(&self.format_file)
     }
 
-    fn write_format(&mut self, format: &str) -> io::Result<()> {
-        self.format_file.write_all_at(format.as_bytes(), 0)?;
-        self.is_replicated = format == REPLICATED_FORMAT;
-        self.format_file.sync_all()
+    fn format(&self) -> Format {
+        Format {
+            is_replicated: self.is_replicated,
+            has_layers: self.has_layers(),
+        }
     }
 
-    fn locked(path: &Path, format_file: File, format: &str) -> io::Result<StoreDirectory> {
+    /// Whether a file that is open may be compressed or encrypted.
+    pub(super) fn has_layers(&self) -> bool {
+        self.has_layers.load(Ordering::SeqCst)
+    }
+
+    /// Raises the format for the first compressed file.
+    pub(super) fn begin_layers(&self) -> io::Result<()> {
+        if !self.has_layers() {
+            Format {
+                has_layers: true,
+                ..self.format()
+            }
+            .write(&self.format_file)?;
+            self.has_layers.store(true, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// `None` unless the store is encrypted.
+    pub(super) fn key(&self) -> Option<&StoreKey> {
+        self.key.as_deref()
+    }
+
+    fn locked(path: &Path, format_file: File, format: Format) -> io::Result<StoreDirectory> {
         Ok(StoreDirectory {
             path: path.to_owned(),
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
-            is_replicated: format == REPLICATED_FORMAT,
+            is_replicated: format.is_replicated,
+            has_layers: AtomicBool::new(format.has_layers),
+            key: None,
             format_file,
+        })
+    }
+
+    /// An empty directory for streams that are then moved into this store.
+    pub(super) fn annex(&self, path: &Path) -> io::Result<StoreDirectory> {
+        let annex = StoreDirectory::locked(path, self.format_file.try_clone()?, self.format())?;
+        Ok(StoreDirectory {
+            key: self.key.clone(),
+            ..annex
         })
     }
 
@@ -201,16 +254,20 @@ impl StoreDirectory {
     ///
     /// # Errors
     /// When there is none, or a server uses it, with a text for the operator.
-    pub(super) fn inspect(parent: &Path) -> Result<StoreDirectory, String> {
-        StoreDirectory::open_existing(parent, false)
+    pub(super) fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+        StoreDirectory::open_existing(parent, false, keys)
     }
 
     /// The same for a command that changes the store, whatever server it belongs to.
-    pub(super) fn take_over(parent: &Path) -> Result<StoreDirectory, String> {
-        StoreDirectory::open_existing(parent, true)
+    pub(super) fn take_over(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+        StoreDirectory::open_existing(parent, true, keys)
     }
 
-    fn open_existing(parent: &Path, will_write: bool) -> Result<StoreDirectory, String> {
+    fn open_existing(
+        parent: &Path,
+        will_write: bool,
+        keys: &StoreKeys,
+    ) -> Result<StoreDirectory, String> {
         let path = parent.join("jetstream");
         let shown = path.display();
         let failed = |error: io::Error| match error.kind() {
@@ -220,7 +277,7 @@ impl StoreDirectory {
         let file = OpenOptions::new()
             .read(true)
             .write(will_write)
-            .open(path.join(FORMAT_FILE));
+            .open(path.join(format::FILE));
         let mut file = file.map_err(failed)?;
         // NFS gives an exclusive lock only for a file that is open for writing.
         let lock = if will_write {
@@ -235,11 +292,11 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let format = read_format(&mut file).map_err(failed)?;
-        if !is_known(&format) && !is_unfinished(&format) {
-            return Err(other_format(&path, &format));
-        }
-        StoreDirectory::locked(&path, file, &format).map_err(failed)
+        let found = Format::parse(&format::read(&mut file).map_err(failed)?, &path)?;
+        let key = unlock(&path, found, keys)?.map(|unlocked| unlocked.key(keys));
+        let key = key.transpose().map_err(failed)?.map(Arc::new);
+        let store = StoreDirectory::locked(&path, file, found).map_err(failed)?;
+        Ok(StoreDirectory { key, ..store })
     }
 
     pub fn path(&self) -> &Path {
@@ -296,7 +353,9 @@ impl StoreDirectory {
     pub(super) fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(&self.path)?)? {
-            if [FORMAT_FILE, super::journal::NAME].contains(&&*name) || server_name::is_file(&name)
+            if [format::FILE, super::journal::NAME].contains(&&*name)
+                || server_name::is_file(&name)
+                || keys::is_file(&name)
             {
                 continue;
             }
@@ -309,7 +368,7 @@ impl StoreDirectory {
             };
             let streams = path.join("streams");
             match fs::read_dir(&streams).and_then(entries) {
-                Ok(listed) => all.add_streams(&account, listed),
+                Ok(listed) => all.add_streams(self, &account, listed),
                 Err(error) => all.unreadable.push((streams, error)),
             }
         }
@@ -320,7 +379,7 @@ impl StoreDirectory {
     pub(super) fn list_account(&self, account: &str) -> io::Result<Listed> {
         let streams = self.of_account(account).join("streams");
         let mut listed = Listed::default();
-        listed.add_streams(account, entries(fs::read_dir(streams)?)?);
+        listed.add_streams(self, account, entries(fs::read_dir(streams)?)?);
         Ok(listed)
     }
 
@@ -336,13 +395,18 @@ impl StoreDirectory {
 
 impl Listed {
     /// Adds what is in the directory `streams` of an account.
-    fn add_streams(&mut self, account: &str, entries: Vec<(String, PathBuf)>) {
+    fn add_streams(
+        &mut self,
+        store: &StoreDirectory,
+        account: &str,
+        entries: Vec<(String, PathBuf)>,
+    ) {
         for (name, path) in entries {
             let deleted = name.strip_suffix(DELETED);
             if deleted.is_some_and(|name| names::stream(account, name).is_some()) {
                 self.deleted.push(path);
             } else if let Some(directory) = names::stream(account, &name) {
-                match find_files(directory, &path) {
+                match find_files(store, directory, &path) {
                     Ok(found) if found.others.contains(&path.join(DELETED_FILE)) => {
                         self.deleted.push(path);
                     }
@@ -368,24 +432,23 @@ fn may_have_streams(name: &str, path: &Path) -> bool {
     }
 }
 
-/// Whether the directory has the format file of a store.
-pub fn is_store(directory: &Path) -> bool {
-    let path = directory.join(FORMAT_FILE);
-    let read = || read_format(&mut File::open(&path)?);
-    path.is_file() && read().is_ok_and(|format| format.starts_with("trunkline store "))
-}
-
 /// Looks for the files of a stream's log.
-pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<Found> {
+pub(super) fn find_files(
+    store: &StoreDirectory,
+    directory: StreamDirectory,
+    path: &Path,
+) -> io::Result<Found> {
     let mut found = Found {
         directory,
         files: Vec::new(),
         others: Vec::new(),
+        unfinished: Vec::new(),
     };
     let mut indexes = Vec::new();
     for (name, path) in entries(fs::read_dir(path)?)? {
         match FileNumber::parse(&name) {
-            Some(number) => found.files.push((number, fs::metadata(path)?.len())),
+            Some(number) => found.files.push((number, length_of(store, &path)?)),
+            None if name.ends_with(UNFINISHED) => found.unfinished.push(path),
             None if FileNumber::parse_index(&name).is_some() => indexes.push((name, path)),
             None => found.others.push(path),
         }
@@ -404,12 +467,28 @@ pub(super) fn find_files(directory: StreamDirectory, path: &Path) -> io::Result<
 }
 
 /// The files of the log in a stream's directory, with their lengths.
-pub(super) fn segments_in(path: &Path) -> io::Result<Vec<(FileNumber, u64)>> {
+pub(super) fn segments_in(
+    store: &StoreDirectory,
+    path: &Path,
+) -> io::Result<Vec<(FileNumber, u64)>> {
     let entries = entries(fs::read_dir(path)?)?.into_iter();
     let numbered = entries.filter_map(|(name, path)| Some((FileNumber::parse(&name)?, path)));
     numbered
-        .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
+        .map(|(number, path)| Ok((number, length_of(store, &path)?)))
         .collect()
+}
+
+/// The length of a file's content.
+fn length_of(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
+    match store.has_layers() {
+        true => LogFile::open(store, path, false)?.length(),
+        false => Ok(fs::metadata(path)?.len()),
+    }
+}
+
+fn unlock(store: &Path, format: Format, keys: &StoreKeys) -> Result<Option<Unlocked>, String> {
+    let unlocked = keys::unlock(store, format.has_layers, keys);
+    unlocked.map_err(|why| format!("The store directory {} {why}", store.display()))
 }
 
 /// Names and paths of what is in a directory. A name that is no text is empty: it is not of this
@@ -426,33 +505,6 @@ fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
 
 fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-fn read_format(file: &mut File) -> io::Result<String> {
-    let mut format = String::new();
-    let mut start = file.take(FORMAT.len() as u64 + 10);
-    start.read_to_string(&mut format)?;
-    Ok(format)
-}
-
-fn is_known(format: &str) -> bool {
-    format == FORMAT || format == REPLICATED_FORMAT || EARLIER_FORMATS.contains(&format)
-}
-
-/// Whether a first start has ended before it had written the whole format.
-fn is_unfinished(format: &str) -> bool {
-    let written = format.trim_end_matches('\0');
-    let mut formats = EARLIER_FORMATS.iter().chain([&FORMAT, &REPLICATED_FORMAT]);
-    !is_known(format) && formats.any(|whole| whole.starts_with(written))
-}
-
-fn other_format(store: &Path, format: &str) -> String {
-    format!(
-        "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} and earlier ones only",
-        store.display(),
-        format.trim_end(),
-        REPLICATED_FORMAT.trim_end()
-    )
 }
 
 /// Makes the names in a new store durable, and those that lead to it: any directory above it on its
@@ -501,6 +553,10 @@ pub(super) mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
+    const EARLIER_FORMAT: &str = "trunkline store 1\n";
+    const FORMAT: &str = "trunkline store 3\n";
+    const REPLICATED_FORMAT: &str = "trunkline store 4\n";
+
     /// A directory that goes at the end.
     pub(in crate::runtime::store) struct Scratch(PathBuf);
 
@@ -543,19 +599,21 @@ pub(super) mod tests {
         fs::write(stream.join("meta.inf"), "{}").unwrap();
         let refused = StoreDirectory::open(&scratch.0).unwrap_err();
         assert!(refused.contains("written by nats-server"), "{refused}");
-        assert!(!scratch.0.join("jetstream").join(FORMAT_FILE).exists());
+        assert!(!scratch.0.join("jetstream").join(format::FILE).exists());
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
-        let format = scratch.0.join("jetstream").join(FORMAT_FILE);
-        for unknown in ["trunkline store 5\n", "something else"] {
+        let format = scratch.0.join("jetstream").join(format::FILE);
+        for unknown in ["trunkline store 7\n", "something else"] {
             fs::write(&format, unknown).unwrap();
             let refused = StoreDirectory::open(&scratch.0).unwrap_err();
             assert!(refused.contains(unknown.trim_end()), "{refused}");
             assert_eq!(fs::read_to_string(&format).unwrap(), unknown);
         }
-        fs::write(&format, EARLIER_FORMATS[0]).unwrap();
-        drop(StoreDirectory::inspect(&scratch.0).expect("an earlier format"));
-        assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMATS[0]);
+        fs::write(&format, EARLIER_FORMAT).unwrap();
+        drop(
+            StoreDirectory::inspect(&scratch.0, &StoreKeys::default()).expect("an earlier format"),
+        );
+        assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMAT);
         drop(StoreDirectory::open(&scratch.0).expect("an earlier format"));
         assert_eq!(fs::read_to_string(&format).unwrap(), FORMAT);
         // The first start was killed while it wrote the file.
@@ -608,7 +666,7 @@ pub(super) mod tests {
     #[test]
     fn the_store_of_a_cluster_belongs_to_one_server() {
         let scratch = Scratch::new("member");
-        let open = |member| StoreDirectory::open_for(&scratch.0, member);
+        let open = |member| StoreDirectory::open_for(&scratch.0, member, &StoreKeys::default());
         let format = || fs::read_to_string(scratch.0.join("jetstream/trunkline")).unwrap();
         drop(open(None).expect("a new store"));
         let own = scratch.0.join("jetstream/$RAFT/streams/S.0000000000000007");

@@ -1,26 +1,32 @@
 //! The index files beside the segments. They can be rebuilt, so they are never synced and get
 //! nothing of the reserve.
 
+use super::directory::StoreDirectory;
+use super::layers::LogFile;
 use bytes::Bytes;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
-pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(path)?.write_all(bytes).inspect_err(|_| {
-        // A part of it would only take space.
-        let _ = fs::remove_file(path);
-    })
+pub(super) fn write(store: &StoreDirectory, path: &Path, bytes: &Bytes) -> io::Result<()> {
+    let file = LogFile::create(store.key(), path, false);
+    file.and_then(|file| file.write(0, std::slice::from_ref(bytes)))
+        .inspect_err(|_| {
+            // A part of it would only take space.
+            let _ = fs::remove_file(path);
+        })
 }
 
 /// A file that is not there has no bytes.
-pub(super) fn read(path: &Path, offset: u32, bytes: u32) -> io::Result<Bytes> {
-    match File::open(path) {
+pub(super) fn read(
+    store: &StoreDirectory,
+    path: &Path,
+    offset: u32,
+    bytes: u32,
+) -> io::Result<Bytes> {
+    match LogFile::open(store, path, false) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Bytes::new()),
-        file => super::work::read(&file?, offset, bytes),
+        file => file?.read(offset, bytes),
     }
 }
 

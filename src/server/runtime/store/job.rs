@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use trunkline_configuration::base::ids::{ConnectionId, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{FileOp, Work};
+use trunkline_jetstream::store::{FileError, FileOp, Work};
 use trunkline_shards::session::role::FileDone;
 
 /// What all jobs work with.
@@ -65,6 +65,7 @@ impl Job {
         let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
         figures.count_done(kind, bytes, begun.elapsed());
         let error = results.iter().find_map(|(_, done)| done.as_ref().err());
+        let error = error.filter(|error| **error != FileError::Closed);
         if error.is_some() {
             figures.count_failure();
         }
@@ -108,7 +109,7 @@ impl Job {
                     written += pieces.iter().map(Bytes::len).sum::<usize>()
                 }
                 Work::Read { bytes, .. } | Work::ReadIndex { bytes, .. } => read += *bytes as usize,
-                Work::Sync => is_synced = true,
+                Work::Sync | Work::Pack => is_synced = true,
                 _ => {}
             }
         }

@@ -4,6 +4,8 @@
 //! | file | what is in it |
 //! |---|---|
 //! | [`directory`] | the store's directory: lock, format, and which streams are there |
+//! | `format` | the number of its format |
+//! | `layers` | encryption and compression of files |
 //! | `names` | names of accounts and streams as names of directories |
 //! | `accounts` | which directory each account has |
 //! | `removal` | removes the directory of a stream, or sets it aside |
@@ -22,7 +24,7 @@
 //! | [`command`] | `trunkline store` |
 //! | `check` | verifies a store, without a server |
 //! | `detach` | makes the store of a cluster's server that of a single one |
-//! | [`transfer`] | converts a store of nats-server into ours, and back |
+//! | [`transfer`] | converts a store of nats-server into ours and back, and repairs streams |
 //! | [`measure`] | what the disk can do |
 
 mod accounts;
@@ -32,9 +34,11 @@ mod detach;
 pub mod directory;
 pub mod faults;
 pub mod figures;
+mod format;
 mod index_files;
 mod job;
 mod journal;
+mod layers;
 pub mod measure;
 mod names;
 mod raft_logs;

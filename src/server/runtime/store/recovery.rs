@@ -20,15 +20,15 @@
 )]
 
 use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
+use super::layers::{LogFile, rewriting};
 use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
 use crate::logger::Logger;
 use crate::runtime::files::ownership;
 use crate::runtime::progress;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -71,6 +71,7 @@ pub fn recover(
     let shown = store.path().display();
     let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
     super::journal::replay(store.path(), logger)?;
+    rewriting::encrypt_plain_files(store, logger)?;
     let listed = list(store).map_err(failed)?;
     if store.is_replicated() {
         check_accounts_listed(store, &listed)?;
@@ -103,6 +104,9 @@ pub(super) fn recover_listed(
     for path in listed.deleted {
         let _ = remove_remains(&path);
         progress::advance();
+    }
+    for path in listed.streams.iter().flat_map(|found| &found.unfinished) {
+        let _ = fs::remove_file(path);
     }
     for path in listed.foreign {
         tell_foreign(&path, logger);
@@ -273,13 +277,16 @@ fn offline(
     }
 }
 
-fn read_checkpoint(store: &StoreDirectory, directory: &StreamDirectory) -> Option<Checkpoint> {
-    let file = File::open(store.of(directory).join(CHECKPOINT)).ok()?;
-    let mut bytes = Vec::new();
-    let mut start = (&file).take(Checkpoint::START_BYTES);
-    start.read_to_end(&mut bytes).ok()?;
-    let left = Checkpoint::head_bytes(&bytes) - bytes.len() as u64;
-    (&file).take(left).read_to_end(&mut bytes).ok()?;
+pub(super) fn read_checkpoint(
+    store: &StoreDirectory,
+    directory: &StreamDirectory,
+) -> Option<Checkpoint> {
+    let file = LogFile::open(store, &store.of(directory).join(CHECKPOINT), false).ok()?;
+    let start = file
+        .read(0, u32::try_from(Checkpoint::START_BYTES).ok()?)
+        .ok()?;
+    let head_bytes = Checkpoint::head_bytes(&start).min(file.length().ok()?);
+    let bytes = file.read(0, u32::try_from(head_bytes).ok()?).ok()?;
     Checkpoint::from_bytes(&bytes, directory.number)
 }
 
@@ -331,8 +338,13 @@ fn unread(mut checkpoint: Checkpoint, fit: Fit, found: &Found) -> Option<Recover
 }
 
 /// Writes the checkpoint of a small stream that was read. A large log writes its own.
-fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -> io::Result<()> {
-    let mut files = find_files(directory.clone(), path)?.files;
+fn write_checkpoint(
+    store: &StoreDirectory,
+    directory: &StreamDirectory,
+    path: &Path,
+    opened: &Opened,
+) -> io::Result<()> {
+    let mut files = find_files(store, directory.clone(), path)?.files;
     if segments_bytes(&files) > SMALL_LOG_BYTES {
         return Ok(());
     }
@@ -341,9 +353,7 @@ fn write_checkpoint(directory: &StreamDirectory, path: &Path, opened: &Opened) -
     let bytes = checkpoint.to_bytes(directory.number);
     let file = path.join(CHECKPOINT);
     // If a crash tears it, its checksum is wrong.
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(file)?.write_all(&bytes)
+    LogFile::create(store.key(), &file, false)?.write(0, &[bytes.into()])
 }
 
 /// Opens one stream. `None` if its directory is set aside.
@@ -375,7 +385,7 @@ fn open(
         let is_unfinished = opened.states.is_empty()
             && opened.log.state().last == 0
             && !is_damaged
-            && find_files((*directory).clone(), &path)
+            && find_files(store, (*directory).clone(), &path)
                 .is_ok_and(|now| now.others.is_empty() && now.files.is_empty())
             && last_known(store, &directory).is_none();
         if !is_unfinished {
@@ -400,7 +410,7 @@ fn open(
         );
     } else if !is_damaged && fit != Fit::Exact {
         // Without a checkpoint, the next start reads the files again.
-        let _ = write_checkpoint(&directory, &path, &opened);
+        let _ = write_checkpoint(store, &directory, &path, &opened);
     }
     Some(Recovered {
         directory,

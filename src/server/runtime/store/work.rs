@@ -3,14 +3,15 @@
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
 use super::journal::Journal;
+use super::layers::{self, LogFile, rewriting};
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use trunkline_jetstream::store::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
@@ -62,11 +63,11 @@ pub(super) fn perform_with_reserve(
         }
         chain
             .release(&order)
-            .and_then(|()| chain.perform(order.file, &order.work))
+            .and_then(|()| chain.perform(&order))
             .map_err(|error| {
                 let what = meaning(&error);
                 failed = Some(what);
-                if let Some(report) = report.take() {
+                if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
                     match order.work {
                         Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
                         Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
@@ -86,6 +87,7 @@ pub(super) fn perform_with_reserve(
 
 fn meaning(error: &io::Error) -> FileError {
     match error.kind() {
+        layers::CLOSED if error.raw_os_error().is_none() => FileError::Closed,
         // The last one: a limit of the process on the size of its files.
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
             FileError::Full
@@ -102,7 +104,7 @@ struct Chain<'a> {
     stream: PathBuf,
     /// The last file that was used. A write and its sync need the same descriptor: then the sync
     /// fails also if the sync of another chain has met the error first.
-    open: Option<(FileNumber, Access, File)>,
+    open: Option<(FileNumber, Access, LogFile)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +128,8 @@ impl Chain<'_> {
         let Syncs::AtOnce(journal) = self.syncs else {
             return Ok(());
         };
+        // The journal has the places of the stored bytes.
+        let header = self.store.key().map_or(0, |_| layers::HEADER_BYTES);
         let from = |offset: u32| u64::from(offset)..u64::MAX;
         match order.work {
             // The journal may still have waves of a removed directory with the same name.
@@ -135,11 +139,13 @@ impl Chain<'_> {
             _ if order.is_append => Ok(()),
             // A start trusts a checkpoint only if no segment was written after it.
             Work::Make => journal.release(&self.stream, from(0)),
-            Work::Replace { .. } => journal.release(&self.path(order.file), from(0)),
-            Work::Truncate { bytes } => journal.release(&self.path(order.file), from(bytes)),
+            Work::Replace { .. } | Work::Pack => journal.release(&self.path(order.file), from(0)),
+            Work::Truncate { bytes } => {
+                journal.release(&self.path(order.file), from(bytes + header))
+            }
             Work::Write { offset, ref pieces } => {
                 let bytes: usize = pieces.iter().map(Bytes::len).sum();
-                let start = u64::from(offset);
+                let start = u64::from(offset + header);
                 journal.release(&self.path(order.file), start..start + bytes as u64)
             }
             // A stream whose segments cannot be flushed can be deleted all the same.
@@ -148,10 +154,10 @@ impl Chain<'_> {
         }
     }
 
-    fn perform(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
-        let result = self.attempt(number, work);
+    fn perform(&mut self, order: &FileOp) -> io::Result<Bytes> {
+        let (work, result) = (&order.work, self.attempt(order));
         if let Some(reserve) = self.reserve
-            && !matches!(work, Work::WriteIndex { .. })
+            && !matches!(work, Work::WriteIndex { .. } | Work::Pack)
             && result.as_ref().is_err_and(is_lack_of_space)
         {
             reserve.release();
@@ -161,13 +167,14 @@ impl Chain<'_> {
                 Work::Sync | Work::SyncDirectory | Work::Replace { .. }
             );
             if !has_flush {
-                return self.attempt(number, work);
+                return self.attempt(order);
             }
         }
         result
     }
 
-    fn attempt(&mut self, number: FileNumber, work: &Work) -> io::Result<Bytes> {
+    fn attempt(&mut self, order: &FileOp) -> io::Result<Bytes> {
+        let (store, number, work) = (self.store, order.file, &order.work);
         let _change = match (self.syncs, work) {
             (Syncs::Later(unsynced), Work::Write { .. } | Work::Truncate { .. }) => {
                 Some(unsynced.begin_change())
@@ -188,27 +195,19 @@ impl Chain<'_> {
                     File::open(directory)?.sync_all()?;
                 }
             }
-            Work::Allocate { bytes } => allocate(self.file(number, Access::Write)?, bytes)?,
-            Work::Write { offset, ref pieces } => {
-                let file = self.file(number, Access::Write)?;
-                let mut offset = u64::from(offset);
-                for piece in pieces {
-                    file.write_all_at(piece, offset)?;
-                    offset += piece.len() as u64;
-                }
-            }
+            Work::Allocate { bytes } => self.writable(order)?.allocate(bytes)?,
+            Work::Write { offset, ref pieces } => self.writable(order)?.write(offset, pieces)?,
             Work::Sync => match self.syncs {
-                Syncs::AtOnce(_) => self.file(number, Access::Write)?.sync_data()?,
+                Syncs::AtOnce(_) => self.file(number, Access::Write)?.file().sync_data()?,
                 Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
                 Syncs::ByCaller => {}
             },
-            Work::Truncate { bytes } => self
-                .file(number, Access::Write)?
-                .set_len(u64::from(bytes))?,
+            Work::Truncate { bytes } => self.writable(order)?.truncate(store, bytes)?,
             Work::Read { offset, bytes } => {
-                return read(self.file(number, Access::Read)?, offset, bytes);
+                return self.file(number, Access::Read)?.read(offset, bytes);
             }
-            Work::List => return Ok(FileNumber::listing(&segments_in(&self.stream)?)),
+            Work::List => return Ok(FileNumber::listing(&segments_in(store, &self.stream)?)),
+            Work::Pack => rewriting::pack(store, &self.path(number))?,
             Work::Remove => {
                 self.sync_others()?;
                 match fs::remove_file(self.path(number)) {
@@ -228,9 +227,11 @@ impl Chain<'_> {
                 self.sync_others()?;
                 self.quarantine(number)?;
             }
-            Work::WriteIndex { ref bytes } => index_files::write(&self.index_path(number), bytes)?,
+            Work::WriteIndex { ref bytes } => {
+                index_files::write(store, &self.index_path(number), bytes)?
+            }
             Work::ReadIndex { offset, bytes } => {
-                return index_files::read(&self.index_path(number), offset, bytes);
+                return index_files::read(store, &self.index_path(number), offset, bytes);
             }
             Work::RemoveStream => self.store.remove(&self.stream)?,
         }
@@ -248,11 +249,9 @@ impl Chain<'_> {
     fn make(&mut self, number: FileNumber) -> io::Result<()> {
         self.store.clear_remains(&self.stream)?;
         let path = self.path(number);
-        let make = || {
-            let mut options = OpenOptions::new();
-            options.read(true).write(true).create(true).truncate(true);
-            options.mode(0o600).open(&path)
-        };
+        // The end mark has no secret, and is written again in its place.
+        let key = self.store.key().filter(|_| number != FileNumber::END_MARK);
+        let make = || LogFile::create(key, &path, true);
         let file = match make() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.store.create(&self.stream)?;
@@ -264,17 +263,29 @@ impl Chain<'_> {
         Ok(())
     }
 
-    fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&File> {
-        let is_open = |open: &(FileNumber, Access, File)| (open.0, open.1) == (number, access);
+    fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&LogFile> {
+        let is_open = |open: &(FileNumber, Access, LogFile)| (open.0, open.1) == (number, access);
         if !self.open.as_ref().is_some_and(is_open) {
             // Descriptors may be scarce.
             self.open = None;
-            let mut options = OpenOptions::new();
-            options.read(true).write(access == Access::Write);
-            self.open = Some((number, access, options.open(self.path(number))?));
+            let file = LogFile::open(self.store, &self.path(number), access == Access::Write)?;
+            self.open = Some((number, access, file));
         }
         let file = self.open.as_ref().map(|(.., file)| file);
         file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
+    }
+
+    /// The file of an order that changes it.
+    fn writable(&mut self, order: &FileOp) -> io::Result<&LogFile> {
+        let (store, number) = (self.store, order.file);
+        let file = self.file(number, Access::Write)?;
+        if order.is_append {
+            file.check_open(store)?;
+        } else if file.is_packed() {
+            self.open = None;
+            rewriting::unpack(store, &self.path(number))?;
+        }
+        self.file(number, Access::Write)
     }
 
     /// Renames a file that is no segment, and overwrites no earlier one.

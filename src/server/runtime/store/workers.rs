@@ -268,7 +268,7 @@ impl Shared {
             added.extend(jobs.extract_if(.., |job| {
                 let wave = SmallWave::of(&job.orders).expect("only small waves wait here");
                 let stream = self.disk.store.of(&job.orders[0].directory);
-                batch.add(stream, &wave).is_ok()
+                batch.add(&self.disk.store, stream, &wave).is_ok()
             }));
         });
         if let Some(Err(error)) = result {
@@ -329,7 +329,8 @@ mod tests {
         }
 
         fn in_cluster(scratch: &Scratch) -> Stage {
-            let store = StoreDirectory::open_for(scratch.path(), Some("a")).expect("a store");
+            let store = StoreDirectory::open_for(scratch.path(), Some("a"), &Default::default())
+                .expect("a store");
             Stage::with(store, SyncInterval::Always)
         }
 

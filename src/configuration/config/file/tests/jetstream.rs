@@ -174,11 +174,10 @@ fn the_system_account_has_no_jetstream() {
 
 #[test]
 fn settings_that_are_missing_here_are_refused_by_name() {
-    for setting in ["key: secret", "prev_key: secret", "tpm { keys_file: x }"] {
-        let reason = refused(&format!("jetstream {{ {setting} }}"));
-        assert!(reason.ends_with(" is not supported yet"), "{reason}");
-        assert!(!reason.contains("secret"), "{reason}");
-    }
+    let reason = refused("jetstream { tpm { keys_file: secret } }");
+    assert!(reason.ends_with(" is not supported yet"), "{reason}");
+    assert!(!reason.contains("secret"), "{reason}");
+    assert!(refused("jetstream { cipher: des }").starts_with("Unknown cipher type"));
     assert_eq!(
         refused("jetstream { domain: 'a.b' }"),
         "invalid domain name: may not contain ., * or >"

@@ -4,9 +4,10 @@ use super::extents::{ANCHOR_BYTES, Extents};
 use super::file::{HalfWriter, identity};
 use super::format::{Anchor, BATCH_HEAD_BYTES, ENTRY_HEAD_BYTES, Entry, HALF_BYTES};
 use super::{Journal, JournalFile, held, relative};
-use crate::runtime::store::work;
+use crate::runtime::store::directory::StoreDirectory;
+use crate::runtime::store::layers::LogFile;
 use bytes::Bytes;
-use std::fs::OpenOptions;
+
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -106,12 +107,13 @@ impl Batch<'_> {
     /// a flush of its own, and may be written again.
     pub(in crate::runtime::store) fn add(
         &mut self,
+        store: &StoreDirectory,
         stream: PathBuf,
         wave: &SmallWave<'_>,
     ) -> io::Result<()> {
-        let (mut segment, offset) = (stream, wave.offset);
+        let mut segment = stream;
         segment.push(wave.file.name());
-        let (path, data) = (
+        let (path, mut data) = (
             relative(&self.journal.store, &segment),
             wave.pieces.concat(),
         );
@@ -119,7 +121,10 @@ impl Batch<'_> {
         if self.entries.len() + bytes > self.writer.room() {
             return Err(ErrorKind::StorageFull.into());
         }
-        let file = OpenOptions::new().read(true).write(true).open(&segment)?;
+        let log_file = LogFile::open(store, &segment, true)?;
+        log_file.check_open(store)?;
+        log_file.encrypt(wave.offset, &mut data);
+        let (file, offset) = (log_file.file(), log_file.place_of(wave.offset));
         let mut anchor = None;
         if !held(self.extents.read()).ends_at(path, offset) {
             // A snapshot of the segment's volume must have all that was acknowledged.
@@ -135,7 +140,7 @@ impl Batch<'_> {
             });
         }
         if let Some(bytes) = wave.allocate {
-            work::allocate(&file, bytes)?;
+            log_file.allocate(bytes)?;
         }
         file.write_all_at(&data, offset.into())?;
         let entry = Entry {

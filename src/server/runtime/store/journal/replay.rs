@@ -5,8 +5,9 @@ use super::format::{Anchor, HALF_BYTES, Head};
 use super::{NAME, file, relative};
 use crate::logger::Logger;
 use crate::runtime::files::ownership;
+use crate::runtime::store::directory::StoreDirectory;
+use crate::runtime::store::layers::{LogFile, Stored};
 use crate::runtime::store::{removal, work};
-use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
@@ -99,28 +100,52 @@ impl Replay {
         extents.map_or(&[], Vec::as_slice)
     }
 
+    /// A file as it is after the replay.
+    pub(in crate::runtime::store) fn open(
+        &self,
+        store: &StoreDirectory,
+        path: &Path,
+    ) -> io::Result<LogFile<Replayed<'_>>> {
+        LogFile::of(store, Replayed(File::open(path)?, self.of(path)))
+    }
+
     /// Gives the files in the directory `stream` the lengths that they have after the replay.
     pub(in crate::runtime::store) fn lengthen(
         &self,
+        store: &StoreDirectory,
         stream: &Path,
         files: &mut [(FileNumber, u64)],
     ) {
         for (file, length) in files {
-            let ends = self.of(&stream.join(file.name())).iter().map(Extent::end);
-            *length = ends.fold(*length, u64::max);
+            let path = stream.join(file.name());
+            if !self.of(&path).is_empty() {
+                // What cannot be opened is reported by its first read.
+                *length = self
+                    .open(store, &path)
+                    .and_then(|file| file.length())
+                    .unwrap_or(*length);
+            }
         }
     }
+}
 
-    /// Reads a range of a file as it is after the replay.
-    pub(in crate::runtime::store) fn read_file(
-        &self,
-        path: &Path,
-        offset: u32,
-        bytes: u32,
-    ) -> io::Result<Bytes> {
-        let mut content = Vec::from(work::read(&File::open(path)?, offset, bytes)?);
+/// A file, and what the journal has of it.
+#[derive(Debug)]
+pub(in crate::runtime::store) struct Replayed<'a>(File, &'a [Extent]);
+
+impl Stored for Replayed<'_> {
+    fn length(&self) -> io::Result<u64> {
+        Ok(self
+            .1
+            .iter()
+            .map(Extent::end)
+            .fold(self.0.length()?, u64::max))
+    }
+
+    fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
+        let mut content = self.0.read_range(offset, bytes)?;
         let (offset, bytes) = (offset as usize, bytes as usize);
-        for extent in self.of(path) {
+        for extent in self.1 {
             let start = extent.offset as usize;
             let end = (start + extent.data.len()).min(offset + bytes);
             if end > offset {
@@ -132,7 +157,7 @@ impl Replay {
                 }
             }
         }
-        Ok(content.into())
+        Ok(content)
     }
 }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
 //! | `own` | reads and writes our logs |
+//! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
 //! | `staging` | the directory of the new store until it is whole, and the last step |
 //! | `report` | the lines for the operator |
 //!
@@ -18,6 +19,7 @@
 mod nats_reader;
 mod nats_writer;
 mod own;
+pub(super) mod repair;
 mod report;
 mod staging;
 
@@ -191,7 +193,9 @@ impl Transfer {
     fn open_source(&self, parent: &Path) -> Result<Store, String> {
         let root = parent.join(STORE);
         if self.is_export {
-            Ok(Store::Own(OwnStore::new(StoreDirectory::inspect(parent)?)?))
+            Ok(Store::Own(OwnStore::new(StoreDirectory::inspect(
+                parent, &self.keys,
+            )?)?))
         } else if directory::is_store(&root) {
             Err(format!("{} is a store of Trunkline", root.display()))
         } else if root.try_exists().map_err(failure(&root))? {
@@ -286,7 +290,11 @@ impl Transfer {
     ) -> Result<bool, String> {
         let target = match self.is_export {
             true => Store::Nats(staging.create_store()?),
-            false => Store::Own(OwnStore::new(StoreDirectory::open(staging.path())?)?),
+            false => Store::Own(OwnStore::new(StoreDirectory::open_for(
+                staging.path(),
+                None,
+                &self.keys,
+            )?)?),
         };
         Status::show_during(entries.len(), |status| {
             for entry in entries {

@@ -91,10 +91,7 @@ impl<'a> NatsReader<'a> {
         }
         let (plain, seed) = files.read_meta(&entry.path, Owner::Stream(name), name)??;
         let mut stream = meta::read_stream(name, &plain, &mut findings.notes)?;
-        if seed.is_some() {
-            let note = "it is decrypted: Trunkline does not encrypt its files";
-            findings.notes.push(note.to_owned());
-        }
+
         for (name, path) in names_in(&entry.path.join("obs"))? {
             if path.is_file() || names_in(&path)?.is_empty() {
                 continue;

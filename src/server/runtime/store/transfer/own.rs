@@ -1,7 +1,7 @@
 //! Our store as the source or the target of a transfer. A stream is opened as by `store check`, so
 //! reading changes nothing. It is written by its log, as by a server, but without flushes.
 
-use super::super::check::{Checked, check_log};
+use super::super::check::{Checked, Files, check_log};
 use super::super::directory::{StoreDirectory, find_files};
 use super::super::journal::Replay;
 use super::super::work::{self, Syncs};
@@ -9,7 +9,7 @@ use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, rand
 use crate::runtime::clock::unix_seconds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::config::{Compression, StreamConfig};
 use trunkline_jetstream::store::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 use trunkline_jetstream::stream::PortableStream;
 
@@ -24,8 +24,7 @@ pub(super) struct OwnStore {
 
 #[derive(Debug)]
 pub(super) struct OwnReader<'a> {
-    replay: &'a Replay,
-    path: &'a Path,
+    files: Files<'a>,
     log: Log,
     stream: PortableStream,
 }
@@ -76,20 +75,20 @@ impl OwnStore {
         let (path, replay) = (&entry.path, &self.replay);
         let directory = self.directory.owner_of(path).and_then(|(_, own)| own);
         let directory = directory.expect("the store has listed or created it");
-        let found = find_files(directory, path).map_err(failure(path))?;
-        let Checked { opened, faults, .. } = check_log(found, false, path, replay);
+        let found = find_files(&self.directory, directory, path).map_err(failure(path))?;
+        let files = Files {
+            store: &self.directory,
+            path,
+            replay,
+        };
+        let Checked { opened, faults, .. } = check_log(found, files);
         let Some(log) = opened.map(|opened| opened.log) else {
             return Err(faults.join("; ").into());
         };
         for fault in replay.faults.iter().chain(&faults) {
             findings.lose(fault)?;
         }
-        Ok(PortableStream::of(&log).map(|stream| OwnReader {
-            replay,
-            path,
-            log,
-            stream,
-        }))
+        Ok(PortableStream::of(&log).map(|stream| OwnReader { files, log, stream }))
     }
 
     pub(super) fn create(
@@ -102,14 +101,25 @@ impl OwnStore {
             stream: stream.config.name.clone(),
             number: u64::from_le_bytes(random()?),
         };
-        let path = self.directory.of(&directory);
+        OwnWriter::new(&self.directory, directory, &stream.config)
+    }
+}
+
+impl<'a> OwnWriter<'a> {
+    pub(super) fn new(
+        store: &'a StoreDirectory,
+        directory: StreamDirectory,
+        config: &StreamConfig,
+    ) -> Result<OwnWriter<'a>, Failure> {
+        let path = store.of(&directory);
         let mut log = Log::in_files(Arc::new(directory), 1, u64::from_le_bytes(random()?));
         log.pin_index(Pinned::Nothing);
+        log.set_packing(config.compression == Compression::S2);
         Ok(OwnWriter {
-            store: &self.directory,
+            store,
             path,
             log,
-            bytes_max: StreamConfig::limit(stream.config.max_bytes).unwrap_or(u64::MAX),
+            bytes_max: StreamConfig::limit(config.max_bytes).unwrap_or(u64::MAX),
         })
     }
 }
@@ -120,26 +130,23 @@ impl Reader for OwnReader<'_> {
     }
 
     fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
-        let (mut missing, mut last) = (self.log.state().messages, 0);
-        for (file, length) in self.log.files_with_messages() {
-            let path = self.path.join(file.name());
-            let bytes = self.replay.read_file(&path, 0, length);
-            let bytes = bytes.map_err(failure(&path))?;
-            for (sequence, message) in self.log.messages_in_file(file, &bytes) {
-                if sequence > last {
-                    each(sequence, &message)?;
-                    (missing, last) = (missing - 1, sequence);
-                }
-            }
-        }
-        match missing {
+        match read_messages(&self.log, self.files, each)? {
             0 => Ok(()),
-            _ => findings.lose(format_args!("{missing} messages are damaged")),
+            missing => findings.lose(format_args!("{missing} messages are damaged")),
         }
     }
 }
 
 impl OwnWriter<'_> {
+    /// Writes what `save` adds to the log, and ends it. Returns its directory.
+    pub(super) fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
+        save(&mut self.log);
+        self.work(false)?;
+        self.log.mark_end();
+        self.work(true)?;
+        Ok(self.path.clone())
+    }
+
     /// Writes all changes, and does what else the log orders. `is_end`: with a checkpoint.
     fn work(&mut self, is_end: bool) -> Result<(), Failure> {
         self.log.fit_segments(self.bytes_max, false);
@@ -184,10 +191,26 @@ impl Writer for OwnWriter<'_> {
     }
 
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure> {
-        stream.save(&mut self.log, unix_seconds().unsigned_abs());
-        self.work(false)?;
-        self.log.mark_end();
-        self.work(true)?;
-        Ok(self.path.clone())
+        self.finish_with(|log| stream.save(log, unix_seconds().unsigned_abs()))
     }
+}
+
+/// Passes on the messages of a log in order. Returns how many are damaged.
+pub(super) fn read_messages(
+    log: &Log,
+    files: Files<'_>,
+    each: &mut EachMessage<'_>,
+) -> Result<u64, Failure> {
+    let (mut missing, mut last) = (log.state().messages, 0);
+    for (file, length) in log.files_with_messages() {
+        let bytes = files.read(&file.name(), 0, length);
+        let bytes = bytes.map_err(failure(&files.path.join(file.name())))?;
+        for (sequence, message) in log.messages_in_file(file, &bytes) {
+            if sequence > last {
+                each(sequence, &message)?;
+                (missing, last) = (missing - 1, sequence);
+            }
+        }
+    }
+    Ok(missing)
 }

@@ -134,21 +134,7 @@ impl Staging {
             name.push('+');
         }
         let kept = self.parent.join(name);
-        let swap = || {
-            // Not from the staging directory: the old store must never be in there.
-            fs::rename(&new, &kept)?;
-            let Err(error) = renameat_with(CWD, &kept, CWD, &root, RenameFlags::EXCHANGE) else {
-                return Ok(());
-            };
-            fs::rename(&kept, &new)?;
-            if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
-                return Err(io::Error::from(error));
-            }
-            // Network file systems need two steps.
-            fs::rename(&root, &kept)?;
-            fs::rename(&new, &root).inspect_err(|_| drop(fs::rename(&kept, &root)))
-        };
-        let swapped = swap().and_then(|()| self.sync_parent());
+        let swapped = exchange(&new, &root, &kept).and_then(|()| self.sync_parent());
         swapped.map_err(failure(&root))?;
         Ok(kept)
     }
@@ -166,6 +152,22 @@ impl Drop for Staging {
         self.lock = None;
         let _ = fs::remove_dir(&self.path);
     }
+}
+
+/// Puts the directory `new` in the place of `old`, which gets the free name `kept`.
+pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
+    // Not from the staging directory: the old files must never be in there.
+    fs::rename(new, kept)?;
+    let Err(error) = renameat_with(CWD, kept, CWD, old, RenameFlags::EXCHANGE) else {
+        return Ok(());
+    };
+    fs::rename(kept, new)?;
+    if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
+        return Err(io::Error::from(error));
+    }
+    // Network file systems need two steps.
+    fs::rename(old, kept)?;
+    fs::rename(new, old).inspect_err(|_| drop(fs::rename(kept, old)))
 }
 
 pub(super) fn create_directories(path: &Path) -> io::Result<()> {

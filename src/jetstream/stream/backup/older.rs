@@ -1,0 +1,193 @@
+//! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory: its
+//! configuration, its index, its blocks in order, and then its consumers.
+//!
+//! The index says which messages are alive, up to its last one. Without it, tombstones do.
+//!
+//! Invariant: a name in the archive is compared, and never used as a path.
+
+use super::ArchivedConsumer;
+use super::restore::{Content, failure, refusal};
+use crate::api::ArchivedState;
+use crate::archive::Entry;
+use crate::consumer::ArchivedProgress;
+use crate::consumer::config::ConsumerConfig;
+use crate::errors::ApiError;
+use crate::foreign::block::{self, Records};
+use crate::foreign::index::Index;
+use crate::foreign::{meta, progress};
+use crate::json::Time;
+use crate::replica::Machine;
+use crate::store::{Change, Forgotten, Sequence};
+use crate::stream::Stream;
+use crate::stream::job::Rest;
+use trunkline_configuration::base::budget::price;
+
+#[derive(Debug, Default)]
+pub(super) struct Older {
+    /// The name that the stream had. Checksums depend on it.
+    name: Option<String>,
+    index: Option<Index>,
+    /// The block that is being read, its number, and where its next record is.
+    block: Vec<u8>,
+    number: u32,
+    read: usize,
+    /// The last sequence that was used, and its time.
+    last: (Sequence, u64),
+    /// The consumer whose progress may follow.
+    consumer: Option<(String, ConsumerConfig)>,
+}
+
+/// Of a configuration.
+const META_BYTES_MAX: usize = 1 << 20;
+
+impl Older {
+    pub(super) fn take_file(
+        &mut self,
+        content: &mut Content,
+        stream: &mut Stream,
+        name: &str,
+        bytes: Vec<u8>,
+    ) -> Result<(), ApiError> {
+        stream
+            .log
+            .meter
+            .count(price::STREAM_REQUEST + bytes.len() / price::COPIED);
+        let parts: Vec<&str> = name.splitn(4, '/').collect();
+        if name.ends_with("meta.inf") && bytes.len() > META_BYTES_MAX {
+            return Err(failure("a configuration is too long"));
+        }
+        match (&parts[..], &self.name) {
+            (["meta.inf"], None) => {
+                let config: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+                let name = config["name"]
+                    .as_str()
+                    .ok_or_else(|| failure("meta.inf cannot be read"))?;
+                self.name = Some(name.to_owned());
+            }
+            (_, None) => return Err(failure("expected meta.inf first")),
+            (["errors.txt"], _) => {
+                return Err(failure(
+                    "the server that made the backup has noted an error in it",
+                ));
+            }
+            (["msgs", "index.db"], Some(name)) => self.index = Index::read(&bytes, name, None),
+            (["msgs", file], _) if file.strip_suffix(".idx").is_some() => {
+                return Err(failure(
+                    "archives of nats-server 2.9 and older are not supported by this server",
+                ));
+            }
+            (["msgs", file], _) => {
+                if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
+                    let plain = block::unpack(bytes)
+                        .map_err(|why| failure(format_args!("block {number}: {why}")))?;
+                    (self.block, self.number, self.read) = (plain, number, 0);
+                }
+            }
+            (["obs", name, "meta.inf"], _) => {
+                self.add_consumer(content, stream, &[])?;
+                let (config, _) = meta::read(&bytes).map_err(|why| refusal(name, &why))?;
+                self.consumer = Some(((*name).to_owned(), config));
+            }
+            (["obs", name, "o.dat"], _)
+                if self.consumer.as_ref().is_some_and(|it| it.0 == *name) =>
+            {
+                self.add_consumer(content, stream, &bytes)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn add_consumer(
+        &mut self,
+        content: &mut Content,
+        stream: &Stream,
+        state: &[u8],
+    ) -> Result<(), ApiError> {
+        let Some((name, config)) = self.consumer.take() else {
+            return Ok(());
+        };
+        let progress =
+            progress::read(state).ok_or_else(|| refusal(&name, &"its state is damaged"))?;
+        let own = ArchivedConsumer {
+            state: ArchivedProgress::of_portable(&progress, &config),
+            config,
+        };
+        content.add_consumer(stream, &name, own, state.len())
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.read < self.block.len()
+    }
+
+    /// Does one slice of the present block.
+    pub(super) fn take_records(
+        &mut self,
+        content: &mut Content,
+        stream: &mut Stream,
+    ) -> Result<Rest, ApiError> {
+        let (number, slice) = (self.number, stream.log.slice());
+        let checksum = block::checksum(self.name.as_deref().unwrap_or_default(), number);
+        let mut records = Records::new(&self.block[self.read..], checksum);
+        while records.bytes_left() > 0 && !stream.log.meter.has_reached(slice) {
+            let record = records
+                .next()
+                .ok_or_else(|| failure(format_args!("block {number} is damaged")))?;
+            let (sequence, time) = (record.sequence, record.time);
+            let index = self.index.as_ref().filter(|index| sequence <= index.last);
+            let is_alive = index.is_none_or(|index| {
+                index
+                    .blocks
+                    .get(&number)
+                    .is_some_and(|it| it.is_alive(sequence))
+            });
+            stream.log.meter.count(price::RECORD);
+            match record.content {
+                block::Content::Message(message)
+                    if is_alive && sequence >= stream.log.next_sequence() =>
+                {
+                    let (name, headers, payload) =
+                        (message.subject.as_bytes(), message.headers, message.payload);
+                    content.take_message(
+                        stream,
+                        &Entry {
+                            name,
+                            time: time.cast_signed(),
+                            sequence,
+                            headers,
+                            payload,
+                        },
+                    )?;
+                }
+                block::Content::Tombstone if stream.log.contains(sequence) => {
+                    match stream.apply(&Change::Remove(sequence, sequence)) {
+                        Forgotten::All => {}
+                        Forgotten::More | Forgotten::Waiting => return Ok(Rest::Reading),
+                    }
+                }
+                block::Content::Unusable if is_alive => {
+                    return Err(failure(format_args!(
+                        "message sequence {sequence} has no valid subject"
+                    )));
+                }
+                _ => {}
+            }
+            self.last = self.last.max((sequence, time));
+            self.read = self.block.len() - records.bytes_left();
+        }
+        Ok(Rest::More)
+    }
+
+    /// The archive has ended.
+    pub(super) fn finish(mut self, content: &mut Content, stream: &Stream) -> Result<(), ApiError> {
+        self.add_consumer(content, stream, &[])?;
+        let indexed = self.index.map(|index| (index.last, index.last_time));
+        let (last_seq, time) = self.last.max(indexed.unwrap_or_default());
+        content.state = Some(ArchivedState {
+            last_seq,
+            last_ts: Time::since_epoch(time),
+            ..ArchivedState::default()
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! The states of a damaged stream for its new log. *In `trunkline store repair`.*
+//!
+//! They are what a start would make of the damage (`damage.rs`), but for a configuration that is
+//! lost: a start leaves such a stream offline.
+
+use super::damage::{Damage, safe_progress};
+use super::saved::{Created, STREAM, config_of, consumer_of, is_readable, read};
+use super::sourcing::POSITIONS;
+use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
+use crate::consumer::PortableProgress;
+use crate::consumer::config::ConsumerConfig;
+use crate::json::{self, Time};
+use crate::store::{Doubt, Log, Report, SavedState};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub type States = BTreeMap<Box<[u8]>, SavedState>;
+
+#[derive(Debug)]
+pub struct Mended {
+    pub config: StreamConfig,
+    states: States,
+    /// What is lost or changed, for the operator.
+    pub notes: Vec<String>,
+}
+
+impl Mended {
+    /// `found` and `report` are of the log. `others` are states from elsewhere that may be older,
+    /// the best first. `now` is the time of day in nanoseconds.
+    ///
+    /// # Errors
+    /// If it has no configuration, and `name` is none for a stream.
+    pub fn of(
+        name: &str,
+        found: &States,
+        report: &Report,
+        others: &[&States],
+        now: u64,
+    ) -> Result<Mended, String> {
+        let config_in = |states: &States| read::<Created<StreamConfig>>(states.get(STREAM)?);
+        let (mut states, mut notes) = (found.clone(), Vec::new());
+        let mut own = match (
+            config_in(found),
+            others.iter().find(|it| config_in(it).is_some()),
+        ) {
+            (Some(own), _) => own,
+            (None, Some(other)) => {
+                notes.push("its configuration is taken from an earlier record of it".to_owned());
+                for (name, saved) in *other {
+                    states.entry(name.clone()).or_insert_with(|| saved.clone());
+                }
+                config_in(other).expect("it has one")
+            }
+            (None, None) => {
+                notes.push("LOST: its configuration. It has the defaults, and its name as its only subject".to_owned());
+                let config = StreamConfig {
+                    name: name.to_owned(),
+                    ..StreamConfig::default()
+                };
+                let config =
+                    config::check(config, &AccountLimits::default(), &ServerLimits::default());
+                let config = config.map_err(|error| error.description.into_owned())?;
+                Created {
+                    config,
+                    created: Time::since_epoch(now),
+                    ..Created::default()
+                }
+            }
+        };
+        own.damage.add(report, own.config.retention);
+        let mut damage = Damage::default();
+        damage.is_unconfirmed = own.damage.is_unconfirmed || config_in(found).is_none();
+        damage.offline_consumers = own.damage.offline_consumers;
+        let names = states.keys().chain(report.doubts.keys());
+        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
+        let mut kept = States::new();
+        for name in names {
+            let is_offline = damage.offline_consumers.contains(name);
+            match consumer(name, &states, report, now).filter(|_| !is_offline) {
+                Some((own, is_set_back)) => {
+                    kept.extend(own);
+                    notes.extend(
+                        is_set_back
+                            .then(|| format!("consumer {name:?} delivers some messages again")),
+                    );
+                }
+                None => {
+                    damage.offline_consumers.insert(name.to_owned());
+                    notes.push(format!(
+                        "LOST: consumer {name:?}. Create it again, or delete it"
+                    ));
+                }
+            }
+        }
+        if damage.is_unconfirmed {
+            notes.push("check its configuration, and update the stream. Until then its limits remove no message".to_owned());
+        }
+        kept.extend(
+            states
+                .remove_entry(POSITIONS)
+                .filter(|(name, saved)| is_readable(name, saved)),
+        );
+        own.damage = damage;
+        kept.insert(STREAM.into(), whole(json::write(&own)));
+        Ok(Mended {
+            config: own.config,
+            states: kept,
+            notes,
+        })
+    }
+
+    pub fn save(&self, log: &mut Log) {
+        for (name, saved) in &self.states {
+            log.put_state(name, &saved.value);
+            saved
+                .changes
+                .iter()
+                .for_each(|change| log.change_state(name, change));
+        }
+    }
+}
+
+/// The states of a consumer, and whether it is set back. `None` if it cannot go on.
+fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(States, bool)> {
+    let (config, name): (Box<[u8]>, Box<[u8]>) = (config_of(name).into(), name.as_bytes().into());
+    let [of_config, of_progress] = [&config, &name].map(|state| report.doubts.get(state).copied());
+    let saved = states
+        .get(&config)
+        .filter(|_| of_config != Some(Doubt::Lost))?;
+    let own: Created<ConsumerConfig> = read(saved)?;
+    let mut kept = States::from([(config, saved.clone())]);
+    let Some(saved) = states.get(&name) else {
+        // Where it has begun may be lost.
+        return of_config.or(of_progress).is_none().then_some((kept, false));
+    };
+    let (progress, is_set_back) = safe_progress(saved, of_progress)?;
+    let anew =
+        || PortableProgress::of(&progress, &own.config).to_state(&own.config, now / 1_000_000_000);
+    kept.insert(
+        name,
+        if is_set_back {
+            whole(anew())
+        } else {
+            saved.clone()
+        },
+    );
+    Some((kept, is_set_back))
+}
+
+fn whole(value: Vec<u8>) -> SavedState {
+    SavedState {
+        value,
+        changes: Vec::new(),
+    }
+}

@@ -1,0 +1,239 @@
+//! Encryption and compression, as layers between a log and its files. *On threads that may wait.*
+//!
+//! A log sees the same offsets, lengths and bytes with any layers. The first bytes of a file say
+//! which ones it has. Compression is the upper one.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `encrypted` | the header of an encrypted file, and its stream cipher |
+//! | `keys` | the key of the store, sealed with the configured one |
+//! | `packed` | the frames of a compressed segment |
+//! | `rewriting` | gives a file other layers |
+//!
+//! Invariant: the format of a store says that it has layers before the first such file is there.
+//! Other stores pay nothing for them.
+
+mod encrypted;
+pub(super) mod keys;
+mod packed;
+pub(super) mod rewriting;
+
+use super::directory::StoreDirectory;
+use super::work;
+use bytes::Bytes;
+use encrypted::{FileCipher, Header};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use trunkline_jetstream::store::refill_erased;
+
+pub(super) use encrypted::{HEADER_BYTES, StoreKey};
+
+/// The bytes of a file as they are stored.
+pub(super) trait Stored {
+    /// At the end of the file the result is shorter.
+    fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>>;
+    fn length(&self) -> io::Result<u64>;
+}
+
+/// A file of a log, with its layers.
+#[derive(Debug)]
+pub(super) struct LogFile<S = File> {
+    stored: S,
+    cipher: Option<FileCipher>,
+    /// The length of its content, if it is compressed.
+    packed: Option<u32>,
+}
+
+/// The error of a wave for a file that takes no more. The log goes on in a new one.
+pub(super) const CLOSED: ErrorKind = ErrorKind::ResourceBusy;
+
+impl Stored for File {
+    fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
+        work::read(self, offset, bytes).map(Vec::from)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+}
+
+impl<S: Stored> LogFile<S> {
+    /// Finds the layers of a file that is open.
+    pub(super) fn of(store: &StoreDirectory, stored: S) -> io::Result<LogFile<S>> {
+        let (cipher, packed) = (None, None);
+        let mut own = LogFile {
+            stored,
+            cipher,
+            packed,
+        };
+        if !store.has_layers() {
+            return Ok(own);
+        }
+        let mut start = own
+            .stored
+            .read_range(0, HEADER_BYTES + packed::HEAD_BYTES)?;
+        if let Some(header) = Header::read(&start) {
+            let cipher = store.key().and_then(|key| key.cipher_of(header));
+            let cipher = cipher.ok_or_else(foreign)?;
+            start.drain(..HEADER_BYTES as usize);
+            cipher.apply(0, &mut start);
+            own.cipher = Some(cipher);
+        }
+        own.packed = packed::content_length(&start, &own)?;
+        Ok(own)
+    }
+
+    /// The length of its content.
+    pub(super) fn length(&self) -> io::Result<u64> {
+        self.packed
+            .map_or_else(|| self.decrypted_length(), |length| Ok(length.into()))
+    }
+
+    /// At the end of its content the result is shorter.
+    pub(super) fn read(&self, offset: u32, bytes: u32) -> io::Result<Bytes> {
+        let content = match self.packed {
+            Some(length) => packed::read(self, length, offset, bytes)?,
+            None => self.decrypted(offset, bytes)?,
+        };
+        // It would be taken for damage.
+        if offset == 0 && (Header::read(&content).is_some() || packed::is_head(&content)) {
+            return Err(foreign());
+        }
+        Ok(content.into())
+    }
+
+    fn decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
+        let mut content = self.stored.read_range(self.place_of(offset), bytes)?;
+        self.cipher
+            .iter()
+            .for_each(|cipher| cipher.apply(offset, &mut content));
+        Ok(content)
+    }
+
+    fn decrypted_length(&self) -> io::Result<u64> {
+        Ok(self
+            .stored
+            .length()?
+            .saturating_sub(self.place_of(0).into()))
+    }
+
+    /// Where an offset below compression is in the stored bytes.
+    pub(super) fn place_of(&self, offset: u32) -> u32 {
+        offset.saturating_add(HEADER_BYTES * u32::from(self.cipher.is_some()))
+    }
+}
+
+fn foreign() -> io::Error {
+    io::Error::other("it is an encrypted or compressed file of another store")
+}
+
+impl LogFile {
+    pub(super) fn open(
+        store: &StoreDirectory,
+        path: &Path,
+        will_write: bool,
+    ) -> io::Result<LogFile> {
+        LogFile::of(
+            store,
+            OpenOptions::new().read(true).write(will_write).open(path)?,
+        )
+    }
+
+    /// Creates a file, or empties it. With a key it is encrypted. Only a file that `takes_waves`
+    /// can be the open segment of a log.
+    pub(super) fn create(
+        key: Option<&StoreKey>,
+        path: &Path,
+        takes_waves: bool,
+    ) -> io::Result<LogFile> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true);
+        let stored = options.mode(0o600).open(path)?;
+        let cipher = key.map(|key| key.new_cipher(takes_waves)).transpose()?;
+        if let Some(cipher) = &cipher {
+            stored.write_all_at(&cipher.header.to_bytes(), 0)?;
+        }
+        Ok(LogFile {
+            stored,
+            cipher,
+            packed: None,
+        })
+    }
+
+    pub(super) fn file(&self) -> &File {
+        &self.stored
+    }
+
+    pub(super) fn is_packed(&self) -> bool {
+        self.packed.is_some()
+    }
+
+    /// Fails with [`CLOSED`] unless a wave may be added. A cipher must not cover an offset twice,
+    /// and an earlier process may have written more than the file has now.
+    pub(super) fn check_open(&self, store: &StoreDirectory) -> io::Result<()> {
+        let is_open = |key: &StoreKey| {
+            self.cipher
+                .as_ref()
+                .is_some_and(|it| key.is_open(it.header))
+        };
+        match self.packed.is_none() && store.key().is_none_or(is_open) {
+            true => Ok(()),
+            false => Err(CLOSED.into()),
+        }
+    }
+
+    /// An encrypted file reserves no space: zeros there would not read as zeros.
+    pub(super) fn allocate(&self, bytes: u32) -> io::Result<()> {
+        match self.cipher {
+            Some(_) => Ok(()),
+            None => work::allocate(&self.stored, bytes),
+        }
+    }
+
+    /// Turns bytes for an offset into what is stored at [`LogFile::place_of`].
+    pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
+        self.cipher
+            .iter()
+            .for_each(|cipher| cipher.apply(offset, bytes));
+    }
+
+    /// Writes the pieces one after the other.
+    pub(super) fn write(&self, offset: u32, pieces: &[Bytes]) -> io::Result<()> {
+        assert!(self.packed.is_none(), "a file is unpacked for a write");
+        if self.cipher.is_some() {
+            let (mut bytes, mut filled) = (pieces.concat(), Ok(()));
+            refill_erased(&mut bytes, offset, |content| {
+                filled = encrypted::fill(content)
+            });
+            return filled.and_then(|()| self.write_whole(offset, &mut bytes));
+        }
+        let mut offset = u64::from(offset);
+        for piece in pieces {
+            self.stored.write_all_at(piece, offset)?;
+            offset += piece.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// `bytes` are encrypted in their place.
+    fn write_whole(&self, offset: u32, bytes: &mut [u8]) -> io::Result<()> {
+        self.encrypt(offset, bytes);
+        self.stored
+            .write_all_at(bytes, self.place_of(offset).into())
+    }
+
+    pub(super) fn truncate(&self, store: &StoreDirectory, bytes: u32) -> io::Result<()> {
+        assert!(self.packed.is_none(), "a file is unpacked for a cut");
+        if let Some((key, cipher)) = store.key().zip(self.cipher.as_ref())
+            && self.length()? > bytes.into()
+        {
+            key.close(cipher.header);
+        }
+        self.stored.set_len(self.place_of(bytes).into())
+    }
+}
+
+#[cfg(test)]
+mod tests;

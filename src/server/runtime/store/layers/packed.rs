@@ -1,0 +1,136 @@
+//! A compressed segment: its content in frames of equal length, each packed with Snappy.
+//!
+//! ```text
+//! head: magic and version [8] | length of the content u32 | crc u32
+//! file: head | for each frame, where it begins u32 | where the last one ends u32 | frames | head
+//! ```
+//!
+//! A frame that packing would not make shorter is as it was. Frames have no checksum, as their
+//! records have one: a frame that cannot be unpacked reads as zeros, and costs only its records.
+
+use super::{LogFile, Stored};
+use snap::raw::{Decoder, Encoder, max_compress_len};
+use std::io;
+
+pub(super) const HEAD_BYTES: u32 = 16;
+const MAGIC: &[u8; 8] = b"TRKLPAK\x01";
+/// A read of one message unpacks so much.
+const FRAME_BYTES: u32 = 32 << 10;
+/// What is read and written at once.
+const SLICE_BYTES: u32 = 32 * FRAME_BYTES;
+/// So many frames tell whether packing saves [`GAIN_PART`] of a file. Otherwise it stays plain.
+const SAMPLES: u32 = 8;
+const GAIN_PART: usize = 10;
+
+fn head(length: u32) -> Vec<u8> {
+    let mut head = [&MAGIC[..], &length.to_le_bytes()].concat();
+    head.extend(crc32c::crc32c(&head).to_le_bytes());
+    head
+}
+
+fn length_in(bytes: &[u8]) -> Option<u32> {
+    let length = u32::from_le_bytes(*bytes.strip_prefix(MAGIC)?.first_chunk()?);
+    bytes.starts_with(&head(length)).then_some(length)
+}
+
+pub(super) fn is_head(bytes: &[u8]) -> bool {
+    length_in(bytes).is_some()
+}
+
+/// `None` if the file, which begins with `start`, is not compressed.
+pub(super) fn content_length(start: &[u8], file: &LogFile<impl Stored>) -> io::Result<Option<u32>> {
+    let is_other = [b"TRKLSEG", b"TRKLIDX", b"TRKLCHK"]
+        .iter()
+        .any(|magic| start.starts_with(*magic));
+    if is_other || is_head(start) {
+        return Ok(length_in(start));
+    }
+    let end = u32::try_from(file.decrypted_length()?).unwrap_or(0);
+    Ok(length_in(
+        &file.decrypted(end.saturating_sub(HEAD_BYTES), HEAD_BYTES)?,
+    ))
+}
+
+/// A range of a content of `length` bytes.
+pub(super) fn read(
+    file: &LogFile<impl Stored>,
+    length: u32,
+    offset: u32,
+    bytes: u32,
+) -> io::Result<Vec<u8>> {
+    let end = offset.saturating_add(bytes).min(length);
+    if offset >= end {
+        return Ok(Vec::new());
+    }
+    let (first, last) = (offset / FRAME_BYTES, (end - 1) / FRAME_BYTES);
+    let table = file.decrypted(HEAD_BYTES + 4 * first, 4 * (last - first + 2))?;
+    let places: Vec<u32> = table
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u32::from_le_bytes)
+        .collect();
+    let from = first * FRAME_BYTES;
+    let mut content = vec![0; ((last + 1).saturating_mul(FRAME_BYTES).min(length) - from) as usize];
+    for (frame, place) in content
+        .chunks_mut(FRAME_BYTES as usize)
+        .zip(places.windows(2))
+    {
+        let packed =
+            file.decrypted(place[0], place[1].saturating_sub(place[0]).min(FRAME_BYTES))?;
+        if packed.len() == frame.len() {
+            frame.copy_from_slice(&packed);
+        } else if Decoder::new().decompress(&packed, frame).is_err() {
+            frame.fill(0);
+        }
+    }
+    content.truncate((end - from) as usize);
+    content.drain(..(offset - from) as usize);
+    Ok(content)
+}
+
+/// Whether the first `length` bytes of a plain file are worth packing.
+pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
+    let (mut plain, mut packed) = (0, Vec::new());
+    for sample in 0..SAMPLES {
+        let frame = file.decrypted(length / SAMPLES * sample, FRAME_BYTES)?;
+        add_frame(&mut Encoder::new(), &frame, &mut packed);
+        plain += frame.len();
+    }
+    Ok(packed.len() < plain - plain / GAIN_PART)
+}
+
+/// Writes the `length` bytes of a plain file into an empty one.
+pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()> {
+    let (mut start, mut encoder, mut out) = (head(length), Encoder::new(), Vec::new());
+    let mut at = HEAD_BYTES + 4 * (length.div_ceil(FRAME_BYTES) + 1);
+    let place = |at: u32, out: &[u8]| at + u32::try_from(out.len()).expect("one slice");
+    for offset in (0..length).step_by(SLICE_BYTES as usize) {
+        let slice = from.decrypted(offset, SLICE_BYTES)?;
+        if place(0, &slice) != SLICE_BYTES.min(length - offset) {
+            return Err(io::Error::other("its length has changed meanwhile"));
+        }
+        out.clear();
+        for frame in slice.chunks(FRAME_BYTES as usize) {
+            start.extend(place(at, &out).to_le_bytes());
+            add_frame(&mut encoder, frame, &mut out);
+        }
+        to.write_whole(at, &mut out)?;
+        at = place(at, &out);
+    }
+    start.extend(at.to_le_bytes());
+    to.write_whole(at, &mut head(length))?;
+    to.write_whole(0, &mut start)
+}
+
+fn add_frame(encoder: &mut Encoder, frame: &[u8], out: &mut Vec<u8>) {
+    let before = out.len();
+    out.resize(before + max_compress_len(frame.len()), 0);
+    let packed = encoder.compress(frame, &mut out[before..]).ok();
+    let packed = packed.filter(|bytes| *bytes < frame.len());
+    out.truncate(before + packed.unwrap_or(0));
+    if packed.is_none() {
+        out.extend_from_slice(frame);
+    }
+}
