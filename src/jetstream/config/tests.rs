@@ -1,9 +1,7 @@
 //! What nats-server's dialogues in `tests/jetstream` do not show.
 
 use super::*;
-use crate::errors::{
-    ApiError, STREAM_INVALID_CONFIG, STREAM_MAX_BYTES_REQUIRED, STREAM_MAX_STREAM_BYTES_EXCEEDED,
-};
+use crate::errors::{ApiError, STREAM_MAX_BYTES_REQUIRED, STREAM_MAX_STREAM_BYTES_EXCEEDED};
 use crate::json::{UnknownFields, read};
 
 const SERVER: ServerLimits = ServerLimits {

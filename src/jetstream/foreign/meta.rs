@@ -65,7 +65,9 @@ pub fn read_consumer(
     stream: &StreamConfig,
 ) -> Result<PortableConsumer, String> {
     let (mut config, created): (ConsumerConfig, _) = read(plain)?;
-    let is_other = [&config.name, &config.durable].iter().any(|own| !own.is_empty() && *own != name);
+    let is_other = [&config.name, &config.durable]
+        .iter()
+        .any(|own| !own.is_empty() && *own != name);
     if !config::is_asset_name(name) || is_other {
         return Err("its configuration is that of another consumer".to_owned());
     }

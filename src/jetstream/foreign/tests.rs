@@ -141,8 +141,8 @@ proptest! {
     #[test]
     fn progress_that_fits_goes_there_and_back(
         marks in [0..50_u64, 0..50, 0..50, 0..50],
-        pending in prop::collection::vec([0..50_u64, any::<u64>(), 0..9000], 1..9),
-        again in prop::collection::vec([0..50_u64, any::<u64>()], 0..9),
+        pending in prop::collection::vec([0..50_u64, 0..u64::MAX, 0..9000], 1..9),
+        again in prop::collection::vec([0..50_u64, 0..u64::MAX], 0..9),
     ) {
         let mut file = vec![22, 2];
         file.numbers(&marks);
