@@ -87,8 +87,8 @@ pub struct Reader {
     unpacked: usize,
     plain: Plain,
     read: usize,
-    version: Version,
-    /// The name that an extended header has given the next file of a tar archive.
+    has_stream: bool, version: Version,
+ /// The name that an extended header has given the next file of a tar archive.
     long_name: Option<Vec<u8>>,
 }
 
@@ -139,7 +139,7 @@ impl Default for Reader {
             unpacked: 0,
             plain: Plain(Vec::new()),
             read: 0,
-            version: Version::Unknown,
+            has_stream: false, version: Version::Unknown,
             long_name: None,
         }
     }
@@ -258,7 +258,10 @@ impl Reader {
         if self.unpacked == self.packed.len() {
             return Ok(Next::Hungry);
         }
-        self.plain.0.drain(..std::mem::take(&mut self.read));
+        // The chunk that begins a stream of S2.
+ if !self.has_stream && self.packed[0] != 0xff { return Err("it is no archive of a stream: it is not packed with s2".to_owned()); }
+ self.has_stream = true;
+ self.plain.0.drain(..std::mem::take(&mut self.read));
         let before = self.plain.0.len();
         let intake = self.s2.open(&self.packed[self.unpacked..], &mut self.plain);
         self.unpacked += intake.taken;

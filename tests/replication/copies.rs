@@ -13,7 +13,10 @@ on_both_brands!(
 );
 
 fn copies_outlast_failovers_of_both_sides(launch: Launch) {
-    let mut cluster = Cluster::start(launch, 3);
+    // Each start of an encrypted replica begins new segments.
+    let mut cluster = Cluster::start_with(launch, 3, |_, member| {
+        member.jetstream = Some("key: sesame".to_owned())
+    });
     let mut ledger = Ledger::begin(&cluster, "O", 100);
     let mut client = cluster.client();
     client.add_stream("M", json!({"subjects": [], "mirror": {"name": "O"}}));

@@ -1,8 +1,8 @@
 //! The stores of a cluster that an earlier version has written: as a cluster, and each one alone
 //! after `trunkline store detach`.
 //!
-//! `tests/store/4.tar.gz` has the stores `s0` to `s2`. `WRITE_STORE=DIR` writes such stores with
-//! this version.
+//! `tests/store/4.tar.gz` has the stores `s0` to `s2`, and `6.tar.gz` the same with a key.
+//! `WRITE_STORE=DIR` writes such stores with this version.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, sequences};
@@ -17,7 +17,7 @@ use std::process::Command;
 #[test]
 fn stores_of_format_4_are_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        return write(Path::new(&folder));
+        return write(Path::new(&folder), "");
     }
     let mut cluster = sample();
     for member in &cluster.members {
@@ -27,6 +27,24 @@ fn stores_of_format_4_are_read() {
     cluster.start_all();
     cluster.settled("ORDERS", 3);
     verify(&mut cluster.client());
+}
+
+#[test]
+fn stores_of_format_6_are_read() {
+    const KEY: &str = "key: sesame";
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return write(Path::new(&folder), KEY);
+    }
+    let mut cluster = sample_of(6);
+    for member in &mut cluster.members {
+        let refused = member.try_start().expect_err("it is encrypted");
+        assert!(refused.contains("no key is configured"), "{refused}");
+        member.jetstream = Some(KEY.to_owned());
+    }
+    cluster.start_all();
+    cluster.settled("ORDERS", 3);
+    verify(&mut cluster.client());
+    assert!(!files::contains(cluster[0].store(), "fifth"));
 }
 
 #[test]
@@ -97,11 +115,16 @@ fn a_detach_that_ends_at_any_step_can_be_repeated() {
 
 /// Three servers on the sample's stores. They do not run yet.
 fn sample() -> Cluster {
+    sample_of(4)
+}
+
+fn sample_of(format: u8) -> Cluster {
     let (cluster, folder) = (
         Cluster::plan(trunkline(), 3),
         Folder::create().expect("a folder"),
     );
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/4.tar.gz");
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/store/{format}.tar.gz"));
     let mut tar = Command::new("tar");
     tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path());
     assert!(tar.status().expect("tar runs").success());
@@ -134,8 +157,10 @@ fn verify(client: &mut Client) {
 }
 
 /// Writes the sample. `s2` has missed the last changes, and the others are killed right after them.
-fn write(folder: &Path) {
-    let mut cluster = Cluster::start(trunkline(), 3);
+fn write(folder: &Path, lines: &str) {
+    let mut cluster = Cluster::start_with(trunkline(), 3, |_, member| {
+        member.jetstream = Some(lines.to_owned())
+    });
     let mut client = cluster[0].client();
     client.add_stream("ORDERS", json!({}));
     client.add_stream("KV", json!({"max_msgs_per_subject": 1}));

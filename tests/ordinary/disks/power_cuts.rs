@@ -2,7 +2,7 @@
 //! it is flushed, kill the server, and put the copies back.
 
 use super::calls::{self, Call, Kind};
-use super::tools::{PATIENCE, await_health, files, health, segments, store_check};
+use super::tools::{KEY, PATIENCE, await_health, files, health, segments, store_check};
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, Server, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,9 +104,14 @@ struct Stage<'a> {
 }
 
 fn with_stage(bytes_max: u32, test: impl FnOnce(&mut Stage<'_>) + Send) {
+    with_stage_of("", bytes_max, test);
+}
+
+/// `lines` are for the `jetstream` block.
+fn with_stage_of(lines: &str, bytes_max: u32, test: impl FnOnce(&mut Stage<'_>) + Send) {
     let disk = Disk::default();
     let run = || {
-        let server = StoringServer::start(Launch::trunkline(2));
+        let server = StoringServer::start_with(Launch::trunkline(2), lines);
         let mut client = server.client();
         for stream in 0..STREAMS {
             // Those with a limit begin new segments, and remove old ones.
@@ -263,9 +268,12 @@ fn the_journal_gives_back_what_a_power_cut_takes_from_segments() {
 #[test]
 fn power_cuts_among_retirements_erasures_and_removals_lose_nothing() {
     let cuts = std::env::var("POWER_CUTS").map_or(3, |cuts| cuts.parse().expect("a number"));
-    for seed in (0..cuts).step_by(3) {
+    for (seed, lines) in (0..cuts)
+        .step_by(3)
+        .flat_map(|seed| [(seed, ""), (seed, KEY)])
+    {
         // One message in ten is too large for the journal.
-        with_stage(36_000, |stage| {
+        with_stage_of(lines, 36_000, |stage| {
             let mut rng = Rng::from_seed(seed);
             for cut in 0..3 {
                 stage.await_journal();

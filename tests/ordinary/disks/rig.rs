@@ -36,6 +36,8 @@ struct Plan {
     /// The error for each call that fails, by its number.
     faults: BTreeMap<u32, i32>,
     syncs_later: bool,
+    /// The store is encrypted, and its streams are compressed.
+    has_layers: bool,
 }
 
 impl Plan {
@@ -51,6 +53,7 @@ impl Plan {
             name: format!("FILE_FAULT_SEEDS={seed}..{}", seed + 1),
             faults,
             syncs_later: seed % 4 == 3,
+            has_layers: seed % 3 == 1,
         }
     }
 
@@ -59,6 +62,7 @@ impl Plan {
             name: format!("FILE_FAULT_CALLS={call}..{}", call + 1),
             faults: BTreeMap::from([(call, error)]),
             syncs_later: false,
+            has_layers: false,
         }
     }
 
@@ -78,7 +82,7 @@ impl Plan {
         };
         let faults_so_far = || faults.load(SeqCst);
         let run = || {
-            let mut workload = Workload::new(lines, &faults_so_far);
+            let mut workload = Workload::new(lines, self.has_layers, &faults_so_far);
             workload.run();
             workload
         };

@@ -1,7 +1,7 @@
 //! What the tests of disks share: the files of a store, and many messages.
 
 use crate::support::jetstream::ApiClient;
-use crate::support::{Launch, Server, http, wait_until};
+use crate::support::{Folder, Launch, Server, http, wait_until};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,6 +10,9 @@ use std::time::Duration;
 
 /// How long anything may take on a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The line of the `jetstream` block for an encrypted store.
+pub(super) const KEY: &str = "key: 'open sesame'";
 
 /// All files below a folder, in the order of their paths.
 pub(super) fn files(folder: &Path) -> Vec<PathBuf> {
@@ -61,9 +64,22 @@ pub(super) fn await_health(server: &Server) {
 
 /// The exit code and the output of `store check`.
 pub(super) fn store_check(store: &Path) -> (Option<i32>, String) {
+    store_command("check", store)
+}
+
+/// The same for any such command. An encrypted store has the [`KEY`].
+pub(super) fn store_command(name: &str, store: &Path) -> (Option<i32>, String) {
+    let folder = Folder::create().expect("a folder");
+    let config = folder.path().join("key.conf");
+    fs::write(&config, format!("jetstream {{ {KEY} }}")).expect("a file");
     let program = Launch::trunkline(1).command().get_program().to_owned();
     let mut command = std::process::Command::new(program);
-    let output = command.args(["store", "check"]).arg(store).output();
+    let output = command
+        .args(["store", name])
+        .arg(store)
+        .arg("-c")
+        .arg(config)
+        .output();
     let output = output.expect("the program runs");
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text).into_owned();

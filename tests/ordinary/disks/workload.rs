@@ -18,6 +18,7 @@ pub(super) struct Workload<'a> {
     server: Option<Server>,
     launch: Launch,
     store: Folder,
+    has_layers: bool,
     streams: BTreeMap<&'static str, Model>,
     /// How many calls have failed so far.
     faults: &'a (dyn Fn() -> usize + Sync),
@@ -40,16 +41,23 @@ fn body(sequence: u64, bytes: usize) -> Vec<u8> {
 
 impl<'a> Workload<'a> {
     /// `lines` are for the `jetstream` block.
-    pub(super) fn new(lines: &str, faults: &'a (dyn Fn() -> usize + Sync)) -> Self {
+    pub(super) fn new(
+        lines: &str,
+        has_layers: bool,
+        faults: &'a (dyn Fn() -> usize + Sync),
+    ) -> Self {
         let store = Folder::create().expect("a folder");
         // With this limit, segments have 1 MB.
         let path = store.path();
-        let block = format!("jetstream {{\nstore_dir: {path:?}\nmax_file_store: 16MB\n{lines}\n}}");
+        let key = if has_layers { super::tools::KEY } else { "" };
+        let block =
+            format!("jetstream {{\nstore_dir: {path:?}\nmax_file_store: 16MB\n{lines}\n{key}\n}}");
         Workload {
             client: None,
             server: None,
             launch: Launch::trunkline(1).config_line(&block).flags(["-m", "-1"]),
             store,
+            has_layers,
             streams: BTreeMap::new(),
             faults,
             log: String::new(),
@@ -78,7 +86,11 @@ impl<'a> Workload<'a> {
     /// New streams, new segments, removed and copied ones, an erased message, a deleted stream.
     fn fill(&mut self) {
         self.create("IDLE", "");
-        self.create("LOG", r#","allow_rollup_hdrs":true"#);
+        let compression = if self.has_layers { "s2" } else { "none" };
+        self.create(
+            "LOG",
+            &format!(r#","allow_rollup_hdrs":true,"compression":"{compression}""#),
+        );
         self.create("QUEUE", r#","retention":"workqueue""#);
         self.create("GONE", "");
         for (stream, consumer) in [("LOG", "reader"), ("LOG", "brief"), ("QUEUE", "worker")] {
