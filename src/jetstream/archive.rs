@@ -87,8 +87,9 @@ pub struct Reader {
     unpacked: usize,
     plain: Plain,
     read: usize,
-    has_stream: bool, version: Version,
- /// The name that an extended header has given the next file of a tar archive.
+    has_stream: bool,
+    version: Version,
+    /// The name that an extended header has given the next file of a tar archive.
     long_name: Option<Vec<u8>>,
 }
 
@@ -139,7 +140,8 @@ impl Default for Reader {
             unpacked: 0,
             plain: Plain(Vec::new()),
             read: 0,
-            has_stream: false, version: Version::Unknown,
+            has_stream: false,
+            version: Version::Unknown,
             long_name: None,
         }
     }
@@ -259,9 +261,11 @@ impl Reader {
             return Ok(Next::Hungry);
         }
         // The chunk that begins a stream of S2.
- if !self.has_stream && self.packed[0] != 0xff { return Err("it is no archive of a stream: it is not packed with s2".to_owned()); }
- self.has_stream = true;
- self.plain.0.drain(..std::mem::take(&mut self.read));
+        if !self.has_stream && self.packed[0] != 0xff {
+            return Err("it is no archive of a stream: it is not packed with s2".to_owned());
+        }
+        self.has_stream = true;
+        self.plain.0.drain(..std::mem::take(&mut self.read));
         let before = self.plain.0.len();
         let intake = self.s2.open(&self.packed[self.unpacked..], &mut self.plain);
         self.unpacked += intake.taken;
