@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A compressed block is `cmp`, the byte 1, its plain length, an S2 stream of all but its last 8
-//! bytes, and those bytes.
+//! bytes, and those bytes. The length is not used: nats-server 2.11 writes the packed one there.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
 use crate::codec::Take;
@@ -68,14 +68,13 @@ pub fn unpack(block: Vec<u8>) -> Result<Vec<u8>, &'static str> {
         return Ok(block);
     };
     // The length of a plain record may look the same.
-    let Some(said) = rest.number().filter(|_| s2::begins_stream(rest)) else {
+    if rest.number().is_none() || !s2::begins_stream(rest) {
         return Ok(block);
-    };
+    }
     let (packed, end) = rest
         .split_last_chunk::<CHECKSUM_BYTES>()
         .ok_or("it is cut")?;
-    let bytes_max = usize::try_from(said).map_or(BYTES_MAX, |said| said.min(BYTES_MAX));
-    let mut plain = s2::unpack(packed, bytes_max)?;
+    let mut plain = s2::unpack(packed, BYTES_MAX)?;
     plain.extend_from_slice(end);
     Ok(plain)
 }

@@ -72,15 +72,15 @@ fn what_nats_server_cannot_store_is_refused() {
 }
 
 #[test]
-fn a_compressed_block_is_no_longer_than_it_says() {
+fn a_compressed_block_is_read_whatever_length_it_says() {
     let plain = three_messages();
     let (body, end) = plain.split_at(plain.len() - 8);
-    for (said, is_read) in [(plain.len() as u64, true), (u64::MAX, true), (20, false)] {
+    for said in [plain.len() as u64, u64::MAX, 20] {
         let mut packed = b"cmp\x01".to_vec();
         packed.number(said);
         S2::new(true).wrap([body].into_iter(), &mut packed);
         packed.extend_from_slice(end);
-        assert_eq!(block::unpack(packed).ok(), is_read.then(|| plain.clone()));
+        assert_eq!(block::unpack(packed).as_ref(), Ok(&plain));
     }
 }
 
