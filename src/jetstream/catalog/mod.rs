@@ -442,7 +442,8 @@ impl Catalog {
     }
 }
 
-/// The configuration in a request that creates or restores a stream, after the checks that need no other one.
+/// The configuration in a request that creates or restores a stream, after the checks that need no
+/// other one.
 pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let (name, is_restore) = (request.call.stream, request.call.kind == Kind::Restore);
     let mut config: StreamConfig = match is_restore {

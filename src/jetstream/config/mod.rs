@@ -17,7 +17,6 @@ mod update;
 
 use super::json::{Nanos, is_default};
 use super::store::Storage as Store;
-
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

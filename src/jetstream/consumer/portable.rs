@@ -1,5 +1,5 @@
-//! The progress of a consumer as far as nats-server has it too, so that it can move between the two.
-//! *In commands that move a store.*
+//! The progress of a consumer as far as nats-server has it too, so that it can move between the
+//! two. *In commands that move a store.*
 
 use super::config::ConsumerConfig;
 use super::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait, Progress};

@@ -26,7 +26,8 @@ pub enum InterestChange {
         id: InterestId,
         pattern: Box<str>,
     },
-    /// For the deliveries of a consumer, which it gets under the subjects that they are stored with.
+    /// For the deliveries of a consumer, which it gets under the subjects that they are stored
+    /// with.
     AddForDeliveries {
         id: InterestId,
         pattern: Box<str>,

@@ -29,8 +29,8 @@ pub(in crate::stream) struct Counters {
     bytes: usize,
 }
 
-/// The header of a counter that adds up those of other streams: the last value of each, by stream and
-/// subject.
+/// The header of a counter that adds up those of other streams: the last value of each, by stream
+/// and subject.
 pub(super) const SOURCES: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
@@ -173,8 +173,8 @@ impl Counters {
         last.map_or(&[], Vec::as_slice)
     }
 
-    /// Rewrites the headers of a message of a source, so that it adds what the counter in that stream and
-    /// subject has gained. So messages that the origin has lost meanwhile count too.
+    /// Rewrites the headers of a message of a source, so that it adds what the counter in that
+    /// stream and subject has gained. So messages that the origin has lost meanwhile count too.
     pub(in crate::stream) fn add_source(
         &mut self,
         log: &mut Log,

@@ -30,7 +30,6 @@ use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use crate::store::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use acks::PublishAcks;
-
 use batches::AtomicBatches;
 use checks::{PublishChecks, SEARCH_STEPS};
 use counters::Counters;

@@ -2,9 +2,10 @@
 //! hot path.*
 //!
 //! Invariants
-//! - A snapshot has the consumers as they were at its last sequence, and leaves when that is durable.
-//! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration says
-//!   so meanwhile, and a start that finds it deletes the stream.
+//! - A snapshot has the consumers as they were at its last sequence, and leaves when that is
+//!   durable.
+//! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration
+//!   says so meanwhile, and a start that finds it deletes the stream.
 
 mod older;
 mod restore;
@@ -57,8 +58,8 @@ impl Stream {
         self.backups.is_some()
     }
 
-    /// Does one slice of these. `is_serving`: the stream is known to clients, or would be if it were
-    /// whole.
+    /// Does one slice of these. `is_serving`: the stream is known to clients, or would be if it
+    /// were whole.
     pub fn run_transfers(
         &mut self,
         quota: &Quota,

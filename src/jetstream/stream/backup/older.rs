@@ -1,5 +1,5 @@
-//! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory: its
-//! configuration, its index, its blocks in order, and then its consumers.
+//! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory:
+//! its configuration, its index, its blocks in order, and then its consumers.
 //!
 //! The index says which messages are alive, up to its last one. Without it, tombstones do.
 //!

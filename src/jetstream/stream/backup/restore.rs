@@ -1,7 +1,7 @@
 //! Fills a new stream from the chunks of an archive.
 //!
-//! Messages go into the log as on a follower: no limit removes any before the end. A chunk is answered
-//! when it is read and the disk keeps up. The last answer waits until all is durable.
+//! Messages go into the log as on a follower: no limit removes any before the end. A chunk is
+//! answered when it is read and the disk keeps up. The last answer waits until all is durable.
 
 use super::older::Older;
 use super::{ArchivedConsumer, Backups, CONSUMER_ENTRY, SILENCE_MAX, STATE_ENTRY};
@@ -135,8 +135,8 @@ impl Stream {
         }
     }
 
-    /// The reply subject of the client of a restore that has failed, and its answer. It gets that when
-    /// the name of the stream is free again.
+    /// The reply subject of the client of a restore that has failed, and its answer. It gets that
+    /// when the name of the stream is free again.
     pub fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
         let to = self.backups.as_ref()?.restore.as_ref()?.owed.last()?;
         let error = self.restore_failure()?.clone();

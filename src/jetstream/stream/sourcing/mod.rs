@@ -316,8 +316,8 @@ impl Sourcing {
         }
     }
 
-    /// A mirror that has caught up once shares the direct gets of its origin. On a server alone that
-    /// gains nothing while the origin is there.
+    /// A mirror that has caught up once shares the direct gets of its origin. On a server alone
+    /// that gains nothing while the origin is there.
     fn review_direct_gets(&mut self, stream: &Stream) {
         let is_wanted = stream.config.mirror_direct && self.account.is_some();
         let mirror = self

@@ -7,7 +7,6 @@ use super::{Journal, JournalFile, held, relative};
 use crate::runtime::store::directory::StoreDirectory;
 use crate::runtime::store::layers::LogFile;
 use bytes::Bytes;
-
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! An encrypted file: a header, and then its content under a stream cipher.
 //!
 //! ```text
-//! header, twice: magic and version [8] | cipher u8 | name of the store's key [3] | id [16] | crc u32
+//! header, twice: magic and version [8] | cipher u8 | name of the key [3] | id [16] | crc u32
 //! ```
 //!
 //! The key of a file is the HMAC-SHA-256 of its random id under the store's key. The cipher is

@@ -1,7 +1,7 @@
 //! Gives a file other layers: packs a segment, unpacks it, or encrypts a plain store.
 //!
-//! Invariant: the new file has the content and the time of the old one, and is durable when it takes
-//! its place. So a crash leaves one of the two, and a checkpoint fits either.
+//! Invariant: the new file has the content and the time of the old one, and is durable when it
+//! takes its place. So a crash leaves one of the two, and a checkpoint fits either.
 
 use super::encrypted::Header;
 use super::keys::HAS_PLAIN;

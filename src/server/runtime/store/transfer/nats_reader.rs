@@ -1,5 +1,6 @@
 //! Reads one stream of nats-server, in `ACCOUNT/streams/STREAM`, and decides as that server does
-//! which messages are alive: by the index if it is current, and otherwise by a survey of the blocks.
+//! which messages are alive: by the index if it is current, and otherwise by a survey of the
+//! blocks.
 //!
 //! Invariant: a file that cannot be read is an error. Only bytes that were read and are wrong, or a
 //! file that is not there, are damage, which the operator may accept.
@@ -19,6 +20,9 @@ use trunkline_jetstream::foreign::survey::Survey;
 use trunkline_jetstream::foreign::{meta, progress, sources};
 use trunkline_jetstream::store::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+
+/// The plain text of a `meta.inf`, and the seed of its directory.
+type Meta = (Vec<u8>, Option<Seed>);
 
 /// Longer files are not nats-server's. An index grows with the subjects of its stream.
 const META_BYTES_MAX: usize = 8 << 20;
@@ -313,7 +317,7 @@ impl<'a> Files<'a> {
         directory: &Path,
         owner: Owner<'_>,
         name: &str,
-    ) -> Result<Intact<(Vec<u8>, Option<Seed>)>, String> {
+    ) -> Result<Intact<Meta>, String> {
         let read = |name| read_file(&directory.join(name), META_BYTES_MAX);
         let Some((file, sum)) = read("meta.inf")?.zip(read("meta.sum")?) else {
             return Ok(Err("its meta.inf or meta.sum is missing".to_owned()));

@@ -156,12 +156,15 @@ impl Drop for Staging {
 
 /// Puts the directory `new` in the place of `old`, which gets the free name `kept`.
 pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
-    // Not from the staging directory: the old files must never be in there.
-    fs::rename(new, kept)?;
-    let Err(error) = renameat_with(CWD, kept, CWD, old, RenameFlags::EXCHANGE) else {
-        return Ok(());
+    // Not from the staging directory: the old files must never be in there. And not from `kept`,
+    // which a kill would leave with the wrong files.
+    let mut between = kept.as_os_str().to_owned();
+    between.push(".exchanging");
+    fs::rename(new, &between)?;
+    let Err(error) = renameat_with(CWD, &between, CWD, old, RenameFlags::EXCHANGE) else {
+        return fs::rename(between, kept);
     };
-    fs::rename(kept, new)?;
+    fs::rename(between, new)?;
     if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
         return Err(io::Error::from(error));
     }
