@@ -46,6 +46,8 @@ pub(super) struct Hosts {
     pending_at: Option<Now>,
     /// Directories that are being removed, each with the number of its stream.
     removals: BTreeMap<u64, (Log, u64)>,
+    /// When those that have failed are tried again. A server without a catalog has such, too.
+    retry_removals_at: Option<Now>,
     /// For the catalog's leader.
     pub(super) notes: Vec<Note>,
 }
@@ -418,21 +420,17 @@ impl Coordinator {
     }
 
     pub(super) fn give_out_removals(&mut self, now: Now) {
-        let is_due = self.hosts.pending_at.is_none() && now < Now::NEVER;
-        let mut has_failed = None;
-        for (number, (log, stream)) in self.hosts.removals.iter_mut().take(STREAMS_A_SLICE) {
+        let is_due = now < Now::NEVER && self.hosts.retry_removals_at.is_none_or(|at| at <= now);
+        for (number, (log, _)) in self.hosts.removals.iter_mut().take(STREAMS_A_SLICE) {
             if log.fault().is_some() && is_due {
                 log.retry();
-                has_failed = Some(*stream);
+                self.hosts.retry_removals_at = Some(now.after(BEAT_EVERY));
             }
             let mut orders = Vec::new();
             log.take_orders(&mut orders);
             self.wire
                 .orders
                 .extend(orders.into_iter().map(|order| (StreamId(*number), order)));
-        }
-        if let Some(stream) = has_failed {
-            self.look_again(stream);
         }
     }
 

@@ -408,6 +408,10 @@ impl Clients {
             (Request::Ack(sequence), _) if !is_status => {
                 self.seen.count("confirmed acks");
                 self.ledger.confirm_ack(sequence, self.next);
+                let mut servers = cluster.servers.iter();
+                if servers.any(|server| server.failing_until > cluster.now) {
+                    self.ledger.may_stay.insert(sequence);
+                }
             }
             _ if is_status => self.give_up(request),
             _ => return self.judge(number, request, serde_json::from_str(&body).expect("JSON")),

@@ -15,6 +15,9 @@ pub(super) struct Ledger {
     removed: BTreeSet<u64>,
     /// By sequence: the number of the first request after the confirmation of its ack.
     confirmed: BTreeMap<u64, u64>,
+    /// Acknowledged while a disk was failing. A removal whose reads fail holds up no ack, and is
+    /// lost if its server ends meanwhile.
+    pub(super) may_stay: BTreeSet<u64>,
     pub(super) delivered: BTreeSet<u64>,
     /// By key: its newest sequence, and the sequence that has followed each one.
     pub(super) newest: [u64; KEYS],
@@ -92,7 +95,9 @@ impl Ledger {
         for (sequence, value) in messages {
             self.see('S', *sequence, value)?;
             let is_gone = self.removed.contains(sequence)
-                || plan.is_work_queue && self.confirmed.contains_key(sequence);
+                || plan.is_work_queue
+                    && self.confirmed.contains_key(sequence)
+                    && !self.may_stay.contains(sequence);
             Rule::NothingComesBack.check(!is_gone, || format!("{sequence} is there again"))?;
             let before = sequences.insert(value, sequence);
             Rule::OneHistory.check(before.is_none(), || {
