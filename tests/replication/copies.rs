@@ -21,6 +21,11 @@ fn copies_outlast_failovers_of_both_sides(launch: Launch) {
     let mut client = cluster.client();
     client.add_stream("M", json!({"subjects": [], "mirror": {"name": "O"}}));
     client.add_stream("S", json!({"subjects": [], "sources": [{"name": "O"}]}));
+    let info = client.until("STREAM.INFO.O", EMPTY, |it| it["alternates"].is_array());
+    let alternates = info["alternates"].as_array().into_iter().flatten();
+    let mut names: Vec<_> = alternates.map(|it| it["name"].as_str()).collect();
+    names.sort_unstable();
+    assert_eq!(names, [Some("M"), Some("O")]);
     ledger.under_load(&mut cluster, |cluster, load| {
         for stream in ["O", "M", "S"] {
             load.await_progress();

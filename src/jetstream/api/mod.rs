@@ -26,8 +26,8 @@ pub use consumers::{
 };
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
-    AccountInfo, AccountStats, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus, Info,
-    InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
+    AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,
+    Info, InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
     StreamList, StreamState, Tier, fitting, listed_bytes,
 };
 

@@ -117,11 +117,23 @@ pub struct StreamInfo {
     pub mirror: Option<Box<SourceInfo>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<SourceInfo>,
+    /// In a cluster: the stream and its mirrors, if it has any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub alternates: Vec<Alternate>,
     /// The time of the answer.
     #[serde(rename = "ts")]
     pub time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub did_create: bool,
+}
+
+/// A stream that has the messages of another one.
+#[derive(Clone, Debug, Serialize)]
+pub struct Alternate {
+    pub name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub domain: String,
+    pub cluster: String,
 }
 
 /// How far a mirror or a source is.
@@ -183,6 +195,9 @@ pub struct Cluster {
     /// During a move or a scaling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired: Option<Box<Desired>>,
+    /// The names of the stream's mirrors.
+    #[serde(skip)]
+    pub mirrors: Vec<String>,
 }
 
 /// Where a stream is going.

@@ -38,6 +38,8 @@ pub(super) struct Account {
     pub(super) names: BTreeMap<String, u64>,
     /// During an update, a stream has its old subjects too.
     pub(super) claims: Claims,
+    /// The names of mirrors, by that of their origin.
+    mirrors: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A server that has joined the cluster.
@@ -148,6 +150,15 @@ impl Catalog {
             .get(self.accounts.get(account)?.names.get(name)?)
     }
 
+    /// The names of the mirrors of a stream, as many as an answer shows.
+    pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<String> {
+        const SHOWN_MAX: usize = 256;
+        let account = self.accounts.get(&stream.account);
+        let mirrors = account.and_then(|account| account.mirrors.get(stream.name()));
+        let names = mirrors.into_iter().flatten();
+        names.take(SHOWN_MAX).cloned().collect()
+    }
+
     /// The streams of an account, by name.
     pub(super) fn of_account(
         &self,
@@ -204,6 +215,22 @@ impl Catalog {
             return;
         }
         let account = self.accounts.entry(stream.account.clone()).or_default();
+        if let Some(origin) = stream
+            .config
+            .mirror
+            .as_ref()
+            .filter(|it| it.external.is_none())
+        {
+            let mirrors = account.mirrors.entry(origin.name.clone()).or_default();
+            match is_added {
+                true => mirrors.insert(stream.name().to_owned()),
+                false => mirrors.remove(stream.name()),
+            };
+            if mirrors.is_empty() {
+                account.mirrors.remove(&origin.name);
+            }
+            self.changed.extend(account.names.get(&origin.name));
+        }
         let subjects = stream.subjects();
         if is_added {
             account

@@ -165,8 +165,13 @@ pub(crate) enum News {
 #[derive(Debug)]
 pub(crate) enum Order {
     Roster(Arc<Roster>),
-    /// With what the start has found of it, the first time.
-    Assign(Arc<Assignment>, Arc<AccountCapacity>, Option<Box<Found>>),
+    /// With what the start has found of it, the first time, and the names of its mirrors.
+    Assign(
+        Arc<Assignment>,
+        Arc<AccountCapacity>,
+        Option<Box<Found>>,
+        Vec<String>,
+    ),
     /// `true`: the stream is deleted. Otherwise it has moved.
     Remove(u64, bool),
     /// The catalog does not know the stream here. It ends, and its files stay.

@@ -306,13 +306,16 @@ pub fn check_origins<'a>(
 }
 
 /// Whether messages could come back to a stream. Two streams may source each other if their filters
-/// leave out their own subjects.
+/// leave out their own subjects. As in nats-server, a second way to an origin whose own origins
+/// have been looked at counts too: its messages would be copied twice.
 fn has_cycle<'a: 'b, 'b>(
     config: &'b StreamConfig,
     find: &impl Fn(&str) -> Option<&'a StreamConfig>,
 ) -> bool {
     let (mut queue, mut queued) = (VecDeque::from([config]), BTreeSet::from([&*config.name]));
+    let mut visited = BTreeSet::new();
     while let Some(stream) = queue.pop_front() {
+        visited.insert(&*stream.name);
         for origin in stream.origins().filter(|it| it.external.is_none()) {
             let takes_own = |filter: &str| {
                 filter.is_empty() || stream.subjects.iter().any(|own| overlap(own, filter))
@@ -323,8 +326,7 @@ fn has_cycle<'a: 'b, 'b>(
                     true => takes_own(&origin.filter_subject),
                     false => transforms.iter().any(|it| takes_own(&it.source)),
                 };
-            // Other cycles were refused when their last stream came.
-            if origin.name == config.name && is_circular {
+            if visited.contains(&*origin.name) && is_circular {
                 return true;
             }
             if queued.insert(&origin.name) {

@@ -46,7 +46,8 @@ pub fn read_stream(
 
     if config.num_replicas > 1 {
         notes.push(format!(
-            "it had {} replicas, and has one now. A cluster adopts it: scale it up there",
+            "it had {} replicas, and has one now. A cluster adopts it: scale it up there. \
+             Consumers with fewer replicas may be on other servers only: compare their number",
             config.num_replicas
         ));
         (config.num_replicas, config.placement) = (1, None);

@@ -59,6 +59,10 @@ impl PortableStream {
         let consumers = states.iter().filter_map(|(state, saved)| {
             let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
             let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
+            // A mirror or a source makes it anew. An older nats-server would refuse its stream.
+            if own.config.direct {
+                return None;
+            }
             let progress = match states.get(name.as_bytes()) {
                 Some(saved) => {
                     let doubt = log.damage().and_then(|it| it.doubts.get(name.as_bytes()));

@@ -94,10 +94,12 @@ fn cycles_are_refused(launch: Launch) {
         json!({"subjects": ["a"], "sources": [{"name": "B"}]}),
     );
     add(&mut client, "M", json!({"mirror": {"name": "N"}}));
+    add(&mut client, "P", json!({"mirror": {"name": "O"}}));
     for (name, config) in [
         ("B", json!({"subjects": ["b"], "sources": [{"name": "A"}]})),
         ("N", json!({"mirror": {"name": "M"}})),
         ("S", json!({"sources": [{"name": "S"}]})),
+        ("T", json!({"sources": [{"name": "O"}, {"name": "P"}]})),
     ] {
         let answer = configure(&mut client, "CREATE", name, config);
         assert_eq!(answer["error"]["description"], "detected cycle", "{name}");

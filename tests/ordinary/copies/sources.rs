@@ -11,6 +11,7 @@ on_both_servers!(
     a_source_goes_on_after_a_purge_an_update_and_a_restart,
     a_source_uses_the_consumer_of_a_user,
     counters_of_sources_add_up,
+    a_copied_rollup_removes_nothing_unless_the_stream_allows_it,
 );
 
 fn from_o() -> Value {
@@ -203,4 +204,18 @@ fn flow_control_reaches_no_other_subject() {
     }
     assert_eq!(client.next().subject, "$JS.FC.X.c.1");
     client.must("STREAM.INFO.O", "");
+}
+
+fn a_copied_rollup_removes_nothing_unless_the_stream_allows_it(launch: Launch) {
+    let (_server, mut client) = start(launch, json!({"allow_rollup_hdrs": true}));
+    add(&mut client, "KEEPS", from_o());
+    let obeys = json!({"sources": [{"name": "O"}], "allow_rollup_hdrs": true});
+    add(&mut client, "OBEYS", obeys);
+    store_numbers(&mut client, "o.a", 0..3, 0);
+    await_count(&mut client, "KEEPS", 3);
+    await_count(&mut client, "OBEYS", 3);
+    store(&mut client, "o.a", &["Nats-Rollup: all"], "3");
+    await_count(&mut client, "KEEPS", 4);
+    await_count(&mut client, "OBEYS", 1);
+    assert_eq!(data(&mut client, "KEEPS"), numbers(0..4));
 }

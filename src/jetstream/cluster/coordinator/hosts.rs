@@ -275,9 +275,10 @@ impl Coordinator {
             .remove(&number)
             .map(|unclaimed| Box::new(unclaimed.found));
         self.meet(home);
+        let mirrors = self.seat.as_ref().map(|it| it.catalog.mirrors_of(&stream));
         self.order(
             (home.0, Some(home.1)),
-            Order::Assign(stream, capacity, found),
+            Order::Assign(stream, capacity, found, mirrors.unwrap_or_default()),
         );
     }
 

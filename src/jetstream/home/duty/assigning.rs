@@ -42,10 +42,17 @@ impl Host {
                     }
                 }
             }
-            Order::Assign(stream, capacity, found) => match key_of(self, stream.number) {
-                Some(key) => self.reassign(key, stream),
-                None => self.begin_duty(stream, &capacity, found),
-            },
+            Order::Assign(stream, capacity, found, mirrors) => {
+                let number = stream.number;
+                match key_of(self, number) {
+                    Some(key) => self.reassign(key, stream),
+                    None => self.begin_duty(stream, &capacity, found),
+                }
+                let duty = key_of(self, number).and_then(|key| self.streams[key].duty.as_mut());
+                if let Some(duty) = duty {
+                    duty.mirrors = mirrors;
+                }
+            }
             Order::Remove(number, is_deleted) => match key_of(self, number) {
                 Some(key) => {
                     let slot = &self.streams[key];

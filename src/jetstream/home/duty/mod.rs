@@ -63,6 +63,8 @@ pub(super) struct Clustered {
 #[derive(Debug)]
 pub(super) struct Duty {
     assignment: Arc<Assignment>,
+    /// The names of its mirrors.
+    mirrors: Vec<String>,
     /// When the wanted servers have last changed.
     reshaped_at: Option<Time>,
     /// The catalog does not know it here any more.
@@ -149,6 +151,7 @@ impl Duty {
     fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<Duty> {
         Box::new(Duty {
             assignment,
+            mirrors: Vec::new(),
             reshaped_at: None,
             is_abandoned: false,
             stage,

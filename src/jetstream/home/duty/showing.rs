@@ -18,7 +18,10 @@ use trunkline_configuration::base::clock::Now;
 
 impl Host {
     pub(super) fn describe(&self, duty: &Duty) -> Cluster {
-        self.describe_at(duty, self.responder.time.now)
+        Cluster {
+            mirrors: duty.mirrors.clone(),
+            ..self.describe_at(duty, self.responder.time.now)
+        }
     }
 
     pub(in crate::home) fn describe_at(&self, duty: &Duty, now: Now) -> Cluster {

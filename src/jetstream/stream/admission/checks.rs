@@ -177,13 +177,18 @@ impl PublishChecks<'_> {
             return Ok(None);
         };
         let refuse = |text: &str| Err(errors::STREAM_ROLLUP_FAILED.with(text));
-        if origin.is_client() && !self.config.rollup_is_allowed() {
-            return refuse("rollup not permitted");
+        let is_copy = matches!(origin, Origin::Mirror | Origin::Source);
+        match self.config.rollup_is_allowed() {
+            false if origin.is_client() => return refuse("rollup not permitted"),
+            // The header stays, and removes nothing.
+            false if is_copy => return Ok(None),
+            _ => {}
         }
         let value = String::from_utf8_lossy(value).to_lowercase();
         match &*value {
             "sub" => Ok(Some(Rollup::Subject)),
             "all" => Ok(Some(Rollup::All)),
+            _ if is_copy => Ok(None),
             other => refuse(&format!("rollup value invalid: {}", go_quote(other))),
         }
     }

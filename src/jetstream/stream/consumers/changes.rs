@@ -58,6 +58,11 @@ impl Stream {
         let stream = &self.config.name;
         let mut info = ConsumerInfo::new(stream, consumer, created, time);
         info.cluster = self.cluster.as_deref().cloned();
+        // All replicas of the stream have it. Clients look for the number that they have asked for.
+        let asked = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
+        if let Some(cluster) = info.cluster.as_mut().filter(|_| asked > 0) {
+            cluster.replicas.truncate(asked - 1);
+        }
         Some(info)
     }
 

@@ -1,8 +1,9 @@
 //! What requests show of a stream.
 
 use super::get::filter;
-use crate::api::Lost;
-use crate::api::{self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState};
+use crate::api::{
+    self, Alternate, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState,
+};
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
@@ -115,6 +116,15 @@ impl Show {
             leader: stream.server.name.clone(),
             ..Cluster::default()
         });
+        if let Some(cluster) = info.cluster.as_ref().filter(|it| !it.mirrors.is_empty()) {
+            let alternate = |name: &String| Alternate {
+                name: name.clone(),
+                domain: stream.server.domain.clone(),
+                cluster: cluster.name.clone(),
+            };
+            let names = std::iter::once(&stream.config.name).chain(&cluster.mirrors);
+            info.alternates = names.map(alternate).collect();
+        }
         info.state.deleted = std::mem::take(&mut self.deleted);
         info.state.subjects = std::mem::take(&mut self.page);
         let total = self.total;
@@ -206,6 +216,7 @@ impl Stream {
         StreamInfo {
             mirror,
             sources,
+            alternates: Vec::new(),
             config: self.config.clone(),
             created: self.created,
             state: StreamState {

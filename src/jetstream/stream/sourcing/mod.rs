@@ -65,6 +65,8 @@ pub(super) struct Sourcing {
 /// After the first failure. It doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_millis(125);
 const RETRY_MAX: Duration = Duration::from_secs(8);
+/// For a mirror that answers in the place of a deleted origin: it must stop when that is made anew.
+const RETRY_STANDING_IN_MAX: Duration = Duration::from_millis(250);
 /// Feeds whose timers one slice looks at.
 const WAKES_A_SLICE: usize = 32;
 
@@ -293,7 +295,12 @@ impl Sourcing {
     fn retry(&mut self, stream: &mut Stream, id: FeedId) {
         self.hang_up(id);
         let feed = self.feed(id);
-        let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(RETRY_MAX);
+        let wait_max = match feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone()
+        {
+            true => RETRY_STANDING_IN_MAX,
+            false => RETRY_MAX,
+        };
+        let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
         feed.failures = feed.failures.saturating_add(1);
         // The feeds of a hub do not all come back at once.
         let spread = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
