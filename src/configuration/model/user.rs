@@ -112,6 +112,13 @@ pub enum ConnectionType {
 }
 
 impl ConnectionType {
+    pub fn is_leaf(self) -> bool {
+        matches!(
+            self,
+            ConnectionType::Leafnode | ConnectionType::LeafnodeWebsocket
+        )
+    }
+
     /// All types with their names in configurations and tokens.
     pub const NAMES: [(&str, ConnectionType); 8] = [
         ("STANDARD", ConnectionType::Standard),

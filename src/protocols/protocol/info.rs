@@ -47,6 +47,8 @@ pub struct Topology {
     pub is_dynamic: bool,
     pub connect_urls: Urls,
     pub websocket_urls: Urls,
+    /// Where the servers of the cluster accept leaf nodes, as `host:port`. This one comes first.
+    pub leafnode_urls: Vec<String>,
 }
 
 /// Where clients reach the servers of a cluster, as `host:port`.

@@ -1,5 +1,6 @@
 //! What a shard knows of a link, and what the shard and the membership tell each other about it.
 
+use super::LinkKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +8,9 @@ use trunkline_configuration::base::fnv::fnv_1a_32;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
+
+/// The shard that has all links of a server with leaf nodes or gateways (docs/decisions/0026).
+pub const EDGE_SHARD: ShardId = ShardId(0);
 
 /// Names a link in the whole process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,27 @@ pub struct LinkFacts {
     /// The permissions of the remote.
     pub import: Option<Rules>,
     pub export: Option<Rules>,
+    /// `None` for a route.
+    pub edge: Option<Box<EdgeFacts>>,
+}
+
+/// What is known of a leaf node or a gateway beside [`LinkFacts`]. Such a link is an **edge** of
+/// the cluster. The [`Share`] of a leaf node is its local account, and that of a gateway is all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EdgeFacts {
+    pub kind: LinkKind,
+    /// The name of the remote's cluster, which is that of a gateway too. Empty if it is in none.
+    pub cluster: String,
+    /// The account of a leaf node at the other end.
+    pub remote_account: String,
+    /// The JetStream domain there.
+    pub domain: String,
+    /// It hears nothing of the subscriptions of other leaf nodes.
+    pub is_isolated: bool,
+    pub is_websocket: bool,
+    /// Subjects that this server does not take from it, and does not give to it.
+    pub deny_imports: Vec<String>,
+    pub deny_exports: Vec<String>,
 }
 
 /// What a shard reports of a link.
@@ -69,6 +94,8 @@ pub enum LinkNews {
     Info(Box<RouteInfo>),
     /// The remote has answered the first ping, which follows the list of its subscriptions.
     Synced,
+    /// The link is about to end for this reason, and is not to be dialled again before `wait`.
+    Refused { why: String, wait: Duration },
     /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
     /// may not know.
     Ended { was_silent: bool },
@@ -97,7 +124,27 @@ pub enum Dismissal {
     Unpinned,
 }
 
+impl EdgeFacts {
+    pub fn new(kind: LinkKind, cluster: String) -> EdgeFacts {
+        EdgeFacts {
+            kind,
+            cluster,
+            remote_account: String::new(),
+            domain: String::new(),
+            is_isolated: false,
+            is_websocket: false,
+            deny_imports: Vec::new(),
+            deny_exports: Vec::new(),
+        }
+    }
+}
+
 impl LinkFacts {
+    #[inline]
+    pub fn kind(&self) -> LinkKind {
+        self.edge.as_ref().map_or(LinkKind::Route, |edge| edge.kind)
+    }
+
     /// What the remote runs, for people.
     pub fn program(&self) -> String {
         let name = if self.is_trunkline {
@@ -116,6 +163,14 @@ impl Share {
             slot: RouteSlot::Pooled(0),
             pool_size: 1,
             pinned: Arc::default(),
+        }
+    }
+
+    /// One link for the account with this name.
+    pub fn only(account: String) -> Share {
+        Share {
+            slot: RouteSlot::Pinned(account),
+            ..Share::everything()
         }
     }
 

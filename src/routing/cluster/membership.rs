@@ -179,6 +179,7 @@ impl Membership {
             Urls { all, own }
         };
         Topology {
+            leafnode_urls: Vec::new(),
             cluster: own.cluster.clone(),
             is_dynamic: own.cluster_dynamic,
             connect_urls: urls(|info| &info.connect_urls),
@@ -370,6 +371,7 @@ impl Membership {
             return;
         };
         match news {
+            LinkNews::Refused { .. } => {}
             LinkNews::Ended { was_silent } => {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
@@ -531,6 +533,7 @@ impl Membership {
         }
         self.plan(now);
         LinkFacts {
+            edge: None,
             link,
             address: met.address,
             share: self.share_of(slot, &info),

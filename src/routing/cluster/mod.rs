@@ -6,6 +6,7 @@
 //!
 //! | file | what |
 //! |---|---|
+//! | `kind` | routes, leaf nodes and gateways: what each is told, and what it gets |
 //! | `link` | what a shard knows of a link, and what it reports |
 //! | `membership` | remotes and their links: names, duplicates, gossip, slots |
 //! | `dials` | which address to dial next, and when |
@@ -15,6 +16,7 @@
 //! message is sent once, and a request never overtakes the subscription for its reply.
 
 mod dials;
+mod kind;
 mod link;
 mod membership;
 
@@ -22,5 +24,8 @@ mod membership;
 mod tests;
 
 pub use dials::{Dial, DialFailure, DialId};
-pub use link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share};
+pub use kind::{Family, LinkKind, Source};
+pub use link::{
+    Dismissal, EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share,
+};
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};

@@ -114,6 +114,7 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
 fn link(shard: &mut Shard, slot: RouteSlot) -> ConnectionId {
     let is_pooled = slot == RouteSlot::Pooled(0);
     shard.adopt_link(LinkFacts {
+edge: None,
         link: Link {
             number: ClientNumber(u64::from(is_pooled)),
             shard: ShardId(0),

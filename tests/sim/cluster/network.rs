@@ -109,6 +109,7 @@ impl Network {
             self.links_made += 1;
             end.link.number = ClientNumber(u64::MAX - self.links_made);
             let facts = LinkFacts {
+                edge: None,
                 link: end.link,
                 address: ([127, 0, 0, 1], 6222).into(),
                 server_id: "OTHER".to_owned(),

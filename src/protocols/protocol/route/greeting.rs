@@ -10,6 +10,12 @@ pub const ROUTE_PROTOCOL: i64 = 3;
 /// The lowest level on a route port: the one with accounts.
 pub const ROUTE_PROTOCOL_MIN: i64 = 2;
 
+/// The `INFO` is about another cluster, which its receiver should dial too.
+pub const GATEWAY_GOSSIP: u8 = 1;
+/// Before and after the first list of an account's subscriptions.
+pub const GATEWAY_LIST_BEGINS: u8 = 2;
+pub const GATEWAY_LIST_ENDS: u8 = 3;
+
 /// What a server says of itself, or of a server that it has met.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -75,6 +81,45 @@ pub struct RouteInfo {
     /// The `INFO` is about this gateway.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
+    /// Where the servers of its cluster accept gateways, and where it does, as `host:port`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_urls: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_url: String,
+    /// [`GATEWAY_GOSSIP`], [`GATEWAY_LIST_BEGINS`] or [`GATEWAY_LIST_ENDS`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_cmd: u8,
+    /// The account of a list, as Base64.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_cmd_payload: String,
+    /// It understands `_GR_` in reply subjects.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_nrp: bool,
+    /// It announces all its subscriptions to gateways, and wants no other messages.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway_iom: bool,
+    /// The number of the connection. Only the ports for clients and leaf nodes say it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub client_id: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub nonce: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub jetstream: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub domain: String,
+    /// Where leaf nodes are accepted, as `host:port`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub leafnode_urls: Vec<String>,
+    /// It answers the `CONNECT` of a leaf node with an `INFO` that has `connect_info`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub info_on_connect: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub connect_info: bool,
+    /// The account into which it has put the leaf node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub remote_account: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub acc_is_sys: bool,
 }
 
 /// Subjects that a server imports or exports.
@@ -124,6 +169,79 @@ pub struct RouteConnect {
     /// Only gateways have one.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
+}
+
+/// The login of a leaf node.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeafConnect {
+    #[serde(skip_serializing_if = "is_default")]
+    pub version: String,
+    /// The version of Trunkline. Empty for nats-server.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub nkey: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub jwt: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sig: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub user: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub pass: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub auth_token: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub server_id: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub domain: String,
+    /// The name of the server.
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    /// The server that has dialled is the hub.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_hub: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub jetstream: bool,
+    /// Subjects that it does not want to get.
+    #[serde(skip_serializing_if = "is_default")]
+    pub deny_pub: Vec<String>,
+    /// It wants to hear nothing of other leaf nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub isolate: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub compress_mode: String,
+    /// Its own account for this connection.
+    #[serde(skip_serializing_if = "is_default")]
+    pub remote_account: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub protocol: i64,
+    /// Only clients have a language.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lang: String,
+    /// Only gateways have one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateway: String,
+}
+
+impl LeafConnect {
+    /// `CONNECT {…}\r\n`.
+    pub fn line(&self) -> Vec<u8> {
+        line("CONNECT", self)
+    }
+}
+
+/// Without the credentials.
+impl std::fmt::Debug for LeafConnect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = f.debug_struct("LeafConnect");
+        fields.field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl RouteInfo {

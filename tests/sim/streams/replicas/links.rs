@@ -215,6 +215,7 @@ impl Cable {
             (end.plug, end.partial, end.whole) =
                 (Some((server.boot, socket)), Vec::new(), VecDeque::new());
             let facts = LinkFacts {
+                edge: None,
                 link: Link { number, shard },
                 address: ([127, 0, 0, 1], 6222).into(),
                 server_id: format!("SIM{other}"),
