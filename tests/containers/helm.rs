@@ -369,11 +369,6 @@ fn shapes_with_missing_features_are_refused_by_name() {
     };
     let image = pod(&network, 0, HTTP);
     for (name, keys) in [
-        (
-            "leafnodes",
-            r#""leafnodes": { "no_advertise": true, "port": 7422 },"#,
-        ),
-        ("gateway", r#""gateway": { "name": "nats", "port": 7222 },"#),
         ("mqtt", r#""mqtt": { "port": 1883 },"#),
         ("prof_port", r#""prof_port": 65432,"#),
     ] {

@@ -137,11 +137,19 @@ impl RouteUrl {
     /// # Errors
     /// What is wrong. The text does not repeat the URL, which may have a password.
     pub fn parse(text: &str) -> Result<RouteUrl, &'static str> {
+        RouteUrl::parse_with(text, ROUTE_PORT)
+    }
+
+    /// The same for a URL whose default port is `port`.
+    ///
+    /// # Errors
+    /// As [`RouteUrl::parse`].
+    pub fn parse_with(text: &str, port: u16) -> Result<RouteUrl, &'static str> {
         let (login, address) = split_url(text)?;
         let address = HostPort::parse(address).ok_or(URL_EXPECTED)?;
         Ok(RouteUrl {
             host: address.host,
-            port: address.port.unwrap_or(ROUTE_PORT),
+            port: address.port.unwrap_or(port),
             login,
         })
     }

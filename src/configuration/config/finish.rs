@@ -4,7 +4,8 @@
 
 use super::cluster::Cluster;
 use super::duration::GoDuration;
-use super::jetstream::{RAFT_ACCOUNT, SyncInterval};
+use super::jetstream::{RAFT_ACCOUNT, SyncInterval, map_default_domain};
+use super::leafnodes::Leafnodes;
 use super::table::{Draft, Options, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
 use crate::base::go_text::go_quote;
@@ -37,7 +38,7 @@ impl Draft {
             jetstream_on,
             mut jetstream,
             store_dir,
-            cluster,
+            mut cluster,
             cluster_port,
         } = self;
         listen_on_unix_socket(&mut options)?;
@@ -86,16 +87,46 @@ impl Draft {
             jetstream.store_dir = store_dir;
         }
         options.jetstream = jetstream_on.then_some(jetstream);
+        name_cluster(&options, &mut cluster, cluster_port)?;
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port)?;
         sync_always_in_cluster(&mut options);
         give_jetstream_to_global_account(&mut options);
         map_domain(&mut options);
+        map_default_domains(&mut options);
         options.trace_verbose &= options.trace;
         options.trace_headers &= options.trace;
         check(&options)?;
         Ok(options)
     }
+}
+
+/// A gateway names its cluster. A leaf node that is in no cluster counts as one with its own name.
+fn name_cluster(
+    options: &Options,
+    cluster: &mut Cluster,
+    port: Option<u16>,
+) -> Result<(), Contradiction> {
+    let of_gateway = options.gateway.as_ref().map(|gateway| gateway.name.clone());
+    let dials = |leaf: &Leafnodes| !leaf.remotes.is_empty() && port.is_none();
+    let is_lone_leaf = options.leafnodes.as_ref().is_some_and(dials);
+    let of_server = options.server_name.clone().filter(|_| is_lone_leaf);
+    cluster.name = cluster
+        .name
+        .take()
+        .or_else(|| of_gateway.clone())
+        .or(of_server);
+    let text = if of_gateway.is_some() && of_gateway != cluster.name {
+        "cluster name conflicts between cluster and gateway definitions"
+    } else if options.has_edges() && cluster.name.as_deref() == Some("_") {
+        "cluster name is reserved"
+    } else {
+        return Ok(());
+    };
+    Err(Contradiction {
+        keys: &["cluster", "gateway", "server_name"],
+        text: text.to_owned(),
+    })
 }
 
 /// `None` without a port for routes.
@@ -185,6 +216,13 @@ fn map_domain(options: &mut Options) {
     let accounts = options.accounts.iter_mut();
     for account in accounts.filter(|account| account.jetstream.is_some()) {
         account.mappings.extend(jetstream.mappings_of_domain());
+    }
+}
+
+/// Sends the requests of accounts without JetStream to their default domains.
+fn map_default_domains(options: &mut Options) {
+    for account in &mut options.accounts {
+        map_default_domain(account, &options.default_js_domains);
     }
 }
 

@@ -5,7 +5,8 @@
 
 use super::StoreKeys;
 use super::duration::GoDuration;
-use crate::model::{Destination, Mapping};
+use crate::model::{Account, Destination, Mapping};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -180,6 +181,24 @@ impl Jetstream {
             }],
         })
     }
+}
+
+/// Adds the mappings for the domain that `default_js_domain` names for an account without
+/// JetStream. They are the reverse of [`Jetstream::mappings_of_domain`].
+pub fn map_default_domain(account: &mut Account, domains: &BTreeMap<String, String>) {
+    let domain = domains.get(&account.name).filter(|name| !name.is_empty());
+    let Some(domain) = domain.filter(|_| account.jetstream.is_none() && !account.is_former) else {
+        return;
+    };
+    let mappings = API_SUBJECTS.iter().map(|(beginning, subject)| Mapping {
+        source: format!("{beginning}{subject}"),
+        destinations: vec![Destination {
+            subject: format!("$JS.{domain}.API.{subject}"),
+            weight: 100,
+            cluster: None,
+        }],
+    });
+    account.mappings.extend(mappings);
 }
 
 /// The subjects behind `$JS.<domain>.API.`, and what stands before them without a domain.

@@ -4,6 +4,7 @@
 //! *Control path.* Pure.
 
 use super::duration::GoDuration;
+use super::leafnodes::Leafnodes;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use super::tls::Tls;
 use crate::base::go_text::go_quote;
@@ -19,6 +20,32 @@ impl Options {
         self.jetstream.is_some() && self.cluster.is_some()
     }
 
+    /// Whether the server may have leaf nodes or gateways.
+    pub fn has_edges(&self) -> bool {
+        self.leafnodes.is_some() || self.gateway.is_some()
+    }
+
+    /// The block `leafnodes`, if it has a port.
+    pub fn leaf_port(&self) -> Option<&Leafnodes> {
+        self.leafnodes.as_ref().filter(|leaf| leaf.port.is_some())
+    }
+
+    /// Prepares a reload that adds the first remote or removes the last one: a server that has had
+    /// remotes keeps an empty list, and the name of its cluster stays.
+    pub fn keep_edges(&mut self, old: &Options) {
+        if old.leafnodes.is_some() {
+            self.leafnodes.get_or_insert_default();
+        }
+        let is_unnamed = |options: &Options| {
+            let name = &options.cluster_name_without_port;
+            name.is_none() || *name == options.server_name
+        };
+        if self.leafnodes.is_some() && is_unnamed(self) && is_unnamed(old) {
+            self.cluster_name_without_port
+                .clone_from(&old.cluster_name_without_port);
+        }
+    }
+
     /// Who may connect.
     pub fn access(&self) -> Access<'_> {
         Access {
@@ -30,13 +57,38 @@ impl Options {
             proxy_required: self.proxy_required,
             callout: self.auth_callout.as_ref(),
             accounts: &self.accounts,
+            open_account: AccountId::GLOBAL,
+            needs_nonce: false,
+        }
+    }
+
+    /// Who may connect as a leaf node, by its port and by WebSocket.
+    fn leaf_access<'a>(&'a self, leaf: &'a Leafnodes) -> Access<'a> {
+        let as_clients = Access {
+            maps_certificates: leaf.tls.as_ref().is_some_and(|tls| tls.map),
+            open_account: leaf.account,
+            needs_nonce: true,
+            ..self.access()
+        };
+        let Some(auth) = &leaf.auth else {
+            return as_clients;
+        };
+        Access {
+            auth,
+            no_auth_user: None,
+            certified_ways: CertifiedWays::default(),
+            callout: None,
+            ..as_clients
         }
     }
 
     fn certified_ways(&self) -> CertifiedWays {
-        use ConnectionType::{Http, Standard, Websocket};
+        use ConnectionType::{Http, Leafnode, Standard, Websocket};
         let maps = |kind: &ConnectionType| self.tls_of(*kind).is_some_and(|tls| tls.map);
-        CertifiedWays([Standard, Websocket, Http].map(|kind| Some(kind).filter(maps)))
+        let shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
+        let leaf = Some(Leafnode).filter(|_| shares_users);
+        let ways = [Some(Standard), Some(Websocket), Some(Http), leaf];
+        CertifiedWays(ways.map(|kind| kind.filter(maps)))
     }
 
     /// The operators, in operator mode.
@@ -63,6 +115,10 @@ impl Options {
             .as_ref()
             .map(|_| (ConnectionType::Http, None, None));
         let usual = self.access();
+        let of_leafs = self.leaf_port().into_iter().flat_map(|leaf| {
+            [ConnectionType::Leafnode, ConnectionType::LeafnodeWebsocket]
+                .map(|kind| (kind, self.leaf_access(leaf)))
+        });
         websocket
             .into_iter()
             .chain(gateway)
@@ -79,12 +135,16 @@ impl Options {
                 };
                 (!is_usual).then_some((kind, access))
             })
+            .chain(of_leafs)
     }
 
     /// TLS of the listener for this kind of connection.
     pub fn tls_of(&self, kind: ConnectionType) -> Option<&Tls> {
         match kind {
-            ConnectionType::Websocket => self.websocket.as_ref()?.tls.as_ref(),
+            ConnectionType::Leafnode => self.leaf_port()?.tls.as_ref(),
+            ConnectionType::Websocket | ConnectionType::LeafnodeWebsocket => {
+                self.websocket.as_ref()?.tls.as_ref()
+            }
             ConnectionType::Http => self.http_gateway.as_ref()?.tls.as_ref(),
             _ => self.tls.as_ref(),
         }
@@ -165,13 +225,9 @@ impl Options {
         {
             warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
         }
-        let cluster_tls = self.cluster.as_ref().and_then(|one| one.tls.as_ref());
-        if cluster_tls.is_some_and(|tls| tls.insecure) {
-            warnings.push(
-                "TLS certificate chain and hostname of solicited routes will not be verified. DO NOT USE IN PRODUCTION!"
-                    .to_owned(),
-            );
-        }
+        warnings.extend(self.unverified_dials().map(|what| {
+            format!("TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN PRODUCTION!")
+        }));
         let jetstream = self.jetstream.as_ref();
         if jetstream.is_some_and(|jetstream| jetstream.store_dir.is_none()) {
             warnings.push(
@@ -196,6 +252,25 @@ impl Options {
         }
         warnings.extend(self.config_file.iter().flat_map(|file| file.notes.clone()));
         warnings
+    }
+
+    /// The kinds of dialled servers of which any certificate is accepted.
+    fn unverified_dials(&self) -> impl Iterator<Item = &'static str> {
+        let is_insecure = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.insecure);
+        let routes = self.cluster.iter().any(|one| is_insecure(&one.tls));
+        let gateways = self.gateway.iter().any(|own| {
+            is_insecure(&own.tls) || own.gateways.iter().any(|one| is_insecure(&one.tls))
+        });
+        let mut remotes = self.leafnodes.iter().flat_map(|leaf| &leaf.remotes);
+        let leafnodes = remotes.any(|one| is_insecure(&one.tls));
+        let kinds = [
+            (routes, "routes"),
+            (gateways, "gateways"),
+            (leafnodes, "leafnodes"),
+        ];
+        kinds
+            .into_iter()
+            .filter_map(|(is, what)| is.then_some(what))
     }
 
     /// Whether there are users that log in by their processes.

@@ -52,9 +52,7 @@ pub fn reference() -> String {
         let _ = writeln!(text, "| {} | {} |", keys(row), one_line(row.help));
     }
     text.push_str("\n### Not supported yet\n\n");
-    text.push_str(
-        "A block that asks for nothing, such as `leafnodes {}`, gets only a warning.\n\n",
-    );
+    text.push_str("A block that asks for nothing, such as `mqtt {}`, gets only a warning.\n\n");
     let refused = rows().filter(|row| row.group == Group::Unsupported && !row.keys.is_empty());
     text.push_str("- `write_timeout`, with the value `retry`\n");
     for row in refused {

@@ -22,10 +22,12 @@ use self::row::Reload::{Applied, Compared, Elsewhere, Refused};
 use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
+use super::gateway::Gateway;
 use super::host_port::HostPort;
 use super::io::Io;
 use super::jetstream::Jetstream;
 use super::labels::Labels;
+use super::leafnodes::Leafnodes;
 use super::log::{LogFormat, RemoteSyslog};
 use super::memory::MemoryBudget;
 use super::pin::Pin;
@@ -36,6 +38,7 @@ use super::websocket::{HttpGateway, Websocket};
 use crate::base::ids::AccountId;
 use crate::base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 use crate::model::{Account, Auth, Callout, Secret};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -473,6 +476,21 @@ options! {
         _ = integer(|draft, retries| draft.cluster.connect_retries.store(retries), 0..=INT32_MAX, Zero::Itself) {
             help: "For implicit routes, number of connect retries",
             flags: &["connect_retries"], operand: "<number>",
+        }
+        // `None` without a port for gateways.
+        gateway: Option<Gateway> = block(MAP) {
+            help: "Gateways to other clusters; its keys are below",
+            keys: &["gateway"], reload: Compared("Gateway", Effect::Applied, compare::gateway),
+        }
+        // `None` without a port for leaf nodes and without a list of remotes.
+        leafnodes: Option<Leafnodes> = block(MAP) {
+            help: "A port for leaf nodes, and hubs to dial; its keys are below",
+            keys: &["leafnodes", "leaf"], reload: Compared("LeafNode", Effect::Applied, compare::leafnodes),
+        }
+        // By the name of the account.
+        default_js_domains: BTreeMap<String, String> = block(MAP) {
+            help: "For accounts without JetStream: the domain that gets their requests; an empty one lets requests pass leaf nodes",
+            keys: &["default_js_domain"], reload: Compared("JsAccDefaultDomain", Effect::Refused, compare::default_js_domains),
         }
     }
 

@@ -24,12 +24,16 @@ pub struct Access<'a> {
     pub callout: Option<&'a Callout>,
     /// The accounts that a callout can put clients into, by [`AccountId`].
     pub accounts: &'a [Account],
+    /// The account of all connections with [`Auth::None`].
+    pub open_account: AccountId,
+    /// `INFO` has a nonce even if no user could sign it.
+    pub needs_nonce: bool,
 }
 
 /// For each kind of listener, its connection type if certificates decide there which user a client
 /// is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CertifiedWays(pub [Option<ConnectionType>; 3]);
+pub struct CertifiedWays(pub [Option<ConnectionType>; 4]);
 
 impl CertifiedWays {
     /// Whether a certificate is the only proof that this user has.

@@ -45,7 +45,9 @@ pub struct Directory {
     proxy_required: bool,
     /// The highest cost of a bcrypt hash, if there is one.
     hash_cost_max: Option<u32>,
-    /// Only for users with nkeys and for proxies. Without it, `INFO` has no nonce.
+    /// The account of all clients, if they need no credentials.
+    open_account: AccountId,
+    /// Only for users with nkeys, proxies and leaf nodes. Without it, `INFO` has no nonce.
     nonce_key: Option<NonceKey>,
 }
 
@@ -189,7 +191,8 @@ impl Directory {
             .iter()
             .filter_map(|proxy| KeyPair::from_public_key(proxy).ok())
             .collect();
-        let needs_nonce = !proxies.is_empty()
+        let needs_nonce = access.needs_nonce
+            || !proxies.is_empty()
             || matches!(rules, LoginRules::Tokens(_))
             || matches!(&rules, LoginRules::Users { by_key, .. } if !by_key.is_empty());
         Directory {
@@ -202,6 +205,7 @@ impl Directory {
             proxies,
             trusted_proxies: access.trusted_proxies.to_vec(),
             proxy_required: access.proxy_required,
+            open_account: access.open_account,
             nonce_key: needs_nonce.then_some(key),
         }
     }
@@ -348,7 +352,10 @@ impl Directory {
     fn examine_here(&self, claim: &Claim<'_>, is_proxied: bool) -> Verdict {
         let connect = claim.connect;
         match &self.rules {
-            LoginRules::AllClients => Verdict::Granted(Identity::default()),
+            LoginRules::AllClients => Verdict::Granted(Identity {
+                account: self.open_account,
+                ..Identity::default()
+            }),
             LoginRules::Token(_) | LoginRules::Single { .. }
                 if self.proxy_required && !is_proxied =>
             {

@@ -195,6 +195,7 @@ impl Broker<'_> {
             options.port = old.port;
         }
         store_limits::keep(&mut options, old, store.as_ref())?;
+        options.keep_edges(old);
         let lines = changes(old, &options)?;
         let mut info = server_info(&options, &settings.info.server_id, *address);
         info.websocket.clone_from(&settings.info.websocket);

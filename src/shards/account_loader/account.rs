@@ -9,6 +9,7 @@ use std::time::Duration;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::claims::{self, Activation, Kind, ResponseType, Signed, Token};
 use trunkline_configuration::config::crossings::{Crossings, Imports, Resolved, Wanted};
+use trunkline_configuration::config::jetstream::map_default_domain;
 use trunkline_configuration::config::{Jetstream, Options, shown, subjects};
 use trunkline_configuration::model::{
     Account, AccountLimits, Destination, Export, ExportKind, ImportKind, JetstreamLimits, Mapping,
@@ -67,6 +68,7 @@ impl Maker<'_> {
                 .flat_map(Jetstream::mappings_of_domain);
             self.account().mappings.extend(of_domain);
         }
+        map_default_domain(self.account(), &options.default_js_domains);
         self.crossings.renew_effort();
         self.add_exports();
         if self.id == options.system_account && !options.no_system_account {

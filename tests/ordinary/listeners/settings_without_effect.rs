@@ -92,11 +92,7 @@ fn a_server_starts_and_warns() {
 #[test]
 fn a_wish_for_a_missing_feature_is_still_refused() {
     for config in [
-        "leafnodes { port: 7422 }",
-        "leafnodes { prot: 7422 }",
-        "leafnodes { remotes: [{url: 'nats://127.0.0.1'}] }",
         "mqtt { listen: '127.0.0.1:1883' }",
-        "gateway { name: A }",
         "ocsp { mode: always }",
         "feature_flags { js_ack_fc_v2: true }",
     ] {

@@ -3,8 +3,8 @@
 //! *Control path.* Pure.
 
 use super::{
-    Field, Reader, accounts, callout, cluster, jetstream, labels, mappings, operators, permissions,
-    proxies, tls, users, websocket,
+    Field, Reader, accounts, callout, cluster, default_domains, gateway, jetstream, labels,
+    leafnodes, mappings, operators, permissions, proxies, tls, users, websocket,
 };
 
 /// Reads a block.
@@ -15,9 +15,12 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "authorization.default_permissions" => permissions::of_authorization,
         "authorization.users" => users::of_authorization,
         "cluster" => cluster::read,
+        "default_js_domain" => default_domains::read,
         "default_sentinel" => operators::sentinel,
+        "gateway" => gateway::read,
         "http_gateway" => websocket::gateway,
         "jetstream" => jetstream::of_server,
+        "leafnodes" => leafnodes::read,
         "mappings" => mappings::of_server,
         "operator" => operators::operators,
         "proxies" => proxies::read,

@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// A smaller limit would not hold one message of the usual `max_payload`.
-const LIMIT_BYTES: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
+pub(super) const LIMIT_BYTES: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
 const COUNT: RangeInclusive<i64> = 0..=i32::MAX as i64;
 
 /// `cluster`.
@@ -38,7 +38,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "tls" => cluster.tls = Some(mutual(tls::between_servers(reader, &part))),
             "pool_size" => cluster.pool_size = pool_size(reader, &part, cluster.pool_size),
             "accounts" => cluster.accounts = accounts(reader, &part),
-            "compression" => cluster.compression = compression(reader, &part),
+            "compression" => cluster.compression = compression(reader, &part, Compression::Fast),
             "ping_interval" => cluster.ping_interval = ping_interval(reader, &part),
             "ping_max" => {
                 cluster.ping_max = Some(number(reader, &part, COUNT)).filter(|max| *max > 0);
@@ -55,7 +55,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 }
 
 /// An integer in `range`, which `T` can hold.
-fn number<'a, T: TryFrom<i64> + Default>(
+pub(super) fn number<'a, T: TryFrom<i64> + Default>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     range: RangeInclusive<i64>,
@@ -72,7 +72,7 @@ fn number<'a, T: TryFrom<i64> + Default>(
 }
 
 /// `None` for zero, which means the default.
-fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
+pub(super) fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     Some(reader.part_span(field)).filter(|span| !span.is_zero())
 }
 
@@ -87,7 +87,7 @@ fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
 
 /// All three values do the same here: a route that takes bytes stays, one that takes none is
 /// closed.
-fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+pub(super) fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if !matches!(field.text(), "default" | "close" | "retry") {
         let reason = "write_timeout must be 'default', 'close' or 'retry'";
         reader.fault(field.position(), reason);
@@ -103,7 +103,7 @@ fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
 }
 
 /// A negative number counts as 0.
-fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> u32 {
+pub(super) fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> u32 {
     match is_negative(field) {
         true => 0,
         false => number(reader, field, COUNT),
@@ -191,21 +191,28 @@ fn import_and_export<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissi
     permissions
 }
 
-fn mutual(tls: Tls) -> Tls {
+pub(super) fn mutual(tls: Tls) -> Tls {
     Tls {
         verify: true,
         ..tls
     }
 }
 
-/// A switch, a mode, or a map with a mode and its thresholds.
-fn compression<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Compression {
+/// A switch, a mode, or a map with a mode and its thresholds. `on` is the mode of `true`.
+pub(super) fn compression<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    on: Compression,
+) -> Compression {
     let name = match field.value() {
         Value::Boolean(true) => "on",
         Value::Boolean(false) => "off",
         Value::Text(name) => name,
-        _ => return compression_block(reader, field),
+        _ => return compression_block(reader, field, on),
     };
+    if matches!(&*name.to_ascii_lowercase(), "on" | "enabled" | "true") {
+        return on;
+    }
     // Only `s2_auto` leads to frames without compression.
     let mode = Compression::named(name).filter(|mode| *mode != Compression::Uncompressed);
     mode.unwrap_or_else(|| {
@@ -215,11 +222,17 @@ fn compression<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Compression {
     })
 }
 
-fn compression_block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Compression {
-    let (mut mode, mut near) = (Compression::default(), None);
+fn compression_block<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    on: Compression,
+) -> Compression {
+    // Without a mode, leaf nodes have `s2_auto` and routes `accept`.
+    let usual = Some(on).filter(|on| *on == Compression::AUTO);
+    let (mut mode, mut near) = (usual.unwrap_or_default(), None);
     for part in reader.parts("compression", field.map()) {
         match part.name() {
-            "mode" => mode = compression(reader, &part),
+            "mode" => mode = compression(reader, &part, on),
             "rtt_thresholds" => near = thresholds(reader, &part).first().copied(),
             _ => part.misshapen(),
         }

@@ -8,7 +8,7 @@
 
 use super::accounts::Defined;
 use super::values::shown;
-use super::{Placed, Reader, callout, operators};
+use super::{Placed, Reader, callout, leafnodes, operators};
 use crate::base::ids::AccountId;
 use crate::config::language::Position;
 use crate::model::{Account, Credentials, Permissions, User};
@@ -31,6 +31,7 @@ pub(super) struct Gathered {
     /// Operators, and the tokens of their accounts.
     pub(super) trust: operators::Written,
     pub(super) callout: callout::Written,
+    pub(super) leafnodes: leafnodes::Written,
 }
 
 /// `$G` and `$SYS` exist without being defined.
@@ -49,6 +50,7 @@ impl Gathered {
             defined_ids: BTreeSet::new(),
             trust: operators::Written::default(),
             callout: callout::Written::default(),
+            leafnodes: leafnodes::Written::default(),
         };
         for account in known {
             let id = gathered.id(&account.name);
@@ -128,6 +130,8 @@ impl Reader<'_> {
         self.settle_system_account();
         self.settle_callout();
         self.settle_jetstream();
+        self.settle_leafnodes();
+        self.settle_default_domains();
         self.settle_websocket(!users.is_empty());
         // As in nats-server, exports and imports are compared only if there is no other fault.
         if self.faults.is_empty() {
@@ -307,6 +311,6 @@ fn with_defaults(
 }
 
 pub(super) const GLOBAL: &str = "$G";
-const SYSTEM: &str = "$SYS";
+pub(super) const SYSTEM: &str = "$SYS";
 /// Accounts of configuration files. Accounts of other origin may have higher numbers.
 const ACCOUNTS_MAX: usize = 1 << 16;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 mod blocks;
 mod crossings;
+mod edges;
 mod jetstream;
 mod tls;
 

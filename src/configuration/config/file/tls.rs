@@ -5,7 +5,7 @@
 use super::values::shown;
 use super::{Field, Placed, Reader};
 use crate::config::duration::parse_duration;
-use crate::config::language::{Map, Position, Value};
+use crate::config::language::{Map, Value};
 use crate::config::tls::{
     Availability, CIPHER_SUITES, CURVES, CertificateFiles, HANDSHAKE_FIRST_AUTO, HANDSHAKE_TIMEOUT,
     HandshakeFirst, Tls, TlsVersion, available,
@@ -41,8 +41,31 @@ pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) ->
     read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
-/// `check_known_urls` judges `verify_cert_and_check_known_urls`.
+/// The same for dials, which need no certificate.
+pub(super) fn for_dials<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
+    read_parts(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
+}
+
+/// nats-server starts without a certificate, but no client can connect.
+pub(super) const NO_CERTIFICATE: &str = "missing 'cert_file' and 'key_file' in TLS configuration";
+
+/// Reads the block of a listener.
 fn read_with<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
+    default_timeout: Duration,
+) -> Tls {
+    let faults = reader.faults.len();
+    let tls = read_parts(reader, field, check_known_urls, default_timeout);
+    if tls.certificates.is_empty() && reader.faults.len() == faults {
+        reader.fault(field.position(), NO_CERTIFICATE);
+    }
+    tls
+}
+
+/// `check_known_urls` judges `verify_cert_and_check_known_urls`.
+fn read_parts<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
     check_known_urls: fn(&mut Reader<'a>, &Field<'a>),
@@ -104,9 +127,7 @@ fn read_with<'a>(
             "error parsing tls config, cannot combine 'cert_file' option with 'certs' option",
         ),
         (Some((_, certificates)), _) => tls.certificates = certificates,
-        (None, pair) => tls
-            .certificates
-            .extend(files(reader, field.position(), &pair)),
+        (None, pair) => tls.certificates.extend(files(reader, &pair)),
     }
     tls
 }
@@ -120,7 +141,7 @@ fn placed<'a>(field: &Field<'a>) -> Option<Placed<&'a str>> {
     Some(placed).filter(|placed| !placed.value.is_empty())
 }
 
-fn files(reader: &mut Reader<'_>, position: Position, pair: &Pair<'_>) -> Option<CertificateFiles> {
+fn files(reader: &mut Reader<'_>, pair: &Pair<'_>) -> Option<CertificateFiles> {
     match (&pair.certificate, &pair.key) {
         (Some(certificate), Some(key)) => {
             return Some(CertificateFiles {
@@ -135,11 +156,7 @@ fn files(reader: &mut Reader<'_>, position: Position, pair: &Pair<'_>) -> Option
         (None, Some(key)) => {
             reader.fault(key.position, "missing 'cert_file' in TLS configuration");
         }
-        // nats-server starts, but no client can connect.
-        (None, None) => reader.fault(
-            position,
-            "missing 'cert_file' and 'key_file' in TLS configuration",
-        ),
+        (None, None) => {}
     }
     None
 }

@@ -1,11 +1,11 @@
-//! Tells whether an option that Trunkline does not have asks for anything.
+//! Tells whether a block, or an option that Trunkline does not have, asks for anything.
 //!
 //! *Control path.* Pure. Templates write blocks such as `leafnodes {}` for features that are off.
-//! A value that is not known to be off counts as a wish for the feature, and is refused.
+//! A value that is not known to be off counts as a wish for the feature.
 
 use crate::config::language::{Map, Value};
 
-/// Why this value of the unsupported option `name` has no effect. `None` if it has one in
+/// Why this value of the option `name` has no effect. `None` if it has one in
 /// nats-server.
 pub(super) fn why_without_effect(name: &str, value: &Value) -> Option<&'static str> {
     let is_word = |value: &Value, word: &str| matches!(value, Value::Text(text) if text.eq_ignore_ascii_case(word));

@@ -154,6 +154,9 @@ pub const HEADINGS: &[&str] = &[
     WEBSOCKET,
     GATEWAY,
     CLUSTER,
+    GATEWAYS,
+    LEAFNODES,
+    REMOTE,
     PROXIES,
 ];
 
@@ -170,6 +173,9 @@ const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
 const TLS: &str = "TLS, in `tls`";
 const WEBSOCKET: &str = "WebSocket, in `websocket`";
 const CLUSTER: &str = "Cluster, in `cluster`";
+const GATEWAYS: &str = "Gateways, in `gateway`";
+const LEAFNODES: &str = "Leaf nodes, in `leafnodes`";
+const REMOTE: &str = "A remote, in `leafnodes { remotes }`";
 const PROXIES: &str = "Proxies";
 
 const NO_SNAPSHOTS: &str = "the catalog of streams compacts itself";
@@ -340,7 +346,7 @@ pub static BLOCKS: &[Row] = &[
         "The key before, for one start after `key` has changed").refused(),
     part(JETSTREAM, &["jetstream.cipher"], TEXT, "For new files: `chacha` or `aes`").default("chacha").refused(),
     key(&["jetstream.tpm"]),
-    ignored(&["jetstream.extension_hint"], Expected::Text, "it is for leaf nodes"),
+    ignored(&["jetstream.extension_hint"], Expected::Text, "JetStream here never extends that of a hub; give each side a `domain`"),
     ignored(&["jetstream.max_outstanding_catchup"], Expected::Size, "each replica that catches up has a fixed limit"),
     ignored(&["jetstream.meta_compact"], Expected::Integer, NO_SNAPSHOTS),
     ignored(&["jetstream.meta_compact_size"], Expected::Size, NO_SNAPSHOTS),
@@ -370,9 +376,9 @@ pub static BLOCKS: &[Row] = &[
         "Public keys that client certificates may have: the SHA-256 of each (DER), in hexadecimal (default: any)"),
     part(TLS, &["tls.connection_rate_limit"], INTEGER, "Handshakes that may begin in a second; 0, any number").default("0")
         .refused(),
-    part(TLS, &["tls.verify_cert_and_check_known_urls"], SWITCH, "In `cluster` only: whether the certificate of a server must name the host of a configured route")
+    part(TLS, &["tls.verify_cert_and_check_known_urls"], SWITCH, "In `cluster` and `gateway` only: whether the certificate of a server must name the host of a configured URL")
         .default("false"),
-    part(TLS, &["tls.insecure"], SWITCH, "In `cluster`: whether any certificate of a dialled server is accepted; elsewhere it has no effect"),
+    part(TLS, &["tls.insecure"], SWITCH, "Whether any certificate of a dialled server is accepted"),
     key(&["tls.cert_store"]),
     key(&["tls.cert_match_by"]),
     key(&["tls.cert_match"]),
@@ -454,6 +460,95 @@ pub static BLOCKS: &[Row] = &[
         "`synced`: at the start, clients wait up to 5s for the subscriptions of the servers in `routes`; only Trunkline has it").default("at_once"),
     part(CLUSTER, &["cluster.max_pending"], SIZE, "Bytes waiting for one route at which its messages are dropped; only Trunkline has it").default("256MB"),
     part(CLUSTER, &["cluster.max_interest"], SIZE, "Memory for the subscriptions that one route announces; only Trunkline has it").default("1GB"),
+
+    part(GATEWAYS, &["gateway.name"], TEXT, "Name of this cluster").refused(),
+    part(GATEWAYS, &["gateway.listen"], ADDRESS, "Address and port for gateways in one").refused(),
+    part(GATEWAYS, &["gateway.host", "gateway.net"], TEXT, "Address for gateways").default("0.0.0.0").refused(),
+    part(GATEWAYS, &["gateway.port"], INTEGER, "Port for gateways, -1 for a free one").refused(),
+    part(GATEWAYS, &["gateway.advertise"], TEXT, "Address under which other clusters reach this port"),
+    part(GATEWAYS, &["gateway.gateways"], LIST, "Clusters to dial: maps with the next three keys. They tell of the others"),
+    part(GATEWAYS, &["remote_gateway.name"], TEXT, "In `gateways`: name of the cluster"),
+    part(GATEWAYS, &["remote_gateway.urls", "remote_gateway.url"], TEXTS, "In `gateways`: URLs such as `nats://user:password@host:7222`"),
+    part(GATEWAYS, &["remote_gateway.tls"], MAP, "In `gateways`: TLS for dials of this cluster (default: that of the block)"),
+    part(GATEWAYS, &["gateway.reject_unknown_cluster", "gateway.reject_unknown"], SWITCH, "Whether only the clusters in `gateways` get connections")
+        .default("false"),
+    part(GATEWAYS, &["gateway.connect_retries"], INTEGER, "How often a cluster that is not in `gateways` is dialled again").default("0"),
+    part(GATEWAYS, &["gateway.connect_backoff"], SWITCH, "Whether the pause between dials grows from 1 to 30 seconds").default("false"),
+    part(GATEWAYS, &["gateway.authorization"], MAP, "How other clusters log in: a map with the next keys"),
+    part(GATEWAYS, &["gateway_authorization.user", "gateway_authorization.username"], TEXT, "In `authorization`: name"),
+    part(GATEWAYS, &["gateway_authorization.password", "gateway_authorization.pass"], TEXT, "In `authorization`: password, or its bcrypt hash"),
+    part(GATEWAYS, &["gateway_authorization.timeout"], SECONDS, "In `authorization`: time within which a server must log in").default("2s")
+        .seconds(Seconds::Plain { unwarned_max: Duration::from_secs(60) }),
+    part(GATEWAYS, &["gateway_authorization.users"], LIST, "In `authorization`: an error, as in nats-server"),
+    part(GATEWAYS, &["gateway_authorization.token"], TEXT, "In `authorization`: an error, as in nats-server"),
+    part(GATEWAYS, &["gateway_authorization.auth_callout", "gateway_authorization.auth_hook"], MAP, "In `authorization`: an error, as in nats-server"),
+    part(GATEWAYS, &["gateway.tls"], MAP, "TLS of gateways, with certificates on both ends; its keys are above"),
+    part(GATEWAYS, &["gateway.write_deadline"], DURATION, "Time that a gateway may take no byte before it is closed (default: the server's)"),
+    part(GATEWAYS, &["gateway.write_timeout"], TEXT, "No effect: a gateway stays while it takes bytes"),
+
+    part(LEAFNODES, &["leafnodes.listen"], ADDRESS, "Address and port for leaf nodes in one").refused(),
+    part(LEAFNODES, &["leafnodes.host", "leafnodes.net"], TEXT, "Address for leaf nodes").default("0.0.0.0").refused(),
+    part(LEAFNODES, &["leafnodes.port"], INTEGER, "Port for leaf nodes, -1 for a free one (default: none)").refused(),
+    part(LEAFNODES, &["leafnodes.advertise", "leafnodes.leafnode_advertise"], TEXT, "Address under which leaf nodes reach this port"),
+    part(LEAFNODES, &["leafnodes.no_advertise"], SWITCH, "Whether the address of this server is kept from leaf nodes").default("false"),
+    part(LEAFNODES, &["leafnodes.tls"], MAP, "TLS of this port; its keys are above"),
+    part(LEAFNODES, &["leafnodes.authorization"], MAP, "How leaf nodes log in: a map with the next keys (default: as clients do)"),
+    part(LEAFNODES, &["leaf_authorization.user", "leaf_authorization.username"], TEXT, "In `authorization`: name"),
+    part(LEAFNODES, &["leaf_authorization.password", "leaf_authorization.pass"], TEXT, "In `authorization`: password, or its bcrypt hash"),
+    part(LEAFNODES, &["leaf_authorization.nkey"], TEXT, "In `authorization`: public nkey (`U…`), instead of name and password"),
+    part(LEAFNODES, &["leaf_authorization.account"], TEXT, "In `authorization`: account of this user; on a server without users, of all leaf nodes")
+        .default("$G"),
+    part(LEAFNODES, &["leaf_authorization.timeout"], SECONDS, "In `authorization`: time within which a leaf node must log in").default("2s")
+        .seconds(Seconds::Plain { unwarned_max: Duration::from_secs(60) }),
+    part(LEAFNODES, &["leaf_authorization.proxy_required"], SWITCH, "In `authorization`: whether its users must come through a trusted proxy"),
+    part(LEAFNODES, &["leaf_authorization.users"], LIST, "In `authorization`: several users, each a map with the next four keys"),
+    part(LEAFNODES, &["leaf_user.user", "leaf_user.username"], TEXT, "In `users`: name"),
+    part(LEAFNODES, &["leaf_user.password", "leaf_user.pass"], TEXT, "In `users`: password, or its bcrypt hash"),
+    part(LEAFNODES, &["leaf_user.account"], TEXT, "In `users`: account").default("$G"),
+    part(LEAFNODES, &["leaf_user.proxy_required"], SWITCH, "In `users`: whether the leaf node must come through a trusted proxy"),
+    part(LEAFNODES, &["leafnodes.min_version", "leafnodes.minimum_version"], TEXT, "Oldest version of a leaf node, 2.8.0 or later (default: any)"),
+    part(LEAFNODES, &["leafnodes.compression"], MODE_OR_MAP, "For accepted leaf nodes; as in `cluster`").default("s2_auto"),
+    part(LEAFNODES, &["leafnodes.isolate_leafnode_interest", "leafnodes.isolate"], SWITCH,
+        "Whether the subscriptions of a leaf node are kept from other leaf nodes").default("false"),
+    part(LEAFNODES, &["leafnodes.write_deadline"], DURATION, "Time that a leaf node may take no byte before it is closed (default: the server's)"),
+    part(LEAFNODES, &["leafnodes.write_timeout"], TEXT, "No effect: a leaf node stays while it takes bytes"),
+    part(LEAFNODES, &["leafnodes.max_pending"], SIZE, "Bytes that may wait for one leaf node; only Trunkline has it").default("64MB"),
+    part(LEAFNODES, &["leafnodes.max_interest"], SIZE, "Memory for the subscriptions that one leaf node announces; only Trunkline has it").default("256MB"),
+    part(LEAFNODES, &["leafnodes.remotes"], LIST, "Servers to dial as a leaf node; their keys are below"),
+    part(LEAFNODES, &["leafnodes.reconnect", "leafnodes.reconnect_delay", "leafnodes.reconnect_interval"], DURATION,
+        "Shortest pause between dials of a remote. While dials fail, it grows to 30 times as much, up to 30s").default("1s"),
+    part(LEAFNODES, &["leafnodes.dial_timeout"], DURATION, "Time for connecting to a remote").default("1s"),
+
+    part(REMOTE, &["remote.urls", "remote.url"], TEXTS,
+        "URLs of one cluster, such as `nats-leaf://user:password@host:7422`; `tls://`, `ws://` and `wss://` work too"),
+    part(REMOTE, &["remote.no_randomize", "remote.dont_randomize"], SWITCH, "Whether the URLs are tried in their order").default("false"),
+    part(REMOTE, &["remote.ignore_discovered_servers"], SWITCH, "Whether only these URLs are dialled, and no other servers of their cluster").default("false"),
+    part(REMOTE, &["remote.account", "remote.local"], TEXT, "The account of this server that is connected").default("$G"),
+    part(REMOTE, &["remote.credentials", "remote.creds"], TEXT, "File with the token and the seed of a user. It is read for each dial"),
+    part(REMOTE, &["remote.nkey", "remote.seed"], TEXT, "Seed of a user (`SU…`), instead of `credentials`"),
+    part(REMOTE, &["remote.tls"], MAP, "TLS for dials; its keys are above. A certificate is optional"),
+    part(REMOTE, &["remote.hub"], SWITCH, "Whether this server is the hub, although it dials").default("false"),
+    part(REMOTE, &["remote.deny_imports", "remote.deny_import"], SUBJECTS, "Subjects that this server does not take from the remote"),
+    part(REMOTE, &["remote.deny_exports", "remote.deny_export"], SUBJECTS, "Subjects that this server does not send to the remote"),
+    part(REMOTE, &["remote.isolate_leafnode_interest", "remote.isolate"], SWITCH,
+        "Whether the subscriptions of other leaf nodes are kept from the remote").default("false"),
+    part(REMOTE, &["remote.request_isolation"], SWITCH, "Whether the remote is asked to keep back those of its other leaf nodes").default("false"),
+    part(REMOTE, &["remote.compression"], MODE_OR_MAP, "As in `cluster`").default("s2_auto"),
+    part(REMOTE, &["remote.ws_no_masking", "remote.websocket_no_masking"], SWITCH, "Whether WebSocket frames have no masks, if the remote agrees")
+        .default("false"),
+    part(REMOTE, &["remote.ws_compression", "remote.ws_compress", "remote.websocket_compression", "remote.websocket_compress"], SWITCH,
+        "No effect: `compression` works over WebSocket too"),
+    part(REMOTE, &["remote.jetstream_cluster_migrate", "remote.js_cluster_migrate"], SWITCH_OR_MAP,
+        "No effect: streams keep their leaders while the connection is down"),
+    part(REMOTE, &["remote.dial_timeout"], DURATION, "Time for connecting (default: that of the block)"),
+    part(REMOTE, &["remote.first_info_timeout"], DURATION, "Time within which the remote must send its `INFO`").default("1s"),
+    part(REMOTE, &["remote.disabled"], SWITCH, "Whether the remote is not dialled").default("false"),
+    part(REMOTE, &["remote.proxy"], MAP, "An HTTP proxy for the dials: a map with the next keys"),
+    part(REMOTE, &["remote_proxy.url"], TEXT, "In `proxy`: `http://host:port` or `https://host:port`"),
+    part(REMOTE, &["remote_proxy.username"], TEXT, "In `proxy`: name"),
+    part(REMOTE, &["remote_proxy.password"], TEXT, "In `proxy`: password"),
+    part(REMOTE, &["remote_proxy.timeout"], DURATION, "In `proxy`: time for connecting, and for its answer (default: `dial_timeout`)"),
+    part(REMOTE, &["remote_proxy.tls"], MAP, "In `proxy`: TLS of an `https://` proxy"),
 
     part(PROXIES, &["proxies.trusted"], LIST, "Trusted proxies: maps with the `key` of each"),
     part(PROXIES, &["proxy.key", "proxy.public_key"], TEXT, "The proxy's public nkey"),

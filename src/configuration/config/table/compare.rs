@@ -401,3 +401,49 @@ pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
     ];
     Ok(lines.into_iter().flatten().map(str::to_owned).collect())
 }
+
+/// The other clusters know the name and the address of this one, and whether it has TLS.
+pub(super) fn gateway(old: &Options, new: &Options) -> Lines {
+    let fixed = |options: &Options| {
+        let own = options.gateway.as_ref()?;
+        Some((
+            own.name.clone(),
+            own.host.clone(),
+            own.port,
+            own.tls.is_some(),
+        ))
+    };
+    if fixed(old) != fixed(new) {
+        let why = "its name, its address, and whether it has TLS stay as they are";
+        return Err(format!("config reload not supported for Gateway: {why}"));
+    }
+    line(&old.gateway, &new.gateway, || {
+        "Reloaded: gateway".to_owned()
+    })
+}
+
+/// The routes of a server with leaf nodes live on one shard, and a reload does not move them.
+pub(super) fn leafnodes(old: &Options, new: &Options) -> Lines {
+    let port = |options: &Options| {
+        let own = options.leafnodes.as_ref()?;
+        Some((own.host.clone(), own.port?, own.tls.is_some(), own.account))
+    };
+    let why = if port(old) != port(new) {
+        "its address, its `account`, and whether it has TLS stay as they are"
+    } else if old.leafnodes.is_some() && new.leafnodes.is_none() {
+        "it cannot be turned off"
+    } else if !old.has_edges() && new.has_edges() && new.cluster.is_some() {
+        "a server in a cluster must start with a list of remotes, which may be empty"
+    } else {
+        let text = || "Reloaded: leafnodes".to_owned();
+        return line(&old.leafnodes, &new.leafnodes, text);
+    };
+    Err(format!("config reload not supported for LeafNode: {why}"))
+}
+
+pub(super) fn default_js_domains(old: &Options, new: &Options) -> Lines {
+    match old.default_js_domains == new.default_js_domains {
+        true => Ok(Vec::new()),
+        false => Err("config reload not supported for JsAccDefaultDomain".to_owned()),
+    }
+}

@@ -11,10 +11,7 @@ pub(super) static REFUSED: &[Row] = &[
         keys: &["prof_port"],
         ..of_kind(OptionKind::UnlessZero)
     },
-    key(&["default_js_domain"]),
     key(&["feature_flags"]),
-    key(&["gateway"]),
-    key(&["leafnodes", "leaf"]),
     key(&["mqtt"]),
     switch(&["ocsp"]),
     switch(&["ocsp_cache"]),

@@ -46,7 +46,10 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
                 let is_secret = SECRETS.iter().any(|word| name.contains(word));
                 // The URL of a route may have a password.
                 let may = is_known
-                    && !matches!(name, "key" | "ek" | "prev_key" | "prev_ek" | "routes")
+                    && !matches!(
+                        name,
+                        "key" | "ek" | "prev_key" | "prev_ek" | "routes" | "remotes" | "gateways"
+                    )
                     && (!is_secret || name == "account_token_position");
                 keys.entry(name)
                     .and_modify(|before| *before &= may)

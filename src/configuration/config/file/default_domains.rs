@@ -1,0 +1,67 @@
+//! Reads `default_js_domain`.
+//!
+//! *Control path.* Pure. The texts of faults are nats-server's.
+
+use super::gathered::GLOBAL;
+use super::values::{shown, wrong_type};
+use super::{Field, Reader, subjects};
+use crate::base::ids::AccountId;
+use crate::claims::is_public_key;
+use crate::config::language::Value;
+use nkeys::KeyPairType;
+
+/// `default_js_domain`.
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    for (account, entry) in field.map().in_order() {
+        match &entry.value {
+            Value::Text(domain) => {
+                let domains = &mut reader.draft.options.default_js_domains;
+                domains.insert(account.to_string(), domain.to_string());
+            }
+            other => reader.fault(entry.position, wrong_type("a domain", "a text", other)),
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Checks the accounts and the domains. Must come after the system account is settled.
+    pub(super) fn settle_default_domains(&mut self) {
+        let Some(position) = self.place_of("default_js_domain") else {
+            return;
+        };
+        for (name, domain) in self.draft.options.default_js_domains.clone() {
+            if let Some(reason) = self.fault_of_default_domain(&name, &domain) {
+                self.fault(position, reason);
+            }
+        }
+    }
+
+    fn fault_of_default_domain(&self, name: &str, domain: &str) -> Option<String> {
+        let (accounts, quoted) = (&self.gathered.accounts, shown(name));
+        let system = accounts.get(self.draft.options.system_account.index());
+        let id = self.gathered.find(name);
+        let id = id.or_else(|| (name == GLOBAL).then_some(AccountId::GLOBAL));
+        let has_jetstream = id.is_some_and(|id| accounts[id.index()].jetstream.is_some());
+        let has_operators = self.draft.trust.is_some();
+        let what = if system.is_some_and(|system| system.name == name) {
+            return Some(format!(
+                "system account {quoted} can not be in default_js_domain"
+            ));
+        } else if !has_operators && id.is_none() {
+            return Some(format!(
+                "in non operator mode, `default_js_domain` references non existing account {quoted}"
+            ));
+        } else if has_operators && !is_public_key(name, &KeyPairType::Account) {
+            format!("name {quoted}, which is not a valid public account nkey")
+        } else if domain.is_empty() {
+            return None;
+        } else if has_jetstream {
+            format!("name {quoted} with enabled JetStream")
+        } else if !subjects::is_literal(domain) {
+            format!("{quoted} with invalid domain name {}", shown(domain))
+        } else {
+            return None;
+        };
+        Some(format!("default_js_domain contains account {what}"))
+    }
+}

@@ -1,0 +1,242 @@
+//! How the server accepts leaf nodes, and which hubs it dials.
+//!
+//! *Control path.* Pure. `config::file` reads the block. Names and defaults are nats-server's
+//! (`opts.go`), apart from `max_pending` and `max_interest`.
+
+use super::cluster::{Compression, Login, split_url};
+use super::host_port::{HostPort, host_port};
+use super::tls::Tls;
+use crate::base::ids::AccountId;
+use crate::model::{Auth, Secret};
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The port of a remote whose URL has none.
+const LEAF_PORT: u16 = 7422;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The port for leaf nodes, and the servers to dial as a leaf node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Leafnodes {
+    /// An address or a name. Empty for all addresses.
+    pub host: String,
+    /// 0 lets the kernel choose. `None`: no leaf nodes are accepted.
+    pub port: Option<u16>,
+    /// The address under which leaf nodes reach the port.
+    pub advertise: Option<HostPort>,
+    /// Leaf nodes do not learn the address of this server.
+    pub no_advertise: bool,
+    pub tls: Option<Tls>,
+    /// The users of the block. `None`: leaf nodes log in as clients do.
+    pub auth: Option<Auth>,
+    /// The account of accepted leaf nodes, if the server asks for no credentials.
+    pub account: AccountId,
+    pub auth_timeout: Duration,
+    /// The oldest version of nats-server that is accepted.
+    pub min_version: Option<[u32; 3]>,
+    /// For accepted leaf nodes. Each remote has its own.
+    pub compression: Compression,
+    /// No leaf node hears of the subscriptions of another one.
+    pub isolates: bool,
+    /// Instead of the server's.
+    pub write_deadline: Option<Duration>,
+    /// Bytes of messages that may wait for one connection.
+    pub max_pending: usize,
+    /// Bytes that the subscriptions of one connection may take.
+    pub max_interest: usize,
+    /// The shortest pause between two dials of a remote.
+    pub reconnect: Duration,
+    pub remotes: Vec<LeafRemote>,
+}
+
+/// A server, or a cluster, that this server dials for one account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafRemote {
+    /// Either all of them are WebSockets, or none.
+    pub urls: Vec<LeafUrl>,
+    /// The URLs are tried in their order.
+    pub no_randomize: bool,
+    /// Only `urls` are dialled, not the other servers of their cluster.
+    pub ignores_discovered: bool,
+    /// The name of the local account.
+    pub account: String,
+    pub proof: Option<LeafProof>,
+    /// It may have no certificate.
+    pub tls: Option<Tls>,
+    /// This server is the hub, although it dials.
+    pub is_hub: bool,
+    pub deny_imports: Vec<String>,
+    pub deny_exports: Vec<String>,
+    pub compression: Compression,
+    /// Asks the other server to take WebSocket frames without masks.
+    pub ws_no_masking: bool,
+    /// The other server hears nothing of the leaf nodes of this one.
+    pub isolates: bool,
+    /// This server asks to hear nothing of the leaf nodes of the other one.
+    pub requests_isolation: bool,
+    pub dial_timeout: Duration,
+    pub first_info_timeout: Duration,
+    pub proxy: Option<HttpProxy>,
+    pub is_disabled: bool,
+}
+
+/// The key with which a leaf node signs the nonce.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeafProof {
+    /// A file with a token and a seed.
+    Creds(PathBuf),
+    Seed(Secret),
+}
+
+/// The address of a port for leaf nodes: `nats-leaf://user:password@host:port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafUrl {
+    pub is_websocket: bool,
+    /// The scheme asks for TLS.
+    pub is_secure: bool,
+    /// An IPv6 address has no brackets here.
+    pub host: String,
+    pub port: u16,
+    pub login: Option<Login>,
+    /// Of a WebSocket: what stands before `/leafnode`. Empty, or with a slash at its start.
+    pub path: String,
+}
+
+/// A proxy that takes `CONNECT` requests of HTTP.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpProxy {
+    pub host: String,
+    pub port: u16,
+    /// `None` for `http://`.
+    pub tls: Option<Tls>,
+    pub login: Option<Login>,
+    /// Instead of the remote's `dial_timeout`.
+    pub timeout: Option<Duration>,
+}
+
+impl Default for Leafnodes {
+    fn default() -> Leafnodes {
+        Leafnodes {
+            host: String::new(),
+            port: None,
+            advertise: None,
+            no_advertise: false,
+            tls: None,
+            auth: None,
+            account: AccountId::GLOBAL,
+            auth_timeout: 2 * SECOND,
+            min_version: None,
+            compression: Compression::AUTO,
+            isolates: false,
+            write_deadline: None,
+            max_pending: 64 << 20,
+            max_interest: 256 << 20,
+            reconnect: SECOND,
+            remotes: Vec::new(),
+        }
+    }
+}
+
+impl Default for LeafRemote {
+    fn default() -> LeafRemote {
+        LeafRemote {
+            urls: Vec::new(),
+            no_randomize: false,
+            ignores_discovered: false,
+            account: "$G".to_owned(),
+            proof: None,
+            tls: None,
+            is_hub: false,
+            deny_imports: Vec::new(),
+            deny_exports: Vec::new(),
+            compression: Compression::AUTO,
+            ws_no_masking: false,
+            isolates: false,
+            requests_isolation: false,
+            dial_timeout: SECOND,
+            first_info_timeout: SECOND,
+            proxy: None,
+            is_disabled: false,
+        }
+    }
+}
+
+impl LeafRemote {
+    /// Whether both name the same connection: in one file, or before and after a reload.
+    pub fn is_same_as(&self, other: &LeafRemote) -> bool {
+        (&self.urls, &self.account, &self.proof) == (&other.urls, &other.account, &other.proof)
+    }
+}
+
+impl LeafUrl {
+    /// Reads a URL with any scheme. `tls`, `ws` and `wss` have their meanings.
+    ///
+    /// # Errors
+    /// What is wrong. The text does not repeat the URL, which may have a password.
+    pub fn parse(text: &str) -> Result<LeafUrl, &'static str> {
+        let expected = "expected a URL such as nats-leaf://host:7422";
+        let (scheme, rest) = text.trim().split_once("://").ok_or(expected)?;
+        let (login, address) = split_url(text).map_err(|_| expected)?;
+        let address = HostPort::parse(address).ok_or(expected)?;
+        let rest = rest.rsplit_once('@').map_or(rest, |(_, rest)| rest);
+        let path = rest.find('/').map_or("", |at| &rest[at..]);
+        let path = path.split(['?', '#']).next().unwrap_or_default();
+        let is_visible = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_visible(path) || !is_visible(&address.host) {
+            return Err(expected);
+        }
+        let scheme = scheme.to_ascii_lowercase();
+        Ok(LeafUrl {
+            is_websocket: matches!(&*scheme, "ws" | "wss"),
+            is_secure: matches!(&*scheme, "tls" | "wss"),
+            host: address.host,
+            port: address.port.unwrap_or(LEAF_PORT),
+            login,
+            path: path.trim_end_matches('/').to_owned(),
+        })
+    }
+}
+
+/// `host:port`, without the login.
+impl fmt::Display for LeafUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&host_port(&self.host, self.port))
+    }
+}
+
+/// The three numbers at the start of a version such as `v2.10.1-beta`.
+pub fn version_numbers(text: &str) -> Option<[u32; 3]> {
+    let text = text.strip_prefix('v').unwrap_or(text);
+    let mut numbers = text.split(['-', '+']).next()?.split('.');
+    let mut next = || numbers.next()?.parse().ok();
+    let version = [next()?, next()?, next()?];
+    numbers.next().is_none().then_some(version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scheme_of_a_url_says_how_to_connect() {
+        let url = LeafUrl::parse("WSS://ann:p%40ss@[::1]:443/edge/nats/?x=1").unwrap();
+        assert!(url.is_websocket && url.is_secure);
+        assert_eq!((&*url.to_string(), &*url.path), ("[::1]:443", "/edge/nats"));
+        assert_eq!(url.login.unwrap().password.expose(), "p@ss");
+        let url = LeafUrl::parse("nats-leaf://hub").unwrap();
+        assert!(!url.is_websocket && !url.is_secure);
+        assert_eq!((&*url.to_string(), &*url.path), ("hub:7422", ""));
+        for wrong in ["hub:7422", "ws://", "ws://hub/a b", "ws://a\r\nb"] {
+            assert!(LeafUrl::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_version_has_three_numbers() {
+        assert_eq!(version_numbers("v2.10.1-beta.3"), Some([2, 10, 1]));
+        for wrong in ["2.10", "2.10.1.4", "two", ""] {
+            assert_eq!(version_numbers(wrong), None, "{wrong}");
+        }
+    }
+}
