@@ -158,6 +158,9 @@ impl Accounts {
             jetstream: model.jetstream,
             model: Arc::new(model.clone()),
             exports,
+            leafnodes: before
+                .map(|before| Arc::clone(&before.leafnodes))
+                .unwrap_or_default(),
             connections: before
                 .map(|before| Arc::clone(&before.connections))
                 .unwrap_or_default(),

@@ -101,6 +101,7 @@ pub struct Account {
     model: Arc<model::Account>,
     exports: Arc<Exports>,
     connections: Arc<Connections>,
+    leafnodes: Arc<Connections>,
 }
 
 impl Accounts {
@@ -216,6 +217,32 @@ impl Account {
     /// Stops counting a client.
     pub fn dismiss(&self) {
         self.connections.dismiss();
+    }
+
+    /// The number of leaf nodes, in both directions.
+    pub fn leafnodes(&self) -> u32 {
+        self.leafnodes.count()
+    }
+
+    /// Counts a new leaf node. `false` if the account is at its limit.
+    pub fn admit_leaf(&self) -> bool {
+        self.leafnodes
+            .admit(self.leafnodes.share_of(self.limits.leafnodes_max))
+    }
+
+    /// As [`Account::give_way`].
+    pub fn leaf_gives_way(&self) -> bool {
+        self.leafnodes
+            .give_way(self.leafnodes.share_of(self.limits.leafnodes_max))
+    }
+
+    pub fn dismiss_leaf(&self) {
+        self.leafnodes.dismiss();
+    }
+
+    /// Sets the number of leaf nodes on other servers. They count for the limit.
+    pub fn set_remote_leafnodes(&self, count: u32) {
+        self.leafnodes.set_remote(count);
     }
 
     /// Sets the number of clients on other servers. They count for the limit.

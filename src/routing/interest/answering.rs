@@ -164,7 +164,8 @@ impl Interest {
             scratch.match_layer(patterns, Layer::importers(account), subject, hash);
         }
         let mut shards = ShardSet::EMPTY;
-        if remote.patterns > 0 && scope.audience().has_links() {
+        let is_routed = scope.audience() == Audience::ROUTED;
+        if remote.patterns > 0 && (scope.audience().has_links() || is_routed && remote.relays) {
             shards = remote.digest.shards_for(Layer::links(account), bytes);
             scratch.match_layer(patterns, Layer::links(account), subject, hash);
             patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
@@ -211,7 +212,7 @@ impl Interest {
         let is_here_only = shards.is_empty() && !needs_fanout;
         let (recipients, sid) = match scratch.plain.as_slice() {
             _ if hops.is_some() => {
-                let mut fanout = own.fan_out(bytes, scratch, shards);
+                let mut fanout = own.fan_out(bytes, scratch, shards, is_routed);
                 fanout.set_load_elsewhere(load, bytes);
                 fanout.hops = hops;
                 (Recipients::Many(Box::new(fanout)), &b""[..])
@@ -227,7 +228,7 @@ impl Interest {
             }
             [] if !needs_fanout && load == 0 => (Recipients::Shards(shards), &b""[..]),
             _ => {
-                let mut fanout = own.fan_out(bytes, scratch, shards);
+                let mut fanout = own.fan_out(bytes, scratch, shards, is_routed);
                 fanout.set_load_elsewhere(load, bytes);
                 (Recipients::Many(Box::new(fanout)), &b""[..])
             }
@@ -271,7 +272,7 @@ impl Scratch {
 }
 
 fn parts_of(group: &GroupFanout) -> u64 {
-    (group.members.len() + group.elsewhere.len() + group.links.len() + 1) as u64
+    (group.members.len() + group.elsewhere.len() + group.links.len() + group.far.len() + 1) as u64
 }
 
 /// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they
@@ -303,7 +304,7 @@ pub(super) fn hops(
     subject: &[u8],
 ) -> Option<Arc<[Hop]>> {
     let mut hops = Vec::new();
-    if scope.audience() != Audience::ROUTED {
+    if !scope.audience().is_of_peer() {
         accounts.services_for(scope.account(), subject, &mut |import, subject| {
             hops.push(Hop::Request {
                 import,

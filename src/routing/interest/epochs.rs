@@ -23,8 +23,8 @@ use trunkline_configuration::subject::{self, Pattern};
 const ACCOUNTS: usize = 1 << 10;
 const FIRST: usize = 1 << 10;
 const SECOND: usize = 1 << 12;
-/// By this a counter moves on. 43 bits are left for counting. An outdated answer would count as
-/// current if exactly 2^43 changes had followed it: a million changes a second for 100 days.
+/// By this a counter moves on. 42 bits are left for counting. An outdated answer would count as
+/// current if exactly 2^42 changes had followed it: a million changes a second for 50 days.
 const STEP: u64 = 1 << SCOPE_BITS;
 
 /// The counters.

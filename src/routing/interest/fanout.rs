@@ -128,6 +128,10 @@ pub struct GroupFanout {
     /// How many members there are behind each link of this shard, and behind all of them.
     pub links: Vec<(Slot, u32)>,
     pub linked: u32,
+    /// The same for members that are [far](super::FAR), which no other number here includes.
+    pub far: Vec<(Slot, u32)>,
+    /// The shard of such links, if that is another one and has no nearer members behind its links.
+    pub far_shard: Option<ShardId>,
     /// All members. A pick is drawn from this number.
     pub weight: u32,
 }
@@ -274,7 +278,7 @@ impl Fanout {
     pub fn only_group(&self) -> Option<&GroupFanout> {
         match &*self.groups {
             [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
-                Some(group)
+                Some(group).filter(|group| group.weight > 0)
             }
             _ => None,
         }
@@ -373,7 +377,7 @@ impl GroupFanout {
         self.name.len()
             + self.members.capacity() * size_of::<Target>()
             + self.parts.capacity() * size_of::<(GroupId, u32)>()
-            + self.links.capacity() * size_of::<(Slot, u32)>()
+            + (self.links.capacity() + self.far.capacity()) * size_of::<(Slot, u32)>()
             + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
     }
 }

@@ -4,6 +4,7 @@
 //! and members there are. One client may have many thousands of either, and the other clients of
 //! the shard wait while its subscriptions end.
 
+use super::FAR;
 use super::{PatternId, SubscriptionId};
 use std::hash::BuildHasher;
 use trunkline_configuration::base::ids::{ShardId, Slot};
@@ -124,14 +125,18 @@ impl Groups {
     }
 
     /// Notes how many members there are behind a link. Returns how many there are behind all links
-    /// of this shard.
+    /// of this shard, or [`FAR`] if all of them are far.
     pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) -> u32 {
         let links = &mut self.all[id].links;
         links.retain(|(other, _)| *other != link);
         if weight > 0 {
             links.push((link, weight));
         }
-        sum(links)
+        let near = links.iter().filter(|(_, weight)| weight & FAR == 0);
+        match near.fold(0_u32, |sum, (_, weight)| sum.saturating_add(*weight)) {
+            0 if !links.is_empty() => FAR,
+            near => near.min(FAR - 1),
+        }
     }
 
     /// Drops a group if no shard has a member of it.
@@ -199,12 +204,18 @@ pub(super) fn sum<K>(weights: &[(K, u32)]) -> u32 {
 }
 
 /// Adds the members of a shard or link to a list that has one entry for each.
-pub(super) fn merge<K: Copy + PartialEq>(into: &mut Vec<(K, u32)>, weights: &[(K, u32)]) {
-    for (key, weight) in weights {
-        match into.iter_mut().find(|(other, _)| other == key) {
-            Some((_, sum)) => *sum = sum.saturating_add(*weight),
-            None => into.push((*key, *weight)),
-        }
+pub(super) fn merge<K: Copy + Ord>(
+    into: &mut Vec<(K, u32)>,
+    weights: impl Iterator<Item = (K, u32)>,
+) {
+    let was_empty = into.is_empty();
+    into.extend(weights);
+    if !was_empty {
+        into.sort_unstable_by_key(|(key, _)| *key);
+        into.dedup_by(|(key, weight), (first, sum)| {
+            *sum = sum.saturating_add(if key == first { *weight } else { 0 });
+            key == first
+        });
     }
 }
 

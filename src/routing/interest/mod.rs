@@ -68,7 +68,7 @@ pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub use ledger::{Cursor, Entry};
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
-pub use remote::{LinkInterest, RemoteWish};
+pub use remote::{FAR, LinkInterest, RemoteWish};
 pub use space::{Audience, Layer, Scope};
 pub use subscribers::{Subscribers, Subscription};
 pub use tallies::Tallies;

@@ -21,6 +21,10 @@ use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::base::slab::Slab;
 use trunkline_configuration::subject::Pattern;
 
+/// In the weight of a link: its members are leaf nodes or in other clusters. They get a message only
+/// if no member in this cluster does.
+pub const FAR: u32 = 1 << 31;
+
 /// The links that want each pattern, apart from queue groups.
 #[derive(Debug)]
 pub(super) struct Remote {
@@ -34,6 +38,8 @@ pub(super) struct Remote {
     /// and in all.
     pub(super) by_account: KeyMap<AccountId, usize>,
     pub(super) announced: usize,
+    /// Messages go from link to link here.
+    pub(super) relays: bool,
 }
 
 /// The patterns and queue groups that one link has announced.
@@ -61,6 +67,7 @@ impl Remote {
             patterns: 0,
             by_account: KeyMap::new(),
             announced: 0,
+            relays: false,
         }
     }
 
@@ -101,6 +108,14 @@ impl Remote {
             (before, at) = (at, next);
         }
         first
+    }
+}
+
+impl Interest {
+    /// From now on, the answers for routed messages name the links of this shard.
+    pub fn begin_relaying(&mut self) {
+        self.remote.relays = true;
+        self.outdate_all();
     }
 }
 
@@ -239,7 +254,7 @@ impl LinkInterest {
     fn weight_in(&self, interest: &Interest, group: GroupId) -> u32 {
         let mut links = interest.own.groups.get(group).links.iter();
         let own = links.find(|(link, _)| *link == self.link);
-        own.map_or(0, |(_, weight)| *weight)
+        own.map_or(0, |(_, weight)| *weight & !FAR)
     }
 
     /// Puts the link into the list of a pattern, or takes it out.

@@ -8,14 +8,15 @@
 //! |---|---|---|
 //! | [`Layer::own`] | the clients of the account | |
 //! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
-//! | [`Layer::links`] | other servers of the cluster | [`Audience::ROUTED`] |
+//! | [`Layer::links`] | routes, leaf nodes and gateways | [`Audience::ROUTED`] |
 //!
 //! A message has an [`Audience`]: the layers in which its recipients are looked for. Not every kind
 //! of recipient may get every message. For instance, a message that a service import has brought to
 //! an account may have come from one that imports its streams. So the importers are not in its
 //! audience, and `services` gives the message to the right ones.
 //!
-//! A new kind of recipient with rules of its own has a layer and a bit of [`Audience`] here.
+//! All kinds of links share one layer. Which of them gets a message is decided on their shard
+//! (`router::relay`). There, a routed message looks into this layer too.
 
 use trunkline_configuration::base::ids::AccountId;
 
@@ -42,6 +43,8 @@ const IMPORTERS: u8 = 1;
 const LINKS: u8 = 2;
 /// Has no patterns, and so is not among the [`LAYERS`].
 const PULLS: u8 = 3;
+/// A bit of an [`Audience`] that names no layer.
+const NO_IMPORTS: u8 = 4;
 
 impl Layer {
     pub const fn own(account: AccountId) -> Layer {
@@ -115,7 +118,15 @@ impl Audience {
     /// The clients of the account on this server.
     pub const CLIENTS: Audience = Audience(IMPORTERS | LINKS);
 
-    const BITS: u32 = 2;
+    /// For a message of another cluster. It has passed the service imports of its account there.
+    pub const RELAYED: Audience = Audience(NO_IMPORTS);
+
+    const BITS: u32 = 3;
+
+    /// Whether the message has come from a server of this system, which has the same accounts.
+    pub fn is_of_peer(self) -> bool {
+        self == Audience::ROUTED || self == Audience::RELAYED
+    }
 
     #[inline]
     pub(super) fn has_links(self) -> bool {

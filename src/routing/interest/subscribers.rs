@@ -1,6 +1,7 @@
 //! The subscriptions of one shard. *Hot path: finding a member of a large queue group. The rest
 //! runs when an answer is made.*
 
+use super::FAR;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
 use super::groups::{GroupId, Groups, merge, sum};
 use super::shadows::Shadows;
@@ -227,8 +228,14 @@ impl Subscribers {
     }
 
     /// The recipients of a subject: the plain subscriptions, the links and the groups of the
-    /// patterns in `scratch`, and `shards`.
-    pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
+    /// patterns in `scratch`, and `shards`. A routed message has no members behind other routes.
+    pub(super) fn fan_out(
+        &self,
+        subject: &[u8],
+        scratch: &Scratch,
+        shards: ShardSet,
+        is_routed: bool,
+    ) -> Fanout {
         let mut fanout = Fanout {
             shards,
             links: scratch.links.clone(),
@@ -254,8 +261,23 @@ impl Subscribers {
                 .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
             merged.parts.push((id, merged.here));
             merged.here = merged.here.saturating_add(group.weight());
-            merge(&mut merged.elsewhere, &group.elsewhere);
-            merge(&mut merged.links, &group.links);
+            let elsewhere = group.elsewhere.iter().copied();
+            merge(
+                &mut merged.elsewhere,
+                elsewhere.clone().filter(|(_, weight)| *weight != FAR),
+            );
+            let far_shard = elsewhere.clone().find(|(_, weight)| *weight == FAR);
+            merged.far_shard = merged.far_shard.or(far_shard.map(|(shard, _)| shard));
+            let links = group.links.iter().copied();
+            let near = links
+                .clone()
+                .filter(|(_, weight)| weight & FAR == 0 && !is_routed);
+            merge(&mut merged.links, near);
+            let far = links.filter(|(_, weight)| weight & FAR != 0);
+            merge(
+                &mut merged.far,
+                far.map(|(slot, weight)| (slot, weight & !FAR)),
+            );
         }
         let mut groups = std::mem::take(&mut fanout.groups);
         for group in &mut groups {
@@ -270,11 +292,14 @@ impl Subscribers {
             group.linked = sum(&group.links);
             let others = sum(&group.elsewhere).saturating_add(group.linked);
             group.weight = others.saturating_add(group.here);
-            fanout.has_links |= group.linked > 0;
+            fanout.has_links |= group.linked > 0 || !group.far.is_empty();
         }
-        if groups.iter().any(|group| group.weight == 0) {
+        let has_members = |group: &GroupFanout| {
+            group.weight > 0 || !group.far.is_empty() || group.far_shard.is_some()
+        };
+        if !groups.iter().all(has_members) {
             // The subject is hidden from all of their members.
-            groups.retain(|group| group.weight > 0);
+            groups.retain(has_members);
             fanout.names = self.names_of(&groups);
         }
         fanout.groups = groups;

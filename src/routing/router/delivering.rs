@@ -447,7 +447,7 @@ impl<W: Watch> Delivering<'_, W> {
         self.scratch.picks.clear();
         for index in groups {
             let group = &fanout.groups[index];
-            let number = self.rng.below(group.weight);
+            let number = self.rng.below(group.weight.max(1));
             let is_served = match group.linked {
                 0 => number < group.here && self.deliver_to_member(copy, fanout, group, number),
                 _ => number < group.served_here() && self.pick_here(copy, fanout, index, number),
@@ -457,6 +457,8 @@ impl<W: Watch> Delivering<'_, W> {
             } else if let Some(shard) = pick_shard(group, self.rng) {
                 shards.insert(shard);
                 self.scratch.picks.push((shard, index));
+            } else if self.pick_far(copy, fanout, index) {
+                reached = true;
             } else if copy.is_routed() {
                 self.scratch.unserved.push(index);
             } else {
@@ -570,14 +572,14 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
     }
 }
 
-/// Picks one of the other shards that have members, by the number of these.
+/// Picks one of the other shards that have members, by the number of these. Far members come last.
 pub(super) fn pick_shard(group: &GroupFanout, rng: &mut Rng) -> Option<ShardId> {
     let sum = group
         .elsewhere
         .iter()
         .fold(0u32, |sum, (_, weight)| sum.saturating_add(*weight));
     if sum == 0 {
-        return None;
+        return group.far_shard;
     }
     let mut left = rng.below(sum);
     for (shard, weight) in &group.elsewhere {

@@ -4,7 +4,7 @@
 //! - A link gets one line for a message, with the names of all queue groups that were picked behind
 //!   it. The other server gives every line to its plain subscriptions, so a second line would be a
 //!   second copy.
-//! - A message of another server goes to no link. The exception is a message for a queue group in
+//! - A message of a route goes to no route (`relay` has the other links). The exception is a message for a queue group in
 //!   which no member here takes it: it goes on to a server with members. A Trunkline is told that
 //!   it is for the group only ([`Groups::repetitions`]). A nats-server cannot be told, so it is
 //!   left out if it is known to want the subject for plain subscriptions, too.
@@ -13,6 +13,7 @@
 //!   to take its interest back, and not from one whose members are denied the subject.
 //! - A link that is full loses messages, which are counted. It is not closed for them.
 
+use super::OpenLink;
 use super::delivering::{Copy, Delivering, delivering};
 use super::outbox::Delivered;
 use super::watch::{Onward, Shown, Unwatched, Watch};
@@ -27,22 +28,24 @@ use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
 
 /// [`Routing::hops`] of a message whose first copy has been to all links with plain subscriptions.
-const HANDED_ON: u8 = 2;
+pub(super) const HANDED_ON: u8 = 2;
 /// The hops that count for each server that hands a message on. It uses them for its own shards,
 /// before it considers the members on other servers too.
 pub(super) const HOPS_PER_SERVER: u8 = 4;
 /// [`Routing::hops`] from which on a message goes to no nats-server.
 const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
-/// The marker and the blanks of a line with queue groups, beside their names.
-const GROUPS_FRAME_BYTES: usize = 2;
+/// The marker and the blanks of a line with queue groups, and the empty length of its headers.
+const GROUPS_FRAME_BYTES: usize = 4;
 
 /// What became of messages of another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Routed {
     /// How many the budget sufficed for. At least one.
     pub count: usize,
-    /// They are responses that this shard awaits. `services` takes them to their requesters.
+    /// They go on into another account, to which `services` takes them. Only those of a leaf node
+    /// can be anything but responses that this shard awaits.
     pub is_response: bool,
+    pub is_reached: bool,
 }
 
 impl Router {
@@ -60,6 +63,7 @@ impl Router {
         let mut routed = Routed {
             count: run.count,
             is_response: false,
+            is_reached: false,
         };
         let subject = run.first.subject;
         let Some(known) = self
@@ -117,6 +121,7 @@ impl Router {
         if self.finish_shown(&copy, is_filtered, None, &mut watch) {
             reached = routed.count;
         }
+        routed.is_reached = reached > 0;
         watch.conclude(&self.interest, subject);
         while let Some(unserved) = self.scratch.unserved.pop() {
             let place = named.binary_search_by_key(&unserved, |(index, _)| *index);
@@ -181,6 +186,18 @@ impl Router {
     }
 }
 
+/// All links, from the one on behind which the member with this number is.
+pub(super) fn from_number(links: &[(Slot, u32)], number: u32) -> impl Iterator<Item = Slot> {
+    let mut left = number;
+    let is_passed = |(_, weight): &&(Slot, u32)| {
+        let is_passed = left >= *weight;
+        left = left.saturating_sub(*weight);
+        is_passed
+    };
+    let (before, from) = links.split_at(links.iter().take_while(is_passed).count());
+    from.iter().chain(before).map(|(slot, _)| *slot)
+}
+
 /// [`Routing::hops`] of a message that other servers have handed on.
 fn hops_before(groups: Groups<'_>) -> u8 {
     let servers = u8::try_from(groups.repetitions()).unwrap_or(u8::MAX);
@@ -230,8 +247,9 @@ impl<W: Watch> Delivering<'_, W> {
             };
             let group = &fanout.groups[index];
             let number = self.rng.below(group.served_here().max(1));
-            let is_served =
-                self.pick_here(copy, fanout, index, number) || self.hand_on(copy, fanout, group, 0);
+            let is_served = self.pick_here(copy, fanout, index, number)
+                || self.pick_far(copy, fanout, index)
+                || self.hand_on(copy, fanout, group, 0);
             if !is_served && copy.is_routed() {
                 self.scratch.unserved.push(index);
             }
@@ -272,32 +290,27 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
         number: u32,
     ) -> Option<Slot> {
-        let mut left = number;
-        let is_passed = |(_, weight): &&(Slot, u32)| {
-            let is_passed = left >= *weight;
-            left = left.saturating_sub(*weight);
-            is_passed
-        };
-        let (before, from) = group
-            .links
-            .split_at(group.links.iter().take_while(is_passed).count());
-        let message = &copy.run.first;
-        let takes = |slot: &Slot| {
-            let hops = copy.routing.hops;
-            let has_copy = hops >= HANDED_ON && fanout.links.contains(slot);
-            let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
-            let link = self.links.get(*slot);
-            let link = link.filter(|link| link.is_trunkline || suits_nats_server);
-            link.is_some_and(|link| {
-                self.outboxes.pending(*slot) + message.tail.len() <= link.terms.pending_max
-                    && link.terms.exports(
-                        copy.routing.scope.account(),
-                        message.subject,
-                        &group.name,
-                    )
-            })
-        };
-        from.iter().chain(before).map(|(slot, _)| *slot).find(takes)
+        let takes = |slot: &Slot| self.taking_link(copy, fanout, group, *slot).is_some();
+        from_number(&group.links, number).find(takes)
+    }
+
+    /// The link in a slot, if it takes a message for a queue group.
+    pub(super) fn taking_link(
+        &self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        slot: Slot,
+    ) -> Option<&OpenLink> {
+        let hops = copy.routing.hops;
+        let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
+        let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
+        self.links.get(slot).filter(|link| {
+            (link.is_trunkline || suits_nats_server)
+                && self.outboxes.pending(slot) + copy.run.first.tail.len() <= link.terms.pending_max
+                && self.links.may_pass(link, &copy.routing)
+                && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
+        })
     }
 
     /// Writes one line to each link that [`Delivering::pick_here`] has noted, and with `plain` to
@@ -328,7 +341,7 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Writes messages to a link, as many as it has room for. Returns whether it wants them.
+    /// Gives messages to a link. Returns whether it wants them.
     #[inline]
     fn deliver_to_link<'p>(
         &mut self,
@@ -336,13 +349,27 @@ impl<W: Watch> Delivering<'_, W> {
         slot: Slot,
         names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
     ) -> bool {
+        if self.links.relays() {
+            return self.relay_to_link(copy, slot, names);
+        }
+        let (account, subject) = (copy.routing.scope.account(), copy.run.first.subject);
+        let is_exported = |link: &OpenLink| link.terms.exports(account, subject, b"");
+        (names.len() > 0 || self.links.get(slot).is_some_and(is_exported))
+            && self.write_to_link(copy, slot, names, b"")
+    }
+
+    /// Writes messages to a link, as many as it has room for. `origin` is the cluster of the leaf
+    /// node that has sent them, for a route. Returns whether there is such a link.
+    pub(super) fn write_to_link<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
+        origin: &[u8],
+    ) -> bool {
         let (mut copy, has_groups) = (*copy, names.len() > 0);
         let first = &copy.run.first;
-        let link = self.links.get_mut(slot);
-        let (scope, subject) = (copy.routing.scope, first.subject);
-        let Some(link) =
-            link.filter(|link| has_groups || link.terms.exports(scope.account(), subject, b""))
-        else {
+        let Some(link) = self.links.get_mut(slot) else {
             return false;
         };
         let (mut tail, rewritten);
@@ -372,7 +399,11 @@ impl<W: Watch> Delivering<'_, W> {
         let head = &mut self.scratch.link_head;
         head.clear();
         let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());
-        writer::write_head(account, message, link.has_headers, head);
+        match origin {
+            b"" if link.kind.is_leaf() => writer::write_leaf_head(message, link.has_headers, head),
+            b"" => writer::write_head(account, message, link.has_headers, head),
+            _ => writer::write_origin_head(origin, account, message, head),
+        }
         // The other server would close the link for a longer line.
         let mut room = LINE_BYTES_MAX.checked_sub(head.len() + message.line_len as usize);
         room = room.filter(|_| writer::are_words([account, message.subject, message.reply()]));
@@ -398,7 +429,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let run = run.beginning(count);
         let size = message.size();
-        let delivered = if has_groups || has_headers_too_many {
+        let delivered = if has_groups || has_headers_too_many || !origin.is_empty() {
             room = room.and_then(|room| room.checked_sub(GROUPS_FRAME_BYTES));
             let (name, times) = repeated.unwrap_or_default();
             let first_again = std::iter::repeat_n(name, times);
@@ -407,7 +438,10 @@ impl<W: Watch> Delivering<'_, W> {
                 self.counters.refused_by_group += u64::from(room.is_none());
                 room.is_some()
             });
-            writer::write_line_end(message, link.has_headers, fitting, head);
+            match origin {
+                b"" => writer::write_line_end(message, link.has_headers, fitting, head),
+                _ => writer::write_origin_line_end(message, link.has_headers, fitting, head),
+            }
             let skipped = message.line_len
                 + message
                     .header_len
@@ -431,10 +465,11 @@ impl<W: Watch> Delivering<'_, W> {
             return true;
         }
         self.counters.to_links.count_run(count, size);
-        let of_account = self
-            .links
-            .traffic
-            .get_or_default(copy.routing.scope.account());
+        let family = link.kind.family();
+        if let Some(observed) = &mut self.observed {
+            observed.note_reply(slot, message.reply());
+        }
+        let of_account = self.links.traffic_mut(copy.routing.scope.account(), family);
         of_account.sent.count_run(count, size);
         if delivered == Delivered::OverShare {
             self.outboxes.over_share(slot, copy.routing.publisher);

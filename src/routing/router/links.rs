@@ -9,17 +9,16 @@
 //! - A line of interest is written only if it changes what the other server knows. While a link
 //!   gets the list of all subscriptions, a line may come twice.
 
-use super::{Outboxes, Router, Traffic};
+use super::relay::{Edge, Relay};
+use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::auth::Permissions;
-use crate::cluster::Share;
+use crate::cluster::{Family, LinkKind, Share};
 use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
 use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::model::SubjectRules;
+use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
 /// Ends of interest that may wait for the end of a drain. Further ones push others out.
@@ -35,16 +34,17 @@ const LOCAL_ONLY: [&[u8]; 3] = [
     b"$SYS.DEBUG.SUBSCRIBERS",
 ];
 
-/// Begins the subjects of replication. The permissions of routes do not apply to them.
-const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
 /// Each nats-server with JetStream subscribes to it, for the election of its meta leader.
-const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
+pub const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
 
 /// The links of a shard.
 #[derive(Debug, Default)]
 pub struct Links {
-    /// In the order of their slots.
+    /// The routes, in the order of their slots.
     all: Vec<OpenLink>,
+    /// Leaf nodes and gateways, by slot. There may be very many.
+    edges: Vec<Option<Box<OpenLink>>>,
+    pub(super) relay: Option<Box<Relay>>,
     /// Changes of this shard's subscriptions that the links have not been told, and whether none of
     /// these subscriptions is left.
     noted: Vec<(Change, bool)>,
@@ -55,7 +55,7 @@ pub struct Links {
     /// A list may have told a link something else than `fading` says.
     has_listed: bool,
     /// Since the start. Accounts without any are not here.
-    pub(super) traffic: KeyMap<AccountId, LinkTraffic>,
+    traffic: KeyMap<AccountId, [LinkTraffic; 3]>,
 }
 
 /// The messages of one account that have passed links.
@@ -77,24 +77,18 @@ impl LinkTraffic {
 pub struct OpenLink {
     pub id: ConnectionId,
     pub number: ClientNumber,
+    pub kind: LinkKind,
+    pub edge: Option<Edge>,
+    /// Of the id of a route's server, or of the name of a gateway.
+    pub hash: NameHash,
     pub share: Share,
     pub has_headers: bool,
+    /// It is a route, and has what only Trunklines say there.
     pub is_trunkline: bool,
     pub has_traces: bool,
     pub terms: LinkTerms,
     /// Messages for which the link had no room.
     pub dropped: u64,
-}
-
-/// What the configuration says about links.
-#[derive(Clone, Debug)]
-pub struct LinkTerms {
-    /// What may be published is imported, and what may be subscribed to is exported.
-    pub permissions: Option<Arc<Permissions>>,
-    /// The system account, if the server replicates streams.
-    pub replicates_in: Option<AccountId>,
-    /// Bytes of messages that may wait. Other lines may take as many again.
-    pub pending_max: usize,
 }
 
 /// Subscriptions of one shard that have begun or ended.
@@ -107,39 +101,70 @@ struct Change {
 
 impl Links {
     pub fn get(&self, slot: Slot) -> Option<&OpenLink> {
-        self.all.get(self.place_of(slot).ok()?)
+        match self.edges.get(slot.index()) {
+            Some(Some(edge)) => Some(edge),
+            _ => self.all.get(self.place_of(slot).ok()?),
+        }
     }
 
     pub fn get_mut(&mut self, slot: Slot) -> Option<&mut OpenLink> {
-        let place = self.place_of(slot).ok()?;
-        self.all.get_mut(place)
+        match self.place_of(slot) {
+            Ok(place) => self.all.get_mut(place),
+            Err(_) => self.edges.get_mut(slot.index())?.as_deref_mut(),
+        }
     }
 
+    /// The leaf nodes and gateways from a slot on.
+    pub fn edges_from(&self, first: Slot) -> impl Iterator<Item = &OpenLink> {
+        self.edges
+            .iter()
+            .skip(first.index())
+            .filter_map(Option::as_deref)
+    }
+
+    /// The routes.
     pub fn iter(&self) -> impl Iterator<Item = &OpenLink> {
         self.all.iter()
     }
 
     pub fn add(&mut self, link: OpenLink) {
-        if let Err(place) = self.place_of(link.id.slot) {
+        let index = link.id.slot.index();
+        if let Some(edge) = &link.edge {
+            let relay = self
+                .relay
+                .as_mut()
+                .expect("edges are on the shard that relays");
+            relay.add(&link, edge);
+            self.edges
+                .resize_with(self.edges.len().max(index + 1), || None);
+            self.edges[index] = Some(Box::new(link));
+        } else if let Err(place) = self.place_of(link.id.slot) {
             self.all.insert(place, link);
         }
     }
 
-    /// The link gets nothing more. What it has announced still has to end.
-    pub fn remove(&mut self, slot: Slot) {
-        self.all.retain(|link| link.id.slot != slot);
+    pub(super) fn remove(&mut self, slot: Slot) -> Option<OpenLink> {
         self.listing.remove(&slot);
+        match self.place_of(slot) {
+            Ok(place) => Some(self.all.remove(place)),
+            Err(_) => self.edges.get_mut(slot.index())?.take().map(|link| *link),
+        }
     }
 
+    /// What has passed routes.
     pub fn traffic_of(&self, account: AccountId) -> LinkTraffic {
-        self.traffic.get(account).copied().unwrap_or_default()
+        self.traffic_by(account, Family::Routes)
     }
 
-    /// Counts `count` messages of `size` bytes that have come from another server.
+    pub fn traffic_by(&self, account: AccountId, family: Family) -> LinkTraffic {
+        self.traffic
+            .get(account)
+            .map_or_else(LinkTraffic::default, |all| all[family as usize])
+    }
+
     #[inline]
-    pub fn count_received(&mut self, account: AccountId, count: usize, size: usize) {
-        let of_account = self.traffic.get_or_default(account);
-        of_account.received.count_run(count, size);
+    pub fn traffic_mut(&mut self, account: AccountId, family: Family) -> &mut LinkTraffic {
+        &mut self.traffic.get_or_default(account)[family as usize]
     }
 
     /// Whether [`Router::take_back_faded`] has something to do.
@@ -167,7 +192,7 @@ impl Links {
 
     #[inline]
     fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
-        !self.all.is_empty() && !wants.layer.is_links()
+        (!self.all.is_empty() || self.relays()) && !wants.layer.is_links()
     }
 
     fn place_of(&self, slot: Slot) -> Result<usize, usize> {
@@ -240,10 +265,10 @@ impl Router {
             steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
             if link.terms.imports(entry.account, entry.pattern) {
                 if !is_skipped(entry) {
-                    link.tell(entry, weight, interest.accounts(), outboxes);
+                    link.tell(entry, b"", weight, interest.accounts(), outboxes);
                 }
             } else if before.is_some_and(|before| before.imports(entry.account, entry.pattern)) {
-                link.tell(entry, 0, interest.accounts(), outboxes);
+                link.tell(entry, b"", 0, interest.accounts(), outboxes);
             }
         });
         interest.budget.charge(steps);
@@ -336,10 +361,13 @@ impl Router {
             .iter()
             .filter(|link| link.terms.imports(entry.account, entry.pattern))
         {
-            link.tell(entry, weight, interest.accounts(), outboxes);
+            link.tell(entry, b"", weight, interest.accounts(), outboxes);
         }
         let each = price::OPERATION + entry.pattern.len() / price::COPIED;
         interest.budget.charge(each * links.all.len());
+        if self.links.relays() {
+            self.relay_of_clients(entry, weight);
+        }
     }
 }
 
@@ -363,12 +391,20 @@ impl OpenLink {
         outboxes.with_limit(self.terms.pending_max * 2, act)
     }
 
-    fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {
+    pub(super) fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {
         self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
     }
 
-    /// Writes a line of interest, if it belongs on this link.
-    fn tell(&self, entry: Entry<'_>, weight: u32, accounts: &Accounts, outboxes: &mut Outboxes) {
+    /// Writes a line of interest, if it belongs on this link. `origin` is that of a leaf node, for
+    /// a route.
+    pub(super) fn tell(
+        &self,
+        entry: Entry<'_>,
+        origin: &[u8],
+        weight: u32,
+        accounts: &Accounts,
+        outboxes: &mut Outboxes,
+    ) {
         let Entry {
             account,
             pattern,
@@ -376,8 +412,8 @@ impl OpenLink {
         } = entry;
         let name = self.name_of(account, accounts);
         // The other server would close the link for a longer line.
-        let fits =
-            name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES <= LINE_BYTES_MAX;
+        let fits = origin.len() + name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
+            <= LINE_BYTES_MAX;
         let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
         if fits
             && writer::are_words([name, pattern, queue])
@@ -385,35 +421,14 @@ impl OpenLink {
             && self.share.has(accounts.name(account))
         {
             self.write(outboxes, |into| {
-                writer::write_interest(name, pattern, queue, weight, into);
+                match self.kind.is_leaf() || !origin.is_empty() {
+                    true => {
+                        writer::write_leaf_interest([origin, name], pattern, queue, weight, into)
+                    }
+                    false => writer::write_interest(name, pattern, queue, weight, into),
+                }
             });
         }
-    }
-}
-
-impl LinkTerms {
-    /// Whether other servers are asked for the messages of a pattern.
-    pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let permissions = self.permissions.as_ref();
-        permissions.is_none_or(|permissions| permissions.may_publish(pattern))
-            || self.is_replication(account, pattern)
-    }
-
-    /// The subjects that other servers may get. `None` for all.
-    pub fn export(&self) -> Option<&SubjectRules> {
-        Some(&self.permissions.as_ref()?.written().subscribe)
-    }
-
-    /// Whether other servers may get the messages of a pattern or a subject.
-    #[inline]
-    pub fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8]) -> bool {
-        let permissions = self.permissions.as_ref();
-        permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
-            || self.is_replication(account, pattern)
-    }
-
-    fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
-        self.replicates_in == Some(account) && pattern.starts_with(REPLICATION_PREFIX)
     }
 }
 

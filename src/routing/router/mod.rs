@@ -10,6 +10,8 @@
 //! | `delivering` | the way to each kind of recipient |
 //! | `sharing` | runs of messages for a queue group |
 //! | `links`, `forwarding` | interest and messages between this server and others |
+//! | `terms` | which subjects may pass a link |
+//! | `relay` | from link to link, with leaf nodes and gateways |
 //! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
 //! | `receivers` | whether a message of JetStream would reach anybody |
 //! | `shown` | permissions for deliveries of JetStream |
@@ -39,8 +41,10 @@ mod outbox;
 mod publishing;
 mod receivers;
 mod receiving;
+mod relay;
 mod sharing;
 mod shown;
+mod terms;
 mod watch;
 
 #[cfg(test)]
@@ -66,7 +70,8 @@ use trunkline_configuration::subject::{Pattern, PatternSet};
 pub use crate::lanes::{Origin, Sender};
 pub use batch::Batch;
 pub use delivering::{Copy, SINK_SEES_SHOWN};
-pub use links::{LinkTerms, LinkTraffic, Links, OpenLink};
+pub use forwarding::Routed;
+pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{
     BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, SinkBatch, SinkGate,
@@ -74,6 +79,8 @@ pub use outbox::{
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
+pub use relay::{Edge, LOOP_PREFIX, Passing, RelayCursor, Relayed};
+pub use terms::{Border, LinkTerms};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 
 /// Routing for one shard.

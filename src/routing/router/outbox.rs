@@ -206,6 +206,10 @@ impl Outboxes {
     }
 
     /// Sets the time for all that follows in this turn.
+    pub(super) fn now(&self) -> Now {
+        self.now
+    }
+
     pub fn set_now(&mut self, now: Now) {
         self.now = now;
     }

@@ -17,6 +17,8 @@ pub(super) struct ImportPath<'a> {
     pub(super) echo: bool,
     /// It has come from another server.
     pub(super) is_routed: bool,
+    /// It has been delivered in its first account, and whether a subscription has got it there.
+    pub(super) delivered: Option<bool>,
     /// It is a response, or a stream says it. So no permission was checked for its subject.
     pub(super) is_answer: bool,
     /// The ways that it takes from its present account: through imports that lead to a subscriber,
@@ -59,6 +61,7 @@ impl<'a> ImportPath<'a> {
             sender,
             echo,
             is_routed: false,
+            delivered: None,
             is_answer: false,
             responders: 0,
             shown: None,

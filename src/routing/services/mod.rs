@@ -187,6 +187,25 @@ impl Services {
         self.travel(router, scope, message, None, &mut import_path)
     }
 
+    /// Takes a message of a leaf node on into other accounts, after [`Router::publish_routed`] has
+    /// delivered it in its own.
+    #[cold]
+    pub fn cross_from_leaf(
+        &mut self,
+        router: &mut Router,
+        (account, sender, is_reached): (AccountId, Sender, bool),
+        (message, shown): (&Message<'_>, Option<&[u8]>),
+        describe: Describe<'_>,
+        journal: Option<&mut Journal>,
+    ) {
+        router.charge(price::LOOK_UP);
+        let scope = Scope::published(account);
+        let mut import_path = ImportPath::new(account, sender, true, describe);
+        import_path.delivered = Some(is_reached);
+        (import_path.shown, import_path.journal) = (shown, journal);
+        self.travel(router, scope, message, None, &mut import_path);
+    }
+
     /// Publishes a request that the server has composed itself, and that may be for JetStream.
     #[cold]
     pub fn publish_as_server(
@@ -416,7 +435,9 @@ impl Services {
             echo: import_path.echo || scope.audience() == Audience::SERVED,
             memo: &mut memo,
         };
+        let delivered = import_path.delivered.take();
         let mut reached = match (&mut import_path.journal, import_path.shown) {
+            _ if delivered.is_some() => delivered == Some(true),
             (Some(journal), _) => router.publish_here(publisher, *message, shared, &mut **journal),
             (None, Some(shown)) => router.publish_here(publisher, *message, shared, Shown(shown)),
             (None, None) => router.publish_here(publisher, *message, shared, Unwatched),

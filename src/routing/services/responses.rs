@@ -6,7 +6,7 @@ use super::latency::{Failure, Measured, Outcome};
 use super::remote_latency::Responder;
 use super::replies::Awaited;
 use super::requests::is_ack;
-use crate::interest::{Audience, Scope};
+use crate::interest::Scope;
 use crate::lanes::Carried;
 use crate::router::{Router, Sender};
 use crate::tracing::Journal;
@@ -64,7 +64,7 @@ impl Services {
         let account = carried.scope.account();
         let describe = member_of(account, router);
         let mut import_path = ImportPath::new(account, carried.publisher, carried.echo, &describe);
-        import_path.is_routed = carried.scope.audience() == Audience::ROUTED;
+        import_path.is_routed = carried.scope.audience().is_of_peer();
         import_path.shown = shown;
         import_path.journal = journal;
         let message = &carried.run.first;

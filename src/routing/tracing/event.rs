@@ -86,6 +86,8 @@ pub(super) enum TraceStep<'a> {
 pub(super) enum ConnectionKind {
     Client = 0,
     Route = 1,
+    Gateway = 2,
+    Leaf = 4,
 }
 
 impl Serialize for ConnectionKind {

@@ -11,6 +11,7 @@ use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
 use super::request::with_hop;
 use crate::account::Accounts;
+use crate::cluster::Family;
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::{Lanes, Report, Ticket};
 use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
@@ -57,15 +58,17 @@ pub(super) struct Written {
 pub struct Connection {
     pub number: u64,
     pub name: String,
-    /// A link. The name is that of the other server.
-    pub is_route: bool,
+    /// For a link. The name is that of the other server.
+    pub link: Option<Family>,
 }
 
 impl Connection {
     pub(super) fn kind(&self) -> ConnectionKind {
-        match self.is_route {
-            true => ConnectionKind::Route,
-            false => ConnectionKind::Client,
+        match self.link {
+            Some(Family::Routes) => ConnectionKind::Route,
+            Some(Family::Gateways) => ConnectionKind::Gateway,
+            Some(Family::Leafs) => ConnectionKind::Leaf,
+            None => ConnectionKind::Client,
         }
     }
 }
@@ -434,7 +437,7 @@ impl Journal {
         };
         let step = TraceStep::Egress {
             ts,
-            kind: ConnectionKind::Route,
+            kind: link.kind(),
             cid: link.number,
             name: &link.name,
             hop: &hop,

@@ -132,7 +132,7 @@ impl Routers {
         let name = |slot: Slot| Connection {
             number: u64::from(slot.0) + 10 * shard as u64,
             name: self.name.clone(),
-            is_route: false,
+            link: None,
         };
         let Part { router, traces } = &mut self.all[shard];
         for journal in traces.take_journals() {

@@ -145,6 +145,10 @@ impl Carry {
         self.bytes.len()
     }
 
+    pub(super) fn take(&mut self) -> Vec<u8> {
+        std::mem::take(self).bytes
+    }
+
     /// The next operation is unfinished. Looking at it again is worth while with this many bytes.
     pub(super) fn want(&mut self, bytes: usize) {
         self.wanted = bytes;

@@ -11,6 +11,7 @@
 
 mod callout;
 mod info;
+mod leaf;
 mod login;
 mod reload;
 mod role;
@@ -41,6 +42,7 @@ use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, LineMemo, ParseError, Step};
 use trunkline_protocols::protocol::refused;
 use trunkline_protocols::protocol::reply::{self, ErrorReply};
+use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_protocols::wire::listener::TlsOffer;
 use trunkline_routing::interest::{Lookahead, Scope};
 use trunkline_routing::router::Traffic;
@@ -59,6 +61,8 @@ pub struct Client {
     has_pinged: bool,
     /// What its listener offers, for later lines of `INFO`.
     tls_offer: TlsOffer,
+    /// While a leaf node logs in.
+    leaf: Option<Box<leaf::LeafLogin>>,
 }
 
 impl Client {
@@ -85,8 +89,9 @@ impl Client {
             active_at: now,
             has_pinged: false,
             tls_offer: TlsOffer::NONE,
+            leaf: None,
         };
-        if kind != ConnectionType::Websocket {
+        if kind != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_beginning(context);
         }
         client
@@ -135,7 +140,7 @@ impl Client {
         while taken < bytes.len() {
             let left = &bytes[taken..];
             if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
-                self.begin_without_connect(context)?;
+                self.begin_without_connect(left[0], context)?;
                 if !self.intake.is_open() {
                     break;
                 }
@@ -198,7 +203,10 @@ impl Client {
     fn parse_limits(&self, context: &Context<'_>) -> Limits {
         let rules = &self.user.member.rules;
         Limits {
-            control_line: context.settings.control_line_max,
+            control_line: match self.leaf {
+                Some(_) => LINE_BYTES_MAX,
+                None => context.settings.control_line_max,
+            },
             payload: rules.payload_max,
             headers: self.user.profile.options.headers && context.settings.headers,
         }
@@ -261,6 +269,7 @@ impl Client {
                     .add(Level::Error, self.user.endpoint.line(&text));
                 return Err(CloseReason::ParseError);
             }
+            Op::Info(json) if self.is_leaf() => return self.hear_leaf_info(json, context),
             Op::Info(json) => {
                 if serde_json::from_slice::<serde_json::Map<_, _>>(json).is_err() {
                     // nats-server logs Go's error here.
@@ -351,7 +360,7 @@ impl Client {
     /// Ends a pause, and handles the bytes that came meanwhile. If the budget is not enough for
     /// them, the session falls behind.
     fn go_on(&mut self, context: &mut Context<'_>) -> Handled {
-        if !self.intake.resume() || !self.revise(context) {
+        if self.is_admitted_leaf() || !self.intake.resume() || !self.revise(context) {
             return Ok(());
         }
         if !carry::ingest_kept(self, context)? {

@@ -46,6 +46,15 @@ pub enum CloseReason {
     /// A reload has removed the route.
     RouteRemoved,
     ClusterNameConflict,
+    /// Another link leads to the same leaf node.
+    DuplicateLeafnode,
+    /// The peer has dialled the port for another kind of connection.
+    WrongPort,
+    /// A leaf node is in a cluster with the name of this one.
+    ClusterNamesIdentical,
+    MinimumVersionRequired,
+    /// This server does not have the account of a link that it has dialled.
+    MissingAccount,
 }
 
 impl CloseReason {
@@ -85,6 +94,11 @@ impl CloseReason {
             | CloseReason::DuplicateRoute
             | CloseReason::RouteRemoved
             | CloseReason::ClusterNameConflict
+            | CloseReason::DuplicateLeafnode
+            | CloseReason::WrongPort
+            | CloseReason::ClusterNamesIdentical
+            | CloseReason::MinimumVersionRequired
+            | CloseReason::MissingAccount
             | CloseReason::Kicked => None,
         }
     }
@@ -149,6 +163,11 @@ impl CloseReason {
             | CloseReason::DuplicateRoute
             | CloseReason::RouteRemoved
             | CloseReason::ClusterNameConflict
+            | CloseReason::DuplicateLeafnode
+            | CloseReason::WrongPort
+            | CloseReason::ClusterNamesIdentical
+            | CloseReason::MinimumVersionRequired
+            | CloseReason::MissingAccount
             | CloseReason::ProxyRequired => 1011,
         }
     }
@@ -190,6 +209,11 @@ impl fmt::Display for CloseReason {
             CloseReason::DuplicateRoute => "Duplicate Route",
             CloseReason::RouteRemoved => "Route Removed",
             CloseReason::ClusterNameConflict => "Cluster Name Conflict",
+            CloseReason::DuplicateLeafnode => "Duplicate Remote LeafNode Connection",
+            CloseReason::WrongPort => "Incorrect Port",
+            CloseReason::ClusterNamesIdentical => "Cluster Names Identical",
+            CloseReason::MinimumVersionRequired => "Minimum Version Required",
+            CloseReason::MissingAccount => "Missing Account",
         })
     }
 }

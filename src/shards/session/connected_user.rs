@@ -94,6 +94,7 @@ impl ConnectedUser {
     /// Moves the client to an account.
     fn join_account(&mut self, account: AccountId, context: &mut Context<'_>) -> Handled {
         self.leave_account(context);
+        self.member.is_leaf = self.endpoint.kind.is_leaf();
         if !self.member.join(account, context.settings) {
             return Err(self.refuse_for_account(context));
         }
@@ -116,8 +117,9 @@ impl ConnectedUser {
     pub(super) fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Handled {
         // When a token lowers the limit, the newest clients go. No shard knows which these are, so
         // the system services choose them.
-        let is_chosen_elsewhere =
-            context.settings.system.is_some() && context.settings.options.trust().is_some();
+        let is_chosen_elsewhere = context.settings.system.is_some()
+            && context.settings.options.trust().is_some()
+            && !self.member.is_leaf;
         if !is_chosen_elsewhere && self.member.give_way(context.settings) {
             let account = self.account();
             events::report_account_change(account, false, context);
@@ -176,7 +178,11 @@ impl ConnectedUser {
     /// Tells the router what the permissions mean for deliveries to the client.
     fn limit_deliveries(&self, granted: Option<&Permissions>, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
-        let hidden = granted.and_then(Permissions::hidden).cloned();
+        // The terms of its link judge what a leaf node gets.
+        let hidden = granted
+            .and_then(Permissions::hidden)
+            .filter(|_| !self.endpoint.kind.is_leaf())
+            .cloned();
         let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
         context.router.hide(slot, hidden);
         context.router.watch_replies(slot, may_respond);
@@ -367,7 +373,7 @@ impl ConnectedUser {
             issuer_key,
             name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
-            kind: "Client".to_owned(),
+            kind: endpoint.role().to_owned(),
             client_type: endpoint.protocol().to_owned(),
             ..little
         }

@@ -14,6 +14,7 @@ use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_protocols::wire::websocket::upgrade::Introduction;
+use trunkline_routing::cluster::Family;
 
 #[derive(Debug)]
 pub struct Endpoint {
@@ -23,7 +24,7 @@ pub struct Endpoint {
     /// How the peer has come.
     pub(super) kind: ConnectionType,
     /// The peer is another server.
-    pub(super) is_route: bool,
+    pub(super) link: Option<Family>,
     /// What its request for a WebSocket has said.
     pub(super) introduction: Option<Box<Introduction>>,
     pub(super) started_at: Now,
@@ -45,7 +46,7 @@ impl Endpoint {
             number,
             address,
             kind: ConnectionType::Standard,
-            is_route: false,
+            link: None,
             introduction: None,
             started_at,
             round_trip: Duration::ZERO,
@@ -62,9 +63,18 @@ impl Endpoint {
         }
     }
 
+    /// What nats-server calls such a peer.
+    pub(super) fn role(&self) -> &'static str {
+        if self.kind.is_leaf() {
+            "Leafnode"
+        } else {
+            "Client"
+        }
+    }
+
     /// Whether the peer has been let in.
     pub fn is_known(&self) -> bool {
-        self.party.is_some()
+        self.party.is_some() || self.link.is_some()
     }
 
     pub fn address(&self) -> &PeerAddress {
@@ -87,7 +97,10 @@ impl Endpoint {
             let _ = write!(line, "{behind}/");
         }
         let label = match self.kind {
-            _ if self.is_route => "rid",
+            _ if self.link == Some(Family::Routes) => "rid",
+            _ if self.link == Some(Family::Gateways) => "gid",
+            ConnectionType::LeafnodeWebsocket => "lid_ws",
+            kind if kind.is_leaf() || self.link.is_some() => "lid",
             ConnectionType::Websocket => "wid",
             _ => "cid",
         };

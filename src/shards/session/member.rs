@@ -14,6 +14,8 @@ pub(super) struct Member {
     pub(super) rules: Rules,
     /// Whether the account counts the session among its connections.
     pub(super) is_counted: bool,
+    /// It counts among the leaf nodes instead.
+    pub(super) is_leaf: bool,
     pub(super) subscriptions: Subscriptions,
     /// Where the answer for the last subject was found.
     pub(super) memo: Memo,
@@ -39,6 +41,7 @@ impl Member {
         Member {
             rules,
             is_counted: false,
+            is_leaf: false,
             subscriptions: Subscriptions::new(),
             memo: Memo::default(),
             published: Traffic::default(),
@@ -54,7 +57,11 @@ impl Member {
         );
         self.rules = Rules::new(account, settings);
         let joined = settings.accounts.get(account);
-        self.is_counted = joined.is_some_and(Account::admit);
+        self.is_counted = joined.is_some_and(if self.is_leaf {
+            Account::admit_leaf
+        } else {
+            Account::admit
+        });
         self.is_counted || joined.is_none()
     }
 
@@ -64,7 +71,11 @@ impl Member {
         let account = settings.accounts.get(self.rules.account);
         match account.filter(|_| was_counted) {
             Some(account) => {
-                account.dismiss();
+                if self.is_leaf {
+                    account.dismiss_leaf()
+                } else {
+                    account.dismiss()
+                }
                 true
             }
             None => false,
@@ -74,7 +85,12 @@ impl Member {
     /// Leaves the account if it has more connections than it may have; says whether.
     pub(super) fn give_way(&mut self, settings: &Settings) -> bool {
         let account = settings.accounts.get(self.rules.account);
-        let has_left = self.is_counted && account.is_some_and(Account::give_way);
+        let gives_way = if self.is_leaf {
+            Account::leaf_gives_way
+        } else {
+            Account::give_way
+        };
+        let has_left = self.is_counted && account.is_some_and(gives_way);
         self.is_counted &= !has_left;
         has_left
     }

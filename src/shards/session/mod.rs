@@ -1,7 +1,7 @@
 //! Protocol state of one peer, in its role.
 //!
 //! A shard speaks to a [`Session`] through [`Role`], and does not know which role it is. To add a
-//! role, such as a leaf node:
+//! role:
 //! 1. write its file here, and implement [`Role`] in it;
 //! 2. add a variant to [`Session`], a function that makes it, and an arm to each `match` below.
 //!
@@ -11,7 +11,7 @@
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |
-//! | `route` | a link to another server of the cluster |
+//! | `route` | a link to another server: a route, a leaf node or a gateway |
 //!
 //! | parts that roles are made of | |
 //! |---|---|
@@ -146,7 +146,20 @@ impl Session {
 
     /// A link to another server.
     pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
-        Session::Route(Box::new(Route::new(id, facts, context)))
+        Session::Route(Box::new(Route::new(id, facts, None, context)))
+    }
+
+    /// Whether it is a leaf node that has logged in, and is to become a link.
+    pub fn is_admitted_leaf(&self) -> bool {
+        matches!(self, Session::Client(client) if client.is_admitted_leaf())
+    }
+
+    /// The link of such a leaf node.
+    pub fn into_link(self, context: &mut Context<'_>) -> Session {
+        match self {
+            Session::Client(client) => Session::Route(Box::new(Route::of_leaf(client, context))),
+            other => other,
+        }
     }
 
     pub fn as_route(&self) -> Option<&Route> {

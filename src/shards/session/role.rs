@@ -227,6 +227,10 @@ pub struct Requests {
     pub links: Vec<(ClientNumber, LinkNews)>,
     /// Links that begin or cease to compress what they send.
     pub compressions: Vec<(ConnectionId, bool)>,
+    /// Leaf nodes that begin the frames of S2, and whether what is sent is compressed.
+    pub framings: Vec<(ConnectionId, bool)>,
+    /// Other sessions that are to be closed.
+    pub dismissed: Vec<(ConnectionId, CloseReason)>,
     /// Sessions that have another deadline, another account, or more to do than their turn allowed.
     pub changed: Vec<ConnectionId>,
 }

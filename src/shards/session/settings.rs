@@ -16,6 +16,7 @@ use trunkline_jetstream::capacity::Capacity;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
 use trunkline_routing::account::{AccountError, Accounts, Routes};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
+use trunkline_routing::cluster::{Family, LinkFacts};
 use trunkline_routing::router::{LinkTerms, OutboxLimits};
 
 #[derive(Clone, Debug)]
@@ -43,6 +44,9 @@ pub struct Settings {
     pub headers: bool,
     pub outbox: OutboxLimits,
     pub routes: RouteSettings,
+    gateways: RouteSettings,
+    /// For leaf nodes that have dialled this server, and for the remotes that it has dialled.
+    leafs: [RouteSettings; 2],
     /// What the streams of all accounts may store. It stays the same over reloads.
     pub capacity: Arc<Capacity>,
     /// The bytes that wait in the outboxes of all shards. It stays the same over reloads.
@@ -64,6 +68,7 @@ pub struct RouteSettings {
 
 /// With the default `ping_max`, a server that has gone silent is given up after 15 to 20 seconds.
 const ROUTE_PING_INTERVAL: Duration = Duration::from_secs(5);
+const REMOTE_PING_INTERVAL: Duration = Duration::from_secs(20);
 
 impl RouteSettings {
     fn new(options: &Options) -> RouteSettings {
@@ -75,11 +80,47 @@ impl RouteSettings {
                 permissions: permissions.map(Arc::new),
                 replicates_in: options.is_replicated().then_some(options.system_account),
                 pending_max: cluster.max_pending,
+                border: None,
             },
             interest_max: cluster.max_interest,
             ping_interval: cluster.ping_interval.unwrap_or(usual_interval),
             ping_max: cluster.ping_max.unwrap_or(options.ping_max),
             write_deadline: cluster.write_deadline.unwrap_or(options.write_deadline),
+        }
+    }
+
+    fn of_gateways(options: &Options) -> RouteSettings {
+        let (mut routes, own) = (RouteSettings::new(options), options.gateway.as_ref());
+        routes.terms.permissions = None;
+        RouteSettings {
+            ping_interval: options.ping_interval.min(ROUTE_PING_INTERVAL),
+            ping_max: options.ping_max,
+            write_deadline: own
+                .and_then(|own| own.write_deadline)
+                .unwrap_or(options.write_deadline),
+            ..routes
+        }
+    }
+
+    /// A hub may have very many leaf nodes, so it leaves the frequent pings to them.
+    fn of_leafs(options: &Options, is_dialled: bool) -> RouteSettings {
+        let usual = RouteSettings::of_gateways(options);
+        let Some(own) = &options.leafnodes else {
+            return usual;
+        };
+        RouteSettings {
+            terms: LinkTerms {
+                replicates_in: None,
+                pending_max: own.max_pending,
+                ..usual.terms
+            },
+            interest_max: own.max_interest,
+            ping_interval: match is_dialled {
+                true => options.ping_interval.min(REMOTE_PING_INTERVAL),
+                false => options.ping_interval,
+            },
+            write_deadline: own.write_deadline.unwrap_or(options.write_deadline),
+            ..usual
         }
     }
 
@@ -119,9 +160,9 @@ impl Settings {
     ) -> Result<Settings, AccountError> {
         let without_port = options.cluster_name_without_port.as_deref();
         let routes = match (&options.cluster, &options.jetstream) {
-            (None, _) => Routes::None,
-            (Some(_), None) => Routes::Plain,
-            (Some(_), Some(_)) => Routes::Replicating,
+            (None, _) if options.gateway.is_none() => Routes::None,
+            (_, None) => Routes::Plain,
+            (_, Some(_)) => Routes::Replicating,
         };
         let accounts = Accounts::compile_in(
             options.cluster_name().or(without_port),
@@ -226,7 +267,21 @@ impl Settings {
 
     /// The shortest time for which a send may be stuck.
     pub fn write_deadline_min(&self) -> Duration {
-        self.options.write_deadline.min(self.routes.write_deadline)
+        let links = [&self.routes, &self.gateways, &self.leafs[0]];
+        links
+            .iter()
+            .map(|own| own.write_deadline)
+            .fold(self.options.write_deadline, Duration::min)
+    }
+
+    /// What holds for a link.
+    #[inline]
+    pub fn links(&self, facts: &LinkFacts) -> &RouteSettings {
+        match facts.kind().family() {
+            Family::Routes => &self.routes,
+            Family::Gateways => &self.gateways,
+            Family::Leafs => &self.leafs[usize::from(facts.is_dialled)],
+        }
     }
 
     /// The users that clients can be that come this way.
@@ -245,7 +300,9 @@ impl Settings {
     pub fn auth_timeout(&self, kind: ConnectionType) -> Duration {
         let own = self.websocket(kind);
         let own = own.and_then(|websocket| websocket.auth_timeout);
-        own.unwrap_or(self.options.auth_timeout)
+        let leafs = self.options.leafnodes.as_ref().filter(|_| kind.is_leaf());
+        own.or(leafs.map(|own| own.auth_timeout))
+            .unwrap_or(self.options.auth_timeout)
     }
 
     /// The time between pings to a quiet client.
@@ -303,6 +360,8 @@ impl Settings {
                 stall: !options.no_fast_producer_stall,
             },
             routes: RouteSettings::new(options),
+            gateways: RouteSettings::of_gateways(options),
+            leafs: [false, true].map(|is_dialled| RouteSettings::of_leafs(options, is_dialled)),
             capacity,
             backlogs,
             closed_connections_max: match options.is_monitored() {

@@ -130,6 +130,10 @@ pub enum Effect {
     Link(ClientNumber, LinkNews),
     /// Whether the S2 stage of this link compresses from now on.
     Compress(ConnectionId, bool),
+    /// Give this connection an S2 stage, which compresses or not. Then say [`Shard::greet`].
+    Frame(ConnectionId, bool),
+    /// This connection is a link from now on, and no client. Read from it.
+    Linked(ConnectionId),
 }
 
 /// One core's part of the broker.
@@ -391,6 +395,7 @@ impl Shard {
             self.stuck_check_at = sessions.close_stuck();
         }
         sessions.services.expire(&mut sessions.router);
+        sessions.router.end_old_ways_back();
         sessions.router.give_back();
         sessions.log.tell_repeats(now);
         if let Some(lame_duck) = &mut self.chores.lame_duck
@@ -436,6 +441,7 @@ impl Shard {
             self.stuck_check_at,
             self.chores.lame_duck.as_ref().map(LameDuck::next_at),
             services.deadline(),
+            router.links.way_back_ends_at(),
             router.give_back_at(),
             log.deadline(),
         ]

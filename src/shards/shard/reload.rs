@@ -74,6 +74,7 @@ impl Reloading {
         (sessions.log.debug, sessions.log.trace) = (options.debug, options.trace);
         let router = &mut sessions.router;
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
+        super::routes::relay_if_needed(settings, router);
         sessions.update_homes(has_same_jetstream.then_some(&changed));
         sessions.tell_routes_of_accounts(&changed);
         Reloading {

@@ -5,13 +5,28 @@ use super::sessions::Sessions;
 use crate::session::Session;
 use crate::session::role::{Context, Handled};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
+use crate::session::settings::Settings;
 use std::collections::BTreeSet;
 use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::Slot;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_routing::cluster::EDGE_SHARD;
 use trunkline_routing::cluster::{LinkFacts, LinkOrder};
+use trunkline_routing::router::Router;
 
 /// Patterns that one page of a link's subscriptions looks at.
 const PATTERNS_AT_ONCE: u32 = 512;
+
+/// Prepares the shard of the links, if the server has leaf nodes or gateways.
+pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
+    let options = &settings.options;
+    if options.has_edges() && router.lanes.shard() == EDGE_SHARD {
+        let gateway = options.gateway.as_ref();
+        router.begin_relaying(
+            gateway.map(|own| (own.name.as_str(), settings.info.server_id.as_str())),
+        );
+    }
+}
 
 impl Shard {
     /// Takes in a connection whose handshake is over. The first subscriptions of this server are
@@ -40,7 +55,7 @@ impl Shard {
 impl Sessions {
     /// Tells all links of accounts that are new or have changed.
     pub(super) fn tell_routes_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
-        let links = self.router.links.iter();
+        let links = self.router.links.iter().chain(self.router.links.gateways());
         for id in links.map(|link| link.id).collect::<Vec<_>>() {
             self.step_route(id, |route, context| {
                 route.note_accounts(changed.iter().copied(), context);
@@ -85,7 +100,8 @@ impl Sessions {
     }
 
     fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
-        let mut links = self.router.links.iter();
+        let edges = self.router.links.edges_from(Slot(0));
+        let mut links = self.router.links.iter().chain(edges);
         Some(links.find(|link| link.number == number)?.id)
     }
 

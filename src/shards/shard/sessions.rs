@@ -72,12 +72,13 @@ const SLOTS_AT_ONCE: u32 = 64;
 impl Sessions {
     pub(super) fn new(
         settings: Arc<Settings>,
-        router: Router,
+        mut router: Router,
         mut services: Services,
         homes: Homes,
     ) -> Sessions {
         let options = &settings.options;
-        if options.cluster.is_some() && settings.system.is_some() {
+        super::routes::relay_if_needed(&settings, &mut router);
+        if (options.cluster.is_some() || options.gateway.is_some()) && settings.system.is_some() {
             services.join_cluster(&settings.info.server_name);
         }
         Sessions {
@@ -253,6 +254,9 @@ impl Sessions {
         }
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);
+            while let Some((id, reason)) = self.requests.dismissed.pop() {
+                self.close(id, reason);
+            }
         }
         self.close_overflowed();
         while let Some((publisher, pause)) = self.router.outboxes.next_pause() {
@@ -285,6 +289,9 @@ impl Sessions {
 
     /// A session has another deadline, another account, or more to do than its turn allowed.
     fn follow_change(&mut self, id: ConnectionId) {
+        if self.slots.get(id).is_some_and(Session::is_admitted_leaf) {
+            self.link_leaf(id);
+        }
         if let Some(session) = self.slots.get(id) {
             self.members.join(id.slot, session.account());
             self.timers.set(id, session.deadline());
@@ -292,6 +299,16 @@ impl Sessions {
         if self.is_behind(id) {
             self.enqueue(id);
         }
+    }
+
+    /// A leaf node has logged in: it is no client any more.
+    #[cold]
+    fn link_leaf(&mut self, id: ConnectionId) {
+        let (slots, mut context) = self.split();
+        slots.convert(id, |session| session.into_link(&mut context));
+        self.history.tally.connected -= 1;
+        self.effects.push(Effect::Linked(id));
+        self.step(id, |session, context| session.tick(context));
     }
 
     /// Sets the timer of a session for its present deadline.
@@ -309,7 +326,7 @@ impl Sessions {
             Some(client) => Connection {
                 number: client.number().0,
                 name: client.name().to_owned(),
-                is_route: false,
+                link: None,
             },
             None => {
                 let route = slots.in_slot(slot).and_then(Session::as_route);
@@ -499,6 +516,9 @@ impl Sessions {
         let compressions = self.requests.compressions.drain(..);
         self.effects
             .extend(compressions.map(|(id, is_on)| Effect::Compress(id, is_on)));
+        let framings = self.requests.framings.drain(..);
+        self.effects
+            .extend(framings.map(|(id, is_on)| Effect::Frame(id, is_on)));
         into.append(&mut self.effects);
     }
 
@@ -511,10 +531,11 @@ impl Sessions {
             files,
             links,
             compressions,
+            framings,
             ..
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
-        let has_requests = has_requests || !wanted_accounts.is_empty();
+        let has_requests = has_requests || !wanted_accounts.is_empty() || !framings.is_empty();
         has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
     }
 }

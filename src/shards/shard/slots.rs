@@ -150,6 +150,13 @@ impl Slots {
         std::mem::replace(settings, number) != number
     }
 
+    /// Gives a connection another role.
+    pub(super) fn convert(&mut self, id: ConnectionId, convert: impl FnOnce(Session) -> Session) {
+        if let Some(session) = self.begin_closing(id) {
+            self.entries[id.slot.0] = Entry::Open(convert(session));
+        }
+    }
+
     /// Takes the session of a connection away: its slot is closing from now on.
     pub(super) fn begin_closing(&mut self, id: ConnectionId) -> Option<Session> {
         let entry = self.entries.get_mut(id.slot.0)?;

@@ -7,6 +7,12 @@ const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// Names of streams and consumers may have an `@`. They end before so many dots have come.
 const DOTS_BEFORE_SUBJECT: usize = 8;
 
+/// Whether a message to this subject acknowledges a delivery.
+#[inline]
+pub fn is_ack(subject: &[u8]) -> bool {
+    subject.starts_with(ACK_PREFIX)
+}
+
 /// The reply subject of a delivery, and the subject that it shows. `None` for any other message.
 #[inline]
 pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {

@@ -8,17 +8,20 @@
 //! ```
 //!
 //! The connection of a pinned account leaves the account out. `origin` is the cluster of a leaf
-//! node behind the other server.
+//! node behind the other server. Gateways speak as routes do, without origins. Leaf nodes say
+//! `LS+`, `LS-`, `LMSG` and `HMSG` without origin and account, and `LMSG` has no `header_len`.
 //!
 //! | file | what |
 //! |---|---|
 //! | `parser` | bytes to operations |
 //! | `writer` | interest and messages to bytes |
 //! | `delivery` | the subject that a delivery of JetStream shows |
+//! | `marks` | reply subjects between clusters |
 //! | `greeting` | the JSON of `INFO` and `CONNECT` |
 
 pub mod delivery;
 pub mod greeting;
+pub mod marks;
 pub mod parser;
 pub mod writer;
 
@@ -41,6 +44,8 @@ pub enum RouteOp<'a> {
     },
     /// Any other message. Its tail must be written again.
     LooseMessage {
+        /// The cluster of the leaf node from which it has come to the other server, or empty.
+        origin: &'a [u8],
         account: &'a [u8],
         groups: Groups<'a>,
         message: LooseMessage<'a>,

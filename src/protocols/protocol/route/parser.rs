@@ -63,6 +63,15 @@ type Parsed<'a> = Result<RouteStep<'a>, RouteError>;
 /// If no further bytes can make the operation valid.
 #[inline]
 pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
+    parse_as(bytes, limits, false)
+}
+
+/// The same for a route or a gateway, or with `is_leaf` for a leaf node.
+///
+/// # Errors
+/// As [`parse`].
+#[inline]
+pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Parsed<'a> {
     let searched = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
     let Some(feed) = memchr::memchr(b'\n', searched) else {
         return match bytes.len() < LINE_BYTES_MAX {
@@ -76,14 +85,17 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
         text.strip_suffix(b"\r").unwrap_or(text),
     ));
     let op = match &words.verb() {
-        b"RMSG\0\0\0\0" => return message(bytes, line, words, false, limits),
-        b"HMSG\0\0\0\0" => return message(bytes, line, words, true, limits),
+        b"RMSG\0\0\0\0" if !is_leaf => return message(bytes, line, words, b"", false, limits),
+        b"LMSG\0\0\0\0" if is_leaf => return message(bytes, line, words, b"", false, limits),
+        b"HMSG\0\0\0\0" => return message(bytes, line, words, b"", true, limits),
         b"LMSG\0\0\0\0" => {
-            words.first()?;
-            return message(bytes, line, words, true, limits);
+            let origin = words.first()?;
+            return message(bytes, line, words, origin, true, limits);
         }
-        b"RS+\0\0\0\0\0" => interest(b"", words, true, limits)?,
-        b"RS-\0\0\0\0\0" => interest(b"", words, false, limits)?,
+        b"LS+\0\0\0\0\0" if is_leaf => interest(b"", words, true, limits)?,
+        b"LS-\0\0\0\0\0" if is_leaf => interest(b"", words, false, limits)?,
+        b"RS+\0\0\0\0\0" if !is_leaf => interest(b"", words, true, limits)?,
+        b"RS-\0\0\0\0\0" if !is_leaf => interest(b"", words, false, limits)?,
         b"LS+\0\0\0\0\0" => interest(words.first()?, words, true, limits)?,
         b"LS-\0\0\0\0\0" => interest(words.first()?, words, false, limits)?,
         b"PING\0\0\0\0" => RouteOp::Ping,
@@ -134,6 +146,7 @@ fn message<'a>(
     bytes: &'a [u8],
     line: &'a [u8],
     mut words: Words<'a>,
+    origin: &'a [u8],
     has_header_len: bool,
     limits: &RouteLimits,
 ) -> Parsed<'a> {
@@ -163,6 +176,7 @@ fn message<'a>(
     let tail_at = line.len().saturating_sub(written_len + 2);
     let mut usual = &line[tail_at..];
     let is_usual = groups.is_empty()
+        && origin.is_empty()
         && header_len.is_some() == has_header_len
         && skip_word(&mut usual, reply)
         && skip_word(&mut usual, header_text)
@@ -176,6 +190,7 @@ fn message<'a>(
             body: &bytes[line.len()..len],
         };
         let op = RouteOp::LooseMessage {
+            origin,
             account,
             groups,
             message,

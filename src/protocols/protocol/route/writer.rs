@@ -3,8 +3,10 @@
 //! A message for no queue group is a head and the tail of its publisher, as for a client.
 
 use super::WEIGHT_MAX;
+use super::greeting::{GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS};
 use crate::protocol::message::Message;
 use crate::protocol::parser::is_white;
+use data_encoding::BASE64;
 use std::io::Write as _;
 
 /// Whether each of these would stay one argument on a link. A client may put a CR into a subject,
@@ -25,6 +27,60 @@ pub fn write_head(account: &[u8], message: &Message<'_>, keeps_headers: bool, in
     into.extend_from_slice(if has_headers { b"HMSG " } else { b"RMSG " });
     write_word(account, into);
     write_word(message.subject, into);
+}
+
+/// The same for a leaf node.
+#[inline]
+pub fn write_leaf_head(message: &Message<'_>, keeps_headers: bool, into: &mut Vec<u8>) {
+    let has_headers = keeps_headers && message.header_len.is_some();
+    into.extend_from_slice(if has_headers { b"HMSG " } else { b"LMSG " });
+    write_word(message.subject, into);
+}
+
+/// The same for a message of a leaf node on a route. [`write_origin_line_end`] follows.
+pub fn write_origin_head(origin: &[u8], account: &[u8], message: &Message<'_>, into: &mut Vec<u8>) {
+    for word in [b"LMSG", origin, account, message.subject] {
+        write_word(word, into);
+    }
+}
+
+/// As [`write_line_end`], with the length of the headers even if there are none.
+pub fn write_origin_line_end<'g>(
+    message: &Message<'_>,
+    keeps_headers: bool,
+    groups: impl Iterator<Item = &'g [u8]>,
+    into: &mut Vec<u8>,
+) {
+    write_line_end(message, keeps_headers, groups, into);
+    if !keeps_headers || message.header_len.is_none() {
+        let size_at = memchr::memrchr(b' ', into).map_or(0, |blank| blank + 1);
+        into.splice(size_at..size_at, *b"0 ");
+    }
+}
+
+/// Tells an inbound gateway that an account has no subscriptions but those that follow.
+pub fn write_empty_list(gateway: &str, account: &str, into: &mut Vec<u8>) {
+    for command in [GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS] {
+        let info = serde_json::json!({
+            "gateway": gateway,
+            "gateway_cmd": command,
+            "gateway_cmd_payload": BASE64.encode(account.as_bytes()),
+        });
+        let _ = write!(into, "INFO {info}\r\n");
+    }
+}
+
+/// Writes `LS+`, or `LS-` for a weight of 0. For a leaf node, `origin` and `account` are empty.
+pub fn write_leaf_interest(
+    [origin, account]: [&[u8]; 2],
+    pattern: &[u8],
+    queue: &[u8],
+    weight: u32,
+    into: &mut Vec<u8>,
+) {
+    into.extend_from_slice(if weight > 0 { b"LS+ " } else { b"LS- " });
+    write_word(origin, into);
+    write_wish(account, pattern, queue, weight, into);
 }
 
 /// Writes the rest of the control line, for a message that cannot keep its tail.
@@ -59,6 +115,10 @@ pub fn write_interest(
     into: &mut Vec<u8>,
 ) {
     into.extend_from_slice(if weight > 0 { b"RS+ " } else { b"RS- " });
+    write_wish(account, pattern, queue, weight, into);
+}
+
+fn write_wish(account: &[u8], pattern: &[u8], queue: &[u8], weight: u32, into: &mut Vec<u8>) {
     write_word(account, into);
     into.extend_from_slice(pattern);
     if !queue.is_empty() {

@@ -6,6 +6,8 @@ use crate::runtime::inbox::{Kept, Part};
 use crate::runtime::socket::Transport;
 use std::os::fd::OwnedFd;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_protocols::wire::handshake::Greeting;
+use trunkline_protocols::wire::s2::S2;
 
 /// Takes in the server's own connection.
 pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
@@ -29,6 +31,27 @@ pub(super) fn link(io: &mut ShardIo, link: NewLink) {
         // These bytes may have come after the drain of this turn.
         io.drain_lanes();
         io.read_next(id, Part::Opened(Kept::new(link.opened)));
+    }
+}
+
+/// A leaf node has logged in as a client, and is a link now.
+pub(super) fn relink(io: &mut ShardIo, id: ConnectionId) {
+    let Some(socket) = io.sockets.get(id) else {
+        return;
+    };
+    socket.transport.is_link = true;
+    if std::mem::take(&mut socket.transport.is_counted) {
+        io.bells.count_departure(io.id());
+    }
+    io.resume_reading(id);
+}
+
+/// A leaf node has agreed on S2. It sends nothing more until the greeting, which is framed.
+pub(super) fn frame(io: &mut ShardIo, id: ConnectionId, compresses: bool) {
+    if let Some(socket) = io.sockets.get(id) {
+        let stages = socket.transport.stages.get_or_insert_default();
+        stages.compress(S2::new(compresses));
+        io.shard.greet(id, Greeting::PLAIN);
     }
 }
 

@@ -42,7 +42,7 @@ impl Client {
                 "name": options.name,
                 "tags": shown.map(|user| &user.tags),
                 "name_tag": shown.map(|user| &user.name),
-                "kind": "Client",
+                "kind": endpoint.role(),
                 "type": endpoint.protocol(),
                 "nonce": nonce.as_ref().map(Nonce::as_str),
             })),

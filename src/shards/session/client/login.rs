@@ -102,6 +102,9 @@ impl Login {
 
 impl Client {
     pub(super) fn connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
+        if self.is_leaf() {
+            self.hear_leaf_connect(json, context)?;
+        }
         let deadline = self.login.deadline.take();
         self.active_at = context.now;
         let endpoint = &mut self.user.endpoint;
@@ -391,7 +394,14 @@ impl Client {
     /// clients without credentials. The client passes the same checks as with an empty `CONNECT`,
     /// and may have to wait for one.
     #[cold]
-    pub(super) fn begin_without_connect(&mut self, context: &mut Context<'_>) -> Handled {
+    pub(super) fn begin_without_connect(
+        &mut self,
+        letter: u8,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        if self.is_leaf() {
+            return self.allow_before_leaf_connect(letter, context);
+        }
         let kind = self.user.endpoint.kind;
         let directory = context.settings.directory(kind);
         if !directory.takes_clients_without_connect(kind) {
@@ -428,6 +438,10 @@ impl Client {
             return Err(self.user.refuse(Refusal::Credentials(""), context));
         }
         self.enter(identity, context)?;
+        if self.is_leaf() {
+            self.admit_leaf(context);
+            return Ok(());
+        }
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         self.liveness.expect_first_ping(context.now, interval);
         if self.login.stage != Stage::Connected {

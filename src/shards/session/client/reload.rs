@@ -140,7 +140,7 @@ impl Client {
     fn reconsider_login(&mut self, context: &mut Context<'_>) -> Handled {
         let kind = self.user.endpoint.kind;
         let wants_credentials = context.settings.directory(kind).wants_credentials();
-        match (self.login.stage, wants_credentials) {
+        match (self.login.stage, wants_credentials || kind.is_leaf()) {
             (Stage::Unconnected, true) if self.user.member.subscriptions.is_empty() => {
                 self.login.stage = Stage::Unauthorized;
                 if self.liveness.is_open() {

@@ -44,6 +44,10 @@ impl Role for Client {
     }
 
     fn greet(&mut self, how: Greeting, context: &mut Context<'_>) {
+        if self.is_leaf() {
+            //XX
+            return self.greet_leaf(how, context);
+        }
         self.tls_offer = how.tls;
         let info = &context.settings.info;
         self.write_info(info, how, Occasion::Greeting, context);
@@ -162,7 +166,7 @@ impl Role for Client {
     }
 
     fn may_move(&self) -> Result<(), Immovable> {
-        if self.login.stage != Stage::Connected || self.intake.is_checking() {
+        if self.login.stage != Stage::Connected || self.intake.is_checking() || self.is_leaf() {
             Err(Immovable::NotLoggedIn)
         } else if !self.user.profile.options.echo {
             Err(Immovable::WithoutEcho)

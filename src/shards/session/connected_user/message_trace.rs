@@ -196,7 +196,7 @@ impl ConnectedUser {
             connection: Connection {
                 number: self.endpoint.number.0,
                 name: self.profile.options.name.clone(),
-                is_route: false,
+                link: None,
             },
             subject: String::from_utf8_lossy(subject).into_owned(),
         }))

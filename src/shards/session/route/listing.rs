@@ -8,12 +8,16 @@ use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
+use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::{Cursor, Entry};
+use trunkline_routing::router::RelayCursor;
 use trunkline_routing::router::{LinkTerms, Router};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     cursor: Cursor,
+    /// Routes hear of this server's clients first. All else is in the books of the relay.
+    relayed: Option<RelayCursor>,
     /// After a reload: the terms under which the last list was sent.
     before: Option<LinkTerms>,
     wanted: Wanted,
@@ -32,6 +36,14 @@ enum Wanted {
 }
 
 impl Listing {
+    /// For a new link.
+    pub(super) fn new(kind: LinkKind) -> Listing {
+        Listing {
+            relayed: (kind != LinkKind::Route).then(RelayCursor::default),
+            ..Listing::default()
+        }
+    }
+
     /// For a change of what this server imports.
     pub(super) fn of_imports(before: LinkTerms) -> Listing {
         Listing {
@@ -62,6 +74,9 @@ impl Listing {
 
     /// Tells the link of the next pattern. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
+        if let Some(cursor) = &mut self.relayed {
+            return router.tell_relayed_next(slot, cursor);
+        }
         let (before, mut steps) = (self.before.as_ref(), 0);
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
             Wanted::All => false,
@@ -81,7 +96,8 @@ impl Listing {
         };
         let has_more = router.tell_link_next(slot, &mut self.cursor, before, is_skipped);
         router.charge(steps);
-        has_more
+        self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
+        has_more || self.relayed.is_some()
     }
 }
 

@@ -1,4 +1,4 @@
-//! A link to another server of the cluster, after its handshake. *Hot path:
+//! A link to another server, after its handshake: a route, a leaf node or a gateway. *Hot path:
 //! `Route::handle_all`.*
 //!
 //! The link tells the other server all subscriptions of this one, in slices. The router tells it of
@@ -8,7 +8,10 @@
 //!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
+mod leaf;
 mod listing;
+mod messages;
+mod opening;
 mod pings;
 mod remote_interest;
 mod role;
@@ -20,26 +23,29 @@ use super::endpoint::Endpoint;
 use super::liveness::round_trip;
 use super::role::{Context, Handled};
 use bytes::Bytes;
+use leaf::Leaf;
 use listing::Listing;
 use pings::Pings;
 use remote_interest::{Ignored, RemoteInterest};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::base::limits::BATCH_BYTES;
 use trunkline_configuration::base::log::Level;
-use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_configuration::config::cluster::Compression;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_configuration::subject;
+use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::reply::{self, quoted};
+use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
-use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp, delivery};
+use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
 use trunkline_routing::cluster::{Dismissal, LinkFacts, LinkNews, LinkOrder};
-use trunkline_routing::interest::{Audience, Memo, SYSTEM_QUEUE, Scope};
-use trunkline_routing::router::{OpenLink, Publisher, Router, Sender, Shown, Traffic, Unwatched};
-use trunkline_routing::services::is_measured;
+use trunkline_routing::cluster::{Family, LinkKind};
+use trunkline_routing::interest::{Memo, SYSTEM_QUEUE};
+use trunkline_routing::router::FOREIGN_VOTES;
+use trunkline_routing::router::{Router, Traffic};
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
 const INFO_BYTES_MAX: usize = 4 << 20;
@@ -53,6 +59,10 @@ const FIRST_PING_AFTER: Duration = Duration::from_secs(1);
 pub struct Route {
     endpoint: Endpoint,
     facts: LinkFacts,
+    kind: LinkKind,
+    leaf: Option<Leaf>,
+    /// The link must be closed for this reason.
+    failure: Option<CloseReason>,
     carry: Carry,
     remote_interest: RemoteInterest,
     listing: Option<Listing>,
@@ -106,52 +116,6 @@ impl RemoteSubscription {
 }
 
 impl Route {
-    /// A link whose outbox is open. It begins with its first [`Role::tick`].
-    ///
-    /// [`Role::tick`]: super::role::Role::tick
-    pub(super) fn new(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Route {
-        let (now, settings) = (context.now, &context.settings.routes);
-        context.router.links.add(OpenLink {
-            id,
-            number: facts.link.number,
-            share: facts.share.clone(),
-            has_headers: facts.has_headers,
-            is_trunkline: facts.is_trunkline,
-            has_traces: facts.has_traces,
-            terms: settings.terms.clone(),
-            dropped: 0,
-        });
-        let address = PeerAddress::Network(facts.address);
-        let endpoint = Endpoint {
-            is_route: true,
-            ..Endpoint::new(id, facts.link.number, address, now)
-        };
-        let first_ping_after = match facts.is_trunkline {
-            true => Duration::ZERO,
-            false => FIRST_PING_AFTER.min(settings.ping_interval),
-        };
-        let pings = Pings::new(facts.is_dialled, now.after(first_ping_after));
-        let route = Route {
-            endpoint,
-            facts,
-            carry: Carry::default(),
-            remote_interest: RemoteInterest::new(id.slot, settings.interest_max),
-            listing: Some(Listing::default()),
-            works_at: now,
-            pings,
-            pongs_owed: 0,
-            account: None,
-            memo: Memo::default(),
-            tail: Vec::new(),
-            received: Traffic::default(),
-            active_at: now,
-            info_bytes: 0,
-            drops_logged: 0,
-        };
-        route.log(Level::Info, "Route connection created", context);
-        route
-    }
-
     /// Follows an order of the membership.
     pub fn follow(&mut self, order: &LinkOrder, context: &mut Context<'_>) -> Handled {
         match order {
@@ -200,7 +164,7 @@ impl Route {
             sent: outboxes.traffic(slot),
             dropped: router.links.get(slot).map_or(0, |link| link.dropped),
             flushed: self.pings.trips_done,
-            subscriptions: self.remote_interest.applied().len(),
+            subscriptions: self.remote_interest.own_count(),
         }
     }
 
@@ -225,144 +189,19 @@ impl Route {
         (found, next)
     }
 
-    /// Publishes messages of the other server. Returns how many the budget sufficed for.
-    #[inline]
-    fn publish(
-        &mut self,
-        account: &[u8],
-        run: &Run<'_>,
-        shared: Option<&Bytes>,
-        groups: Groups<'_>,
-        context: &mut Context<'_>,
-    ) -> usize {
-        let mut count = run.count;
-        if let Some(account) = self.account_named(account, context) {
-            let has_headers = run.first.header_len.is_some();
-            if is_measured(run.first.reply()) {
-                let reply = run.first.reply();
-                context
-                    .services
-                    .note_arrival(context.router, account, reply);
-            }
-            let is_system = context.settings.system == Some(account);
-            count = if is_system && context.services.is_half(run.first.subject) {
-                context
-                    .services
-                    .take_half(context.router, run.first.payload());
-                1
-            } else if let Some(parts) = delivery::split_reply(run.first.reply()) {
-                self.route_delivery(account, &run.first, parts, groups, context);
-                1
-            } else if has_headers && traces::may_ask_for_trace(account, run, context) {
-                self.route_perhaps_traced(account, run, shared, groups, context)
-            } else {
-                self.route(account, run, shared, groups, context)
-            };
-            let links = &mut context.router.links;
-            links.count_received(account, count, run.first.size());
-        } else {
-            context.router.counters.dropped_no_interest += count as u64;
-            let text = format!("Unknown account {} for a routed message", quoted(account));
-            self.endpoint.log_seldom(&text, context);
-            context.router.charge(price::ERROR);
-        }
-        context.router.charge(count * price::OPERATION);
-        context
-            .router
-            .counters
-            .from_links
-            .count_run(count, run.first.size());
-        self.received.count_run(count, run.first.size());
-        count
-    }
-
-    #[inline(always)]
-    fn route(
-        &mut self,
-        account: AccountId,
-        run: &Run<'_>,
-        shared: Option<&Bytes>,
-        groups: Groups<'_>,
-        context: &mut Context<'_>,
-    ) -> usize {
-        let (router, services) = (&mut *context.router, &mut *context.services);
-        let plain = self.is_plain(groups);
-        let publisher = self.publisher(account, router);
-        let sender = publisher.sender;
-        let routed = router.publish_routed(publisher, run, shared, groups, plain, Unwatched);
-        for one in run
-            .singly()
-            .take(routed.count)
-            .take_while(|_| routed.is_response)
-        {
-            services.respond_from_link(router, account, sender, &one.first, shared, None);
-        }
-        routed.count
-    }
-
-    /// Routes a delivery of JetStream, which gets another reply subject and shows `shown`.
-    #[inline(never)]
-    fn route_delivery(
-        &mut self,
-        account: AccountId,
-        message: &Message<'_>,
-        (reply, shown): (&[u8], &[u8]),
-        groups: Groups<'_>,
-        context: &mut Context<'_>,
-    ) {
-        let (router, services) = (&mut *context.router, &mut *context.services);
-        let mut tail = Vec::with_capacity(message.tail.len());
-        let (headers, payload) = (message.headers(), message.payload());
-        let message = Message::write(message.subject, reply, headers, payload, &mut tail);
-        router.charge(message.tail.len() / price::COPIED);
-        let (run, plain) = (Run::of_one(message), self.is_plain(groups));
-        let publisher = self.publisher(account, router);
-        let sender = publisher.sender;
-        let routed = router.publish_routed(publisher, &run, None, groups, plain, Shown(shown));
-        if routed.is_response {
-            services.respond_shown_from_link(router, account, sender, &message, shown);
-        }
-    }
-
-    /// Whether a message with these groups is for plain subscriptions, too.
-    #[inline(always)]
-    fn is_plain(&self, groups: Groups<'_>) -> bool {
-        groups.is_empty() || !self.facts.is_trunkline || groups.repetitions() == 0
-    }
-
-    #[inline(always)]
-    fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
-        Publisher {
-            sender: Sender::link(router.lanes.shard(), self.endpoint.id),
-            scope: Scope::new(account, Audience::ROUTED),
-            echo: true,
-            memo: &mut self.memo,
-        }
-    }
-
-    /// The account that a line names. The lines of a pinned account have an empty name.
-    #[inline]
-    fn account_named(&mut self, name: &[u8], context: &mut Context<'_>) -> Option<AccountId> {
-        match &self.account {
-            Some((last, account)) if last == name => Some(*account),
-            _ => {
-                context.router.charge(price::LOOK_UP);
-                let pinned = self.facts.share.pinned_account().map(str::as_bytes);
-                let account = context.settings.accounts.named(pinned.unwrap_or(name))?;
-                self.account = Some((name.to_vec(), account));
-                Some(account)
-            }
-        }
-    }
-
-    #[inline(never)]
     fn handle(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
         context.router.charge(price::OPERATION);
         match op {
             RouteOp::Messages { account, run } => {
                 self.publish(account, &run, None, Groups::default(), context);
             }
+            RouteOp::LooseMessage { origin, .. } | RouteOp::Interest(Announced { origin, .. })
+                if !origin.is_empty() && self.kind != LinkKind::Route =>
+            {
+                return Err(self.refuse("Unknown Protocol Operation", context));
+            }
             RouteOp::LooseMessage {
+                origin,
                 account,
                 groups,
                 message,
@@ -370,12 +209,14 @@ impl Route {
                 let mut tail = std::mem::take(&mut self.tail);
                 let run = Run::of_one(message.tighten(&mut tail));
                 context.router.charge(run.first.tail.len() / price::COPIED);
+                set_origin(origin, context.router);
                 self.publish(account, &run, None, groups, context);
+                set_origin(b"", context.router);
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail = tail;
                 }
             }
-            RouteOp::Interest(announced) => self.note_interest(announced, context),
+            RouteOp::Interest(announced) => return self.note_interest(announced, context),
             RouteOp::Ping => {
                 self.pongs_owed += 1;
                 self.answer_ping(context);
@@ -384,8 +225,8 @@ impl Route {
             RouteOp::Info(json) => return self.hear_info(json, context),
             RouteOp::Ignored => {}
             RouteOp::Err(text) => {
-                let text = format!("Route Error {}", String::from_utf8_lossy(text));
-                self.log(Level::Error, &text, context);
+                let text = format!("{} Error {}", self.noun(), String::from_utf8_lossy(text));
+                self.tell_why(&text, context);
                 return Err(CloseReason::ParseError);
             }
             RouteOp::Connect(_) => return Err(self.refuse("CONNECT on an open route", context)),
@@ -393,10 +234,39 @@ impl Route {
         Ok(())
     }
 
-    fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) {
+    fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) -> Handled {
         let account = self.account_named(announced.account, context);
-        let terms = &context.settings.routes.terms;
-        if terms.replicates_in.is_some() && is_front(&announced) {
+        match account {
+            // It gets no messages.
+            _ if self.kind == LinkKind::GatewayIn => return Ok(()),
+            Some(account) if self.kind.is_leaf() => {
+                self.note_interest_of_leaf(account, announced, context)?
+            }
+            _ => self.note_interest_of_peer(account, announced, context),
+        }
+        if let Some(account) =
+            account.filter(|_| announced.weight > 0 && announced.queue.is_empty())
+        {
+            let slot = self.endpoint.id.slot;
+            context
+                .router
+                .replace_ways_back(slot, account, announced.pattern);
+        }
+        Ok(())
+    }
+
+    fn note_interest_of_peer(
+        &mut self,
+        account: Option<AccountId>,
+        announced: Announced<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let terms = &context.settings.links(&self.facts).terms;
+        if terms.replicates_in.is_some() && is_front(&announced, &context.settings.info.domain) {
+            return;
+        }
+        // The JetStream of another cluster of nats-servers is no part of this one.
+        if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
             return;
         }
         // An account that is not loaded yet is not the system account.
@@ -431,14 +301,20 @@ impl Route {
 
     fn hear_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         context.router.charge(price::CONNECT + json.len());
+
+        let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
+            return Err(self.refuse("Invalid INFO", context));
+        };
+        // A gateway says this for each account. All of them are treated alike.
+        if self.kind == LinkKind::GatewayOut && info.gateway_cmd > GATEWAY_GOSSIP {
+            return Ok(());
+        }
         self.info_bytes += size_of::<RouteInfo>() + json.len();
         if self.info_bytes > INFO_BYTES_MAX {
             return Err(self.refuse("Too many INFO protocols", context));
         }
-        let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
-            return Err(self.refuse("Invalid INFO", context));
-        };
-        if info.server_id == self.facts.server_id && info.route_acc_add_reqid.is_empty() {
+        let is_own = self.kind == LinkKind::Route && info.server_id == self.facts.server_id;
+        if is_own && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
             self.facts.import.clone_from(&info.import);
             if self.facts.export != info.export {
                 // The other server has ignored what it did not export before.
@@ -462,6 +338,10 @@ impl Route {
     fn hear_pong(&mut self, context: &mut Context<'_>) {
         if let Some(sent_at) = self.pings.sent_at.take() {
             self.facts.round_trip = round_trip(sent_at, context.now);
+            let link = context.router.links.get_mut(self.endpoint.id.slot);
+            if let Some(edge) = link.and_then(|link| link.edge.as_mut()) {
+                edge.round_trip = self.facts.round_trip;
+            }
             self.choose_compression(context);
         }
         if self.pings.note_pong() && self.pings.answered == 1 {
@@ -473,12 +353,15 @@ impl Route {
     /// Follows the round trip with `s2_auto`, and a reload. Only a new link can gain or lose the
     /// framing of S2.
     fn choose_compression(&mut self, context: &mut Context<'_>) {
-        let (facts, Some(options)) = (&mut self.facts, &context.settings.options.cluster) else {
-            return;
+        let (facts, options) = (&mut self.facts, &context.settings.options);
+        let own = match self.kind {
+            LinkKind::Route => options.cluster.as_ref().map(|own| own.compression),
+            _ if facts.is_dialled => None,
+            _ => options.leafnodes.as_ref().map(|own| own.compression),
         };
-        let chosen = options
-            .compression
-            .agreed(facts.compression, facts.round_trip);
+        let chosen = own.map_or(Compression::Off, |own| {
+            own.agreed(facts.compression, facts.round_trip)
+        });
         if chosen != facts.compression && chosen != Compression::Off {
             facts.compression = chosen;
             let is_on = chosen != Compression::Uncompressed;
@@ -554,17 +437,40 @@ impl Route {
     /// Logs why the link is closed, and tells the other server.
     #[cold]
     fn refuse(&self, why: &str, context: &mut Context<'_>) -> CloseReason {
-        self.log(Level::Error, why, context);
+        self.tell_why(why, context);
         self.send(format!("-ERR '{why}'\r\n").as_bytes(), context);
         CloseReason::ProtocolViolation
     }
 
+    /// Logs an error that ends the link.
+    fn tell_why(&self, why: &str, context: &mut Context<'_>) {
+        match self.kind {
+            LinkKind::Route => self.log(Level::Error, why, context),
+            _ => self.give_up(why, leaf::pause_after(why), context),
+        }
+    }
+
+    /// What the log calls it.
+    fn noun(&self) -> &'static str {
+        match self.kind.family() {
+            Family::Routes => "Route",
+            Family::Leafs => "Leafnode",
+            Family::Gateways => "Gateway",
+        }
+    }
+
     fn send(&self, line: &[u8], context: &mut Context<'_>) {
-        context.router.write_to_link(self.endpoint.id.slot, line);
+        match context.router.links.get(self.endpoint.id.slot) {
+            Some(_) => context.router.write_to_link(self.endpoint.id.slot, line),
+            None => self.endpoint.send(line, context),
+        }
     }
 
     fn report(&self, news: LinkNews, context: &mut Context<'_>) {
-        context.requests.links.push((self.endpoint.number, news));
+        // The thread that makes links has not seen a leaf node that has dialled.
+        if self.facts.is_dialled || !self.kind.is_leaf() {
+            context.requests.links.push((self.endpoint.number, news));
+        }
     }
 
     fn log(&self, level: Level, text: &str, context: &mut Context<'_>) {
@@ -581,10 +487,31 @@ impl Route {
 
 /// Whether this is the subscription by which another server takes requests to JetStream. A server
 /// with JetStream leaves its clients' requests to its own. Direct gets go to any replica.
-fn is_front(announced: &Announced<'_>) -> bool {
+fn is_front(announced: &Announced<'_>, domain: &str) -> bool {
     const DIRECT_GET: &[u8] = b".DIRECT.GET.";
     let mut parts = announced.pattern.windows(DIRECT_GET.len());
-    announced.queue == SYSTEM_QUEUE && !parts.any(|part| part == DIRECT_GET)
+    let is_of_other_domain = |rest: &[u8]| {
+        let mut tokens = subject::tokens(rest);
+        tokens
+            .next()
+            .is_some_and(|first| first != domain.as_bytes())
+            && tokens.next() == Some(b"API")
+    };
+    announced.queue == SYSTEM_QUEUE
+        && announced.origin.is_empty()
+        && !parts.any(|part| part == DIRECT_GET)
+        && !announced
+            .pattern
+            .strip_prefix(b"$JS.")
+            .is_some_and(is_of_other_domain)
+}
+
+/// Says which leaf node the next message of a route is from.
+#[inline]
+fn set_origin(origin: &[u8], router: &mut Router) {
+    if let Some(passing) = router.links.passing() {
+        origin.clone_into(&mut passing.origin);
+    }
 }
 
 impl Ingest for Route {
@@ -604,12 +531,17 @@ impl Ingest for Route {
     ) -> Result<usize, CloseReason> {
         let limits = RouteLimits {
             names_accounts: self.facts.share.pinned_account().is_none(),
-            payload: context.settings.routes.terms.pending_max,
+            payload: match &self.leaf {
+                Some(leaf) => leaf.user().member.rules.payload_max,
+                // Messages flow the other way there.
+                None if self.kind == LinkKind::GatewayOut => 0,
+                None => context.settings.links(&self.facts).terms.pending_max,
+            },
             takes_runs: whole.is_none() && !context.log.trace,
         };
         let (mut taken, received_before) = (0, self.received.messages);
         while taken < bytes.len() {
-            let (op, len) = match parser::parse(&bytes[taken..], &limits) {
+            let (op, len) = match parser::parse_as(&bytes[taken..], &limits, self.kind.is_leaf()) {
                 Ok(RouteStep::Op(op, len)) => (op, len),
                 Ok(RouteStep::More(wanted)) => {
                     self.carry.want(wanted);
@@ -633,6 +565,7 @@ impl Ingest for Route {
                 self.handle(op, context)?;
                 taken += len;
             }
+            self.check()?;
             if context.router.is_spent() {
                 break;
             }

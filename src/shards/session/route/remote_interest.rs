@@ -4,18 +4,23 @@
 //! - Interest in an account that this server does not have yet. The account may come with a reload,
 //!   or with its first client in operator mode, and the other server will not say it again.
 //! - Interest of leaf nodes behind the other server. It begins and ends for each origin, and the
-//!   shard's interest has the sum.
+//!   shard's interest has the sum. On the link of a leaf node, the same holds for what stream
+//!   imports make of each of its patterns.
 //!
 //! Invariant: both together take at most `max_interest` bytes. Further interest is ignored,
 //! unless its account has very little: accounts share a link, and one must not silence the others.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::{AccountId, Slot};
 use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
+use trunkline_routing::cluster::LinkKind;
+use trunkline_routing::interest::{Entry, FAR};
 use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
+use trunkline_routing::router::Relayed;
 use trunkline_routing::router::Router;
 
 /// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
@@ -31,7 +36,10 @@ const ASSURED_PART: usize = 1024;
 #[derive(Debug)]
 pub(super) struct RemoteInterest {
     link: Slot,
+    kind: LinkKind,
     applied: LinkInterest,
+    /// What other links have been told of it.
+    relayed: Relayed,
     kept: BTreeMap<Name, Origins>,
     /// For accounts that have come: the last kept name that has been applied.
     to_apply: Vec<Name>,
@@ -63,10 +71,17 @@ pub(super) type Ignored = &'static str;
 const TOO_MANY_BYTES: Ignored = "the route has more than max_interest allows";
 
 impl RemoteInterest {
-    pub(super) fn new(link: Slot, bytes_max: usize) -> RemoteInterest {
+    pub(super) fn new(
+        link: Slot,
+        kind: LinkKind,
+        origin: Arc<[u8]>,
+        bytes_max: usize,
+    ) -> RemoteInterest {
         RemoteInterest {
             link,
+            kind,
             applied: LinkInterest::new(link),
+            relayed: Relayed::new(kind, origin),
             to_check: None,
             kept: BTreeMap::new(),
             to_apply: Vec::new(),
@@ -78,6 +93,33 @@ impl RemoteInterest {
 
     pub(super) fn applied(&self) -> &LinkInterest {
         &self.applied
+    }
+
+    pub(super) fn relayed(&self) -> &Relayed {
+        &self.relayed
+    }
+
+    /// The patterns and queue groups of a leaf node, without those that stream imports have made.
+    pub(super) fn own_count(&self) -> usize {
+        match self.kind.is_leaf() {
+            true => self.applied.len().saturating_sub(self.kept.len()),
+            false => self.applied.len(),
+        }
+    }
+
+    pub(super) fn has(
+        &self,
+        account: AccountId,
+        pattern: Pattern<'_>,
+        queue: &[u8],
+        router: &Router,
+    ) -> bool {
+        let wish = RemoteWish {
+            account,
+            pattern,
+            queue,
+        };
+        self.applied.weight(router.interest(), &wish) > 0
     }
 
     /// Takes in one line. `account` is `None` if this server has no account of that name.
@@ -107,7 +149,17 @@ impl RemoteInterest {
                 self.keep(name(), announced, wish.as_ref(), router.interest())?
             }
         };
-        wish.map_or(Ok(()), |wish| self.apply(&wish, weight, router))
+        let Some(wish) = wish else {
+            return Ok(());
+        };
+        self.apply(&wish, weight, router)?;
+        router.relay(
+            &mut self.relayed,
+            entry_of(&wish),
+            announced.origin,
+            announced.weight,
+        );
+        Ok(())
     }
 
     /// Notes the weight of one origin. Returns the sum over all origins.
@@ -146,7 +198,11 @@ impl RemoteInterest {
         router: &mut Router,
     ) -> Result<(), Ignored> {
         let is_exported = self.exports(wish.account, wish.pattern.as_bytes(), wish.queue, router);
-        let weight = if is_exported { weight } else { 0 };
+        let weight = match weight {
+            1.. if !is_exported => 0,
+            1.. if self.kind != LinkKind::Route => weight | FAR,
+            _ => weight,
+        };
         let tokens = match wish.pattern.is_literal() {
             true => 0,
             false => wish.pattern.token_count(),
@@ -170,7 +226,8 @@ impl RemoteInterest {
 
     fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
         let link = router.links.get(self.link);
-        link.is_none_or(|link| link.terms.exports(account, pattern, queue))
+        // The session has judged the pattern of a leaf node.
+        self.kind.is_leaf() || link.is_none_or(|link| link.terms.exports(account, pattern, queue))
     }
 
     /// This server exports other subjects now. Interest in those that it does not export will end.
@@ -229,7 +286,7 @@ impl RemoteInterest {
         let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {
             return Ok(());
         };
-        let (name, weight) = (name.clone(), origins.weight());
+        let (name, weight, origins) = (name.clone(), origins.weight(), origins.weights.clone());
         let account = router.interest().accounts().named(&name.account);
         let mut applied = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
@@ -239,6 +296,9 @@ impl RemoteInterest {
                 queue: &name.queue,
             };
             applied = self.apply(&wish, weight, router);
+            for (origin, weight) in origins.iter().filter(|_| applied.is_ok()) {
+                router.relay(&mut self.relayed, entry_of(&wish), origin, *weight);
+            }
         }
         self.to_apply.push(name);
         applied
@@ -259,7 +319,16 @@ impl RemoteInterest {
         {
             router.charge(price::OPERATION * origins.weights.len());
         }
-        router.end_some_link_interest(&mut self.applied) && self.kept.is_empty()
+        let has_ended = router.end_some_link_interest(&mut self.applied);
+        router.end_some_relayed(&mut self.relayed) && has_ended && self.kept.is_empty()
+    }
+}
+
+fn entry_of<'a>(wish: &RemoteWish<'a>) -> Entry<'a> {
+    Entry {
+        account: wish.account,
+        pattern: wish.pattern.as_bytes(),
+        queue: wish.queue,
     }
 }
 
@@ -274,7 +343,10 @@ impl Origins {
         weight > 0
     }
 
+    /// That of the server's own clients, if they have one. Leaf nodes come after these.
     fn weight(&self) -> u32 {
-        u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX)
+        let sum = u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX);
+        let of_leafs = if sum > 0 { sum | FAR } else { 0 };
+        self.weights.get(&b""[..]).copied().unwrap_or(of_leafs)
     }
 }

@@ -1,6 +1,7 @@
 //! What the shard asks of a link.
 
 use super::Route;
+use super::leaf::Leaf;
 use super::listing::Listing;
 use crate::session::carry;
 use crate::session::close::CloseReason;
@@ -11,13 +12,15 @@ use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::base::log::Level;
+use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::cluster::LinkNews;
 
 impl Route {
     /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
     /// many messages.
     fn ping(&mut self, context: &mut Context<'_>) -> Handled {
-        let settings = &context.settings.routes;
+        let settings = context.settings.links(&self.facts);
         if self.pings.unheard > settings.ping_max {
             return Err(CloseReason::StaleConnection);
         }
@@ -34,8 +37,11 @@ impl Route {
         let dropped = link.map_or(0, |link| link.dropped);
         let new = dropped.saturating_sub(std::mem::replace(&mut self.drops_logged, dropped));
         if new > 0 {
-            let max = context.settings.routes.terms.pending_max;
-            let text = format!("Slow Route: {new} messages dropped at a MaxPending of {max}");
+            let max = context.settings.links(&self.facts).terms.pending_max;
+            let text = format!(
+                "Slow {}: {new} messages dropped at a MaxPending of {max}",
+                self.noun()
+            );
             self.log(Level::Warn, &text, context);
         }
     }
@@ -50,9 +56,9 @@ impl Role for Route {
         &mut self.endpoint
     }
 
-    /// Each of its lines names an account. It counts towards the limits of none.
+    /// Each line of a route or a gateway names an account. These count towards the limits of none.
     fn account(&self) -> AccountId {
-        AccountId::GLOBAL
+        self.leaf.as_ref().map_or(AccountId::GLOBAL, Leaf::account)
     }
 
     #[inline]
@@ -62,10 +68,20 @@ impl Role for Route {
     }
 
     fn deadline(&self) -> Now {
-        self.pings.next_at.min(self.works_at)
+        let ends_at = self.leaf.as_ref().map_or(Now::NEVER, |leaf| leaf.ends().0);
+        self.pings.next_at.min(self.works_at).min(ends_at)
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        self.check()?;
+        if let Some((_, reason)) = self
+            .leaf
+            .as_ref()
+            .map(Leaf::ends)
+            .filter(|(at, _)| *at <= context.now)
+        {
+            return Err(reason);
+        }
         self.work(context);
         match self.pings.next_at <= context.now {
             true => self.ping(context),
@@ -74,18 +90,24 @@ impl Role for Route {
     }
 
     fn write_deadline(&self, settings: &Settings) -> Option<Duration> {
-        Some(settings.routes.write_deadline)
+        Some(settings.links(&self.facts).write_deadline)
     }
 
     fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
-        let settings = &context.settings.routes;
+        let settings = context.settings.links(&self.facts);
         self.remote_interest.bytes_max = settings.interest_max;
         self.pings.next_at = self
             .pings
             .next_at
             .min(context.now.after(settings.ping_interval));
+        if self.kind.is_leaf() {
+            return self.reload_leaf(before, context);
+        }
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = settings.terms.clone();
+        }
+        if self.kind != LinkKind::Route {
+            return Ok(());
         }
         if settings.import() != before.routes.import() {
             self.list_again(Listing::of_imports(before.routes.terms.clone()), context);
@@ -97,6 +119,21 @@ impl Role for Route {
         Ok(())
     }
 
+    fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
+        let leaf = self.leaf.as_mut();
+        leaf.map_or(Ok(true), |leaf| leaf.client().keep_to_limits(context))
+    }
+
+    fn send_info(&self, _: &ServerInfo, context: &mut Context<'_>) -> bool {
+        self.inform_leaf(context)
+    }
+
+    fn note_request(&mut self, reply: &[u8], context: &mut Context<'_>) {
+        if let Some(leaf) = &mut self.leaf {
+            leaf.client().note_request(reply, context);
+        }
+    }
+
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
         let reason = ending.reason;
         if let Some(farewell) = reason.farewell() {
@@ -105,9 +142,19 @@ impl Role for Route {
             self.send(&line, context);
         }
         self.log_drops(context);
-        context.router.links.remove(self.endpoint.id.slot);
+        if reason == CloseReason::DuplicateLeafnode && !self.facts.is_dialled {
+            self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
+        }
+        context.router.remove_link(self.endpoint.id.slot);
+        self.end_leaf(ending, context);
         let remote = &self.facts.server_name;
-        let text = format!("Router connection closed: {reason} - Remote: {remote}");
+        let text = match self.kind {
+            LinkKind::Route => format!("Router connection closed: {reason} - Remote: {remote}"),
+            _ => format!(
+                "{} connection closed: {reason} - Remote: {remote:?}",
+                self.noun()
+            ),
+        };
         self.log(Level::Info, &text, context);
         let was_silent = reason.is_silence();
         self.report(LinkNews::Ended { was_silent }, context);

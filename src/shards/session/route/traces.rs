@@ -4,6 +4,7 @@
 //! This server checks it against what the cluster may import (nats-server `initMsgTrace`).
 
 use super::Route;
+use super::messages::Way;
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_configuration::base::budget::price;
@@ -38,7 +39,7 @@ impl Route {
         Connection {
             number: self.endpoint.number.0,
             name: self.facts.server_name.clone(),
-            is_route: true,
+            link: Some(self.kind.family()),
         }
     }
 
@@ -86,7 +87,6 @@ impl Route {
         let (router, mut journal) = (&mut *context.router, context.traces.journal());
         let plain = self.is_plain(groups);
         let publisher = self.publisher(account, router);
-        let sender = publisher.sender;
         let routed = match &mut journal {
             Some(journal) => {
                 router.publish_routed(publisher, one, shared, groups, plain, &mut **journal)
@@ -94,8 +94,13 @@ impl Route {
             None => router.publish_routed(publisher, one, shared, groups, plain, Unwatched),
         };
         if routed.is_response {
-            let services = &mut *context.services;
-            services.respond_from_link(router, account, sender, &one.first, shared, journal);
+            self.cross(
+                account,
+                (&one.first, shared),
+                routed.is_reached,
+                Way::Traced,
+                context,
+            );
         }
     }
 
@@ -122,8 +127,9 @@ impl Route {
                 Treatment::Plain
             };
         };
+        let link = context.router.links.get(self.endpoint.id.slot);
         if is_server_subject(&destination, account == accounts.system())
-            || !context.settings.routes.terms.imports(account, &destination)
+            || !link.is_some_and(|link| link.terms.imports(account, &destination))
         {
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
             self.endpoint.log_seldom(&text, context);

@@ -27,6 +27,7 @@ fn shown(bytes: &[u8], limits: &RouteLimits) -> String {
     let (account, groups, message) = match op(bytes, limits) {
         RouteOp::Messages { account, run } => (account, Groups::default(), run.first),
         RouteOp::LooseMessage {
+            origin: _,
             account,
             groups,
             message,

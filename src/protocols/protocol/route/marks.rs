@@ -1,0 +1,75 @@
+//! The mark in front of a reply subject between clusters: `_GR_.<cluster>.<server>.`. It leads the
+//! reply to the server of the requester, even if no other server knows the subscription yet.
+
+use crate::events::server_hash;
+
+const PREFIX: &[u8] = b"_GR_.";
+const HASH_BYTES: usize = 6;
+const MARK_BYTES: usize = PREFIX.len() + 2 * (HASH_BYTES + 1);
+
+/// Stands for the name of a gateway, or for the id of a server.
+pub type NameHash = [u8; HASH_BYTES];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    cluster: NameHash,
+    server: NameHash,
+}
+
+pub fn hash_of(name: &str) -> NameHash {
+    let hash = server_hash(name);
+    *hash.as_bytes().first_chunk().expect("it is longer")
+}
+
+/// Whether a subject or a pattern begins as a mark does, in this form or in that before 2.1.
+#[inline]
+pub fn may_be_marked(subject: &[u8]) -> bool {
+    subject.starts_with(PREFIX) || subject.starts_with(b"$GR.")
+}
+
+impl Mark {
+    pub fn new(gateway: &str, server_id: &str) -> Mark {
+        Mark {
+            cluster: hash_of(gateway),
+            server: hash_of(server_id),
+        }
+    }
+
+    /// The mark of a subject, and the rest.
+    pub fn split(subject: &[u8]) -> Option<(Mark, &[u8])> {
+        let (cluster, rest) = subject.strip_prefix(PREFIX)?.split_first_chunk()?;
+        let (server, rest) = rest.strip_prefix(b".")?.split_first_chunk()?;
+        let rest = rest.strip_prefix(b".").filter(|rest| !rest.is_empty())?;
+        let (cluster, server) = (*cluster, *server);
+        Some((Mark { cluster, server }, rest))
+    }
+
+    pub fn before(self, subject: &[u8]) -> Vec<u8> {
+        let marked = [PREFIX, &self.cluster, b".", &self.server, b".", subject].concat();
+        debug_assert_eq!(marked.len(), MARK_BYTES + subject.len());
+        marked
+    }
+
+    pub fn cluster(self) -> NameHash {
+        self.cluster
+    }
+
+    pub fn server(self) -> NameHash {
+        self.server
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Mark;
+
+    #[test]
+    fn a_mark_is_read_as_it_was_written_and_only_whole() {
+        let mark = Mark::new("east", "NABC");
+        let marked = mark.before(b"_INBOX.a");
+        assert_eq!(Mark::split(&marked), Some((mark, &b"_INBOX.a"[..])));
+        for len in 0..=marked.len() - "_INBOX.a".len() {
+            assert_eq!(Mark::split(&marked[..len]), None);
+        }
+    }
+}

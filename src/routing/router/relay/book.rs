@@ -1,0 +1,209 @@
+//! The subscriptions of one account by name, with where they are. *When a subscription begins or
+//! ends.*
+//!
+//! What a link is told is a sum over the sources that it hears of, without its own origin. So the
+//! book has no copy for each link.
+
+use crate::cluster::{LinkKind, Source};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// Each server announces such a subject for each account with leaf nodes. If it comes back, the
+/// links form a loop. So it crosses every link between leaf nodes.
+pub const LOOP_PREFIX: &[u8] = b"$LDS.";
+
+const INNER: [Source; 4] = [
+    Source::Clients,
+    Source::Account,
+    Source::Route,
+    Source::Gateway,
+];
+const LEAFS: [Source; 3] = [Source::RoutedSpoke, Source::Spoke, Source::Hub];
+
+/// A name is a pattern, and behind a blank the queue group if there is one. The subscriptions of
+/// leaf nodes are apart, so that the list for an isolated one need not pass them.
+#[derive(Debug, Default)]
+pub(super) struct Book {
+    inner: BTreeMap<Box<[u8]>, [u64; INNER.len()]>,
+    leafs: BTreeMap<Box<[u8]>, OfLeafs>,
+}
+
+#[derive(Debug, Default)]
+struct OfLeafs {
+    sums: [u64; LEAFS.len()],
+    /// Sorted.
+    origins: Vec<(Arc<[u8]>, [u64; LEAFS.len()])>,
+}
+
+/// A link, as far as it decides what it hears of.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Listener<'a> {
+    pub(super) kind: LinkKind,
+    pub(super) origin: &'a [u8],
+    pub(super) is_isolated: bool,
+}
+
+/// One source has `after` subscriptions of a name instead of `before`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shift<'a> {
+    pub(super) name: &'a [u8],
+    pub(super) source: Source,
+    /// For the sources that are leaf nodes.
+    pub(super) origin: Option<&'a Arc<[u8]>>,
+    pub(super) before: u32,
+    pub(super) after: u32,
+}
+
+/// How far a list of the book has come.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Place {
+    is_among_leafs: bool,
+    last: Box<[u8]>,
+}
+
+pub(super) fn name_of(pattern: &[u8], queue: &[u8]) -> Box<[u8]> {
+    match queue {
+        b"" => pattern.into(),
+        _ => [pattern, b" ", queue].concat().into(),
+    }
+}
+
+/// The pattern and the queue group of a name.
+pub(super) fn split(name: &[u8]) -> (&[u8], &[u8]) {
+    memchr::memchr(b' ', name).map_or((name, b""), |at| (&name[..at], &name[at + 1..]))
+}
+
+fn place_of(source: Source) -> usize {
+    let found = |all: &[Source]| all.iter().position(|one| *one == source);
+    found(&INNER).or_else(|| found(&LEAFS)).unwrap_or(0)
+}
+
+impl Listener<'_> {
+    fn hears(self, name: &[u8], source: Source) -> bool {
+        let finds_loops = self.kind.is_leaf() && name.starts_with(LOOP_PREFIX);
+        (self.kind.is_told_of(source) || finds_loops) && !(self.is_isolated && source.is_leaf())
+    }
+
+    /// Whether a shift changes its weight.
+    pub(super) fn is_concerned_by(self, shift: &Shift<'_>) -> bool {
+        let is_own = |origin: &Arc<[u8]>| self.kind.is_leaf() && **origin == *self.origin;
+        self.hears(shift.name, shift.source) && !shift.origin.is_some_and(is_own)
+    }
+}
+
+impl OfLeafs {
+    fn find(&self, origin: &[u8]) -> Result<usize, usize> {
+        self.origins
+            .binary_search_by(|(own, _)| (**own).cmp(origin))
+    }
+
+    fn of(&self, origin: &[u8]) -> [u64; LEAFS.len()] {
+        self.find(origin)
+            .map_or_else(|_| Default::default(), |at| self.origins[at].1)
+    }
+}
+
+impl Book {
+    pub(super) fn is_empty(&self) -> bool {
+        self.inner.is_empty() && self.leafs.is_empty()
+    }
+
+    /// The weight of this server's own clients.
+    pub(super) fn of_clients(&self, name: &[u8]) -> u32 {
+        let weight = self
+            .inner
+            .get(name)
+            .map_or(0, |all| all[place_of(Source::Clients)]);
+        u32::try_from(weight).unwrap_or(u32::MAX)
+    }
+
+    /// Notes a shift. Returns whether other subscriptions cover it for every link, if it is one of
+    /// plain subscriptions.
+    pub(super) fn note(&mut self, shift: &Shift<'_>) -> bool {
+        let place = place_of(shift.source);
+        let shifted =
+            |sum: &mut u64| *sum = *sum + u64::from(shift.after) - u64::from(shift.before);
+        let Some(origin) = shift.origin else {
+            let sums = self.inner.entry(shift.name.into()).or_default();
+            shifted(&mut sums[place]);
+            let is_covered = sums[place] > u64::from(shift.after);
+            if *sums == [0; INNER.len()] {
+                self.inner.remove(shift.name);
+            }
+            return is_covered;
+        };
+        let all = self.leafs.entry(shift.name.into()).or_default();
+        shifted(&mut all.sums[place]);
+        let at = all.find(origin).unwrap_or_else(|at| {
+            all.origins
+                .reserve_exact(usize::from(all.origins.is_empty()));
+            all.origins
+                .insert(at, (Arc::clone(origin), Default::default()));
+            at
+        });
+        shifted(&mut all.origins[at].1[place]);
+        if all.origins[at].1 == [0; LEAFS.len()] {
+            all.origins.remove(at);
+        }
+        // Each link leaves out one origin at most.
+        let others = all
+            .origins
+            .iter()
+            .filter(|(own, sums)| own != origin && sums[place] > 0);
+        let is_covered = others.take(2).count() == 2;
+        if all.origins.is_empty() {
+            self.leafs.remove(shift.name);
+        }
+        is_covered
+    }
+
+    /// How many subscriptions of a name a link hears of.
+    pub(super) fn weight(&self, name: &[u8], listener: Listener<'_>) -> u64 {
+        let heard = |sources: &[Source], sums: &[u64]| -> u64 {
+            let both = sources.iter().zip(sums);
+            let heard = both.filter(|(source, _)| listener.hears(name, **source));
+            heard.map(|(_, sum)| *sum).sum()
+        };
+        let inner = self.inner.get(name).map_or(0, |sums| heard(&INNER, sums));
+        let leafs = self.leafs.get(name).map_or(0, |all| {
+            let own = listener.kind.is_leaf().then(|| all.of(listener.origin));
+            heard(&LEAFS, &all.sums) - own.map_or(0, |own| heard(&LEAFS, &own))
+        });
+        inner + leafs
+    }
+
+    /// The weight of this server's spokes of one origin. Routes hear of each origin by itself.
+    pub(super) fn of_spokes(&self, name: &[u8], origin: &[u8]) -> u64 {
+        let all = self.leafs.get(name);
+        all.map_or(0, |all| all.of(origin)[place_of(Source::Spoke)])
+    }
+
+    /// The same for all origins that have a weight.
+    pub(super) fn spokes(&self, name: &[u8]) -> impl Iterator<Item = (&[u8], u64)> {
+        let origins = self
+            .leafs
+            .get(name)
+            .into_iter()
+            .flat_map(|all| &all.origins);
+        let weights = origins.map(|(origin, sums)| (&**origin, sums[place_of(Source::Spoke)]));
+        weights.filter(|(_, weight)| *weight > 0)
+    }
+
+    /// The next name of a link's list. A name may come twice.
+    pub(super) fn next(&self, place: &mut Place, listener: Listener<'_>) -> Option<&[u8]> {
+        fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
+            let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
+            later.next().map(|(name, _)| &**name)
+        }
+        // Routes hear of the clients from `links`.
+        let has_inner = !place.is_among_leafs && listener.kind != LinkKind::Route;
+        let mut next = after(&self.inner, &place.last).filter(|_| has_inner);
+        if next.is_none() && !listener.is_isolated {
+            let was_among_leafs = std::mem::replace(&mut place.is_among_leafs, true);
+            next = after(&self.leafs, if was_among_leafs { &place.last } else { b"" });
+        }
+        place.last = next?.into();
+        next
+    }
+}

@@ -1,0 +1,239 @@
+//! Whether a message may go on a link, and in which form. *Hot path* of a server with leaf nodes
+//! or gateways.
+
+use super::{Links, OpenLink};
+use crate::account::Accounts;
+use crate::cluster::{Family, LinkKind};
+use crate::interest::{Audience, Fanout, GroupFanout};
+use crate::lanes::{Origin, Routing};
+use crate::router::delivering::{Copy, Delivering};
+use crate::router::forwarding::{HANDED_ON, from_number};
+use crate::router::{Outboxes, Watch};
+use std::borrow::Cow;
+use std::time::Duration;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::route::delivery::is_ack;
+use trunkline_protocols::protocol::route::marks::Mark;
+
+/// For so long after a subscription, other clusters may not know of it (as in nats-server).
+pub(super) const UNKNOWN_FOR: Duration = Duration::from_secs(2);
+
+impl Links {
+    /// The link that has brought a message. Behind a service import it is as good as a client's.
+    #[inline]
+    fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
+        let is_linked = routing.publisher.origin() == Origin::Link
+            && routing.scope.audience() != Audience::SERVED;
+        let id = routing.publisher.connection().filter(|_| is_linked)?;
+        self.get(id.slot).filter(|link| link.id == id)
+    }
+
+    /// Whether the table and the origins let a message go on a link.
+    #[inline]
+    pub(in crate::router) fn may_pass(&self, link: &OpenLink, routing: &Routing) -> bool {
+        let Some(relay) = &self.relay else {
+            return true;
+        };
+        let sender = self.sender_of(routing);
+        let is_routed = routing.scope.audience() == Audience::ROUTED;
+        let kind = sender
+            .map(|it| it.kind)
+            .or(is_routed.then_some(LinkKind::Route));
+        let origin = match kind.map(LinkKind::family) {
+            Some(Family::Routes) => &relay.passing.origin,
+            Some(Family::Leafs) => sender.map_or(&[][..], OpenLink::origin),
+            Some(Family::Gateways) | None => &[],
+        };
+        let is_handed_on = !is_routed
+            && routing.hops >= HANDED_ON
+            && (kind, link.kind) == (Some(LinkKind::Route), LinkKind::Route);
+        let is_echo = link.kind.is_leaf() && link.origin() == origin;
+        (link.kind.gets_from(kind) || is_handed_on) && !is_echo
+    }
+
+    /// The mark in front of a reply subject on a link.
+    fn mark_for(&self, link: &OpenLink, copy: &Copy<'_>, outboxes: &Outboxes) -> Option<Mark> {
+        let (relay, reply) = (self.relay.as_ref()?, copy.run.first.reply());
+        if reply.is_empty() || is_ack(reply) {
+            return None;
+        }
+        match link.kind {
+            // The other server has a way back of its own.
+            LinkKind::Route => relay
+                .passing
+                .mark
+                .filter(|_| self.sender_of(&copy.routing).is_some()),
+            LinkKind::GatewayOut => {
+                let at = relay.subscribed_at.get(&copy.routing.scope.account())?;
+                let own = relay.gateway.as_ref().map(|(_, mark)| *mark);
+                own.filter(|_| outboxes.now().since(*at) < UNKNOWN_FOR)
+            }
+            LinkKind::Spoke | LinkKind::Hub | LinkKind::GatewayIn => None,
+        }
+    }
+}
+
+impl OpenLink {
+    /// The account of a leaf node, if it gets the messages of `account` through stream imports.
+    #[inline]
+    fn importer_from(&self, account: AccountId) -> Option<AccountId> {
+        self.edge.as_ref()?.account.filter(|own| *own != account)
+    }
+
+    /// Whether a member of a queue group behind it may get a message.
+    #[inline]
+    pub(in crate::router) fn exports_to_group(
+        &self,
+        copy: &Copy<'_>,
+        queue: &[u8],
+        accounts: &Accounts,
+    ) -> bool {
+        let (account, subject) = (copy.routing.scope.account(), copy.run.first.subject);
+        match self.importer_from(account) {
+            None => self.terms.exports(account, subject, queue),
+            Some(own) => imported(accounts, own, account, subject)
+                .next()
+                .is_some_and(|subject| self.terms.exports(own, &subject, queue)),
+        }
+    }
+}
+
+/// The subjects under which `importer` gets a message of `exporter`.
+fn imported<'a>(
+    accounts: &'a Accounts,
+    importer: AccountId,
+    exporter: AccountId,
+    subject: &'a [u8],
+) -> impl Iterator<Item = Cow<'a, [u8]>> {
+    let imports = accounts
+        .get(importer)
+        .into_iter()
+        .flat_map(|it| &it.streams);
+    let taking = imports.filter(move |import| import.from == exporter && import.takes(subject));
+    taking.map(|import| import.subject_here(subject))
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Notes a leaf node with members of a group, or else the nearest gateway. Returns whether
+    /// there is one.
+    pub(in crate::router) fn pick_far(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        index: usize,
+    ) -> bool {
+        let group: &GroupFanout = &fanout.groups[index];
+        if group.far.is_empty() {
+            return false;
+        }
+        let sum = group
+            .far
+            .iter()
+            .fold(0_u32, |sum, (_, weight)| sum.saturating_add(*weight));
+        let mut nearest: Option<(Duration, Slot)> = None;
+        let number = self.rng.below(sum);
+        let leaf = from_number(&group.far, number).find(|slot| {
+            let link = self.taking_link(copy, fanout, group, *slot);
+            let gateway = link.filter(|link| link.kind == LinkKind::GatewayOut);
+            if let Some(edge) = gateway.and_then(|link| link.edge.as_ref()) {
+                let own = (edge.round_trip, *slot);
+                nearest = Some(nearest.map_or(own, |other| other.min(own)));
+            }
+            link.is_some() && gateway.is_none()
+        });
+        let slot = leaf.or(nearest.map(|(_, slot)| slot));
+        self.scratch
+            .link_picks
+            .extend(slot.map(|slot| (slot, index)));
+        slot.is_some()
+    }
+
+    /// Writes messages to a link, if they may go there. Returns whether it wants them.
+    pub(in crate::router) fn relay_to_link<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
+    ) -> bool {
+        let link = self.links.get(slot);
+        let Some(link) = link.filter(|link| self.links.may_pass(link, &copy.routing)) else {
+            return false;
+        };
+        let (account, first) = (copy.routing.scope.account(), &copy.run.first);
+        if let Some(importer) = link.importer_from(account) {
+            return self.import_to_leaf(copy, slot, importer, &names.collect::<Vec<_>>());
+        }
+        if names.len() == 0 && !link.terms.exports(account, first.subject, b"") {
+            return false;
+        }
+        let of_reply = self.links.mark_for(link, copy, self.outboxes);
+        let of_subject = self.links.way_back(slot, account, first.subject);
+        let sender = self
+            .links
+            .sender_of(&copy.routing)
+            .filter(|_| link.kind == LinkKind::Route);
+        let edge = sender
+            .filter(|it| it.kind.is_leaf())
+            .and_then(|it| it.edge.as_ref());
+        let origin = edge
+            .filter(|edge| edge.is_cluster)
+            .map(|edge| edge.origin.clone());
+        let origin = origin.as_deref().unwrap_or_default();
+        if of_reply.is_none() && of_subject.is_none() {
+            return self.write_to_link(copy, slot, names, origin);
+        }
+        let marked =
+            |mark: Option<Mark>, text| mark.map_or_else(|| Vec::from(text), |it| it.before(text));
+        let (subject, reply) = (
+            marked(of_subject, first.subject),
+            marked(of_reply, first.reply()),
+        );
+        for one in copy.run.singly() {
+            let (mut tail, headers, payload) =
+                (Vec::new(), one.first.headers(), one.first.payload());
+            let run = Run::of_one(Message::write(
+                &subject, &reply, headers, payload, &mut tail,
+            ));
+            let copy = Copy {
+                run: &run,
+                shared: None,
+                routing: copy.routing,
+            };
+            self.write_to_link(&copy, slot, names.clone(), origin);
+        }
+        true
+    }
+
+    /// Gives a leaf node messages of another account, once for each import that takes them.
+    #[cold]
+    fn import_to_leaf(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        importer: AccountId,
+        mut names: &[&[u8]],
+    ) -> bool {
+        let (accounts, first) = (self.subscribers.accounts(), &copy.run.first);
+        let mut is_wanted = false;
+        for subject in imported(
+            accounts,
+            importer,
+            copy.routing.scope.account(),
+            first.subject,
+        ) {
+            let link = self.links.get(slot);
+            if names.is_empty() && !link.is_some_and(|it| it.terms.exports(importer, &subject, b""))
+            {
+                continue;
+            }
+            let run = copy.run.with_first(Message {
+                subject: &subject,
+                ..*first
+            });
+            let groups = std::mem::take(&mut names).iter().copied();
+            is_wanted |= self.write_to_link(&Copy { run: &run, ..*copy }, slot, groups, b"");
+        }
+        is_wanted
+    }
+}

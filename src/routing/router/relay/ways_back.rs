@@ -1,0 +1,176 @@
+//! Replies that must find a subscription of which no link has told yet. *Off the hot path.*
+//!
+//! Between clusters, interest and messages take different connections. So a request can overtake
+//! the subscription for its reply, and its server marks the reply subject. A **way back** stands in
+//! for that subscription until it comes, or for two seconds. What takes it gets the mark again.
+
+use super::passing::UNKNOWN_FOR;
+use super::{Links, OpenLink, Router};
+use crate::cluster::{LinkKind, Source};
+use crate::interest::{LinkInterest, Memo, Recipients, RemoteWish, Scope};
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::subject::{Pattern, matches};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::route::marks::Mark;
+use trunkline_protocols::protocol::route::writer;
+
+/// A further one ends the oldest.
+const WAYS_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct WaysBack {
+    links: BTreeMap<Slot, OfLink>,
+    /// When each ends. Some have ended already.
+    ends: VecDeque<(Now, Slot, AccountId, Box<[u8]>)>,
+}
+
+#[derive(Debug)]
+struct OfLink {
+    interest: LinkInterest,
+    marks: BTreeMap<Box<[u8]>, (AccountId, Mark)>,
+}
+
+impl Links {
+    /// The mark of a subject on a link, if it takes a way back there.
+    #[inline]
+    pub(super) fn way_back(&self, slot: Slot, account: AccountId, subject: &[u8]) -> Option<Mark> {
+        let ways = self.relay.as_ref()?.ways_back.links.get(&slot)?;
+        let (own, mark) = ways.marks.get(subject)?;
+        (*own == account).then_some(*mark)
+    }
+
+    /// When [`Router::end_old_ways_back`] has something to do.
+    #[inline]
+    pub fn way_back_ends_at(&self) -> Option<Now> {
+        Some(self.relay.as_ref()?.ways_back.ends.front()?.0)
+    }
+}
+
+impl Router {
+    /// A message with a marked reply subject has come on the link `from`.
+    pub fn begin_way_back(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
+        let gateway = self
+            .links
+            .gateways()
+            .find(|link| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster());
+        let link = gateway.or(self.links.get(from).filter(|link| link.kind.is_leaf()));
+        let pattern = Pattern::new(reply).filter(|pattern| pattern.is_literal());
+        let (Some(slot), Some(pattern)) = (link.map(|link| link.id.slot), pattern) else {
+            return;
+        };
+        let known = self
+            .interest
+            .answer(Scope::published(account), reply, &mut Memo::default());
+        let recipients = known.map(|known| known.answer.recipients());
+        if matches!(recipients, Some(Recipients::Many(all)) if all.links.contains(&slot)) {
+            return;
+        }
+        let Some(relay) = &mut self.links.relay else {
+            return;
+        };
+        let WaysBack { links, ends } = &mut relay.ways_back;
+        let own = links.entry(slot).or_insert_with(|| OfLink {
+            interest: LinkInterest::new(slot),
+            marks: BTreeMap::new(),
+        });
+        if own.marks.contains_key(reply) {
+            return;
+        }
+        own.marks.insert(reply.into(), (account, mark));
+        ends.push_back((self.now.after(UNKNOWN_FOR), slot, account, reply.into()));
+        let wish = RemoteWish {
+            account,
+            pattern,
+            queue: b"",
+        };
+        // No limit refuses a literal pattern.
+        let _ = (own.interest).set(&mut self.interest, &wish, 1, &mut |it| {
+            self.lanes.announce(it)
+        });
+        self.shift_inner(account, reply, Source::Gateway, [0, 1]);
+        self.end_old_ways_back();
+    }
+
+    /// Gives a marked reply to the server of this cluster that it is for. Returns whether a route
+    /// leads there.
+    pub fn forward_reply(&mut self, account: AccountId, to: Mark, message: &Message<'_>) -> bool {
+        let accounts = self.interest.accounts();
+        let route = self.links.iter().find(|route| {
+            route.hash == to.server()
+                && route.has_headers
+                && route.share.has(accounts.name(account))
+                && self.outboxes.pending(route.id.slot) < route.terms.pending_max
+                && writer::are_words([message.subject, message.reply(), b""])
+        });
+        let write = |route: &&OpenLink| {
+            route.write(&mut self.outboxes, |into| {
+                writer::write_head(route.name_of(account, accounts), message, true, into);
+                into.extend_from_slice(message.tail);
+            });
+        };
+        route.inspect(write).is_some()
+    }
+
+    pub fn end_old_ways_back(&mut self) {
+        while let Some(relay) = &mut self.links.relay {
+            let ends = &mut relay.ways_back.ends;
+            let is_due = ends.len() > WAYS_MAX || ends.front().is_some_and(|it| it.0 <= self.now);
+            let Some((_, slot, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
+                return;
+            };
+            self.end_way_back(slot, account, &reply);
+        }
+    }
+
+    /// A link has told of a plain subscription: the ways back that it serves are not needed.
+    #[inline]
+    pub fn replace_ways_back(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
+        self.end_ways_back_if(slot, |own, reply| own == account && matches(pattern, reply));
+    }
+
+    pub(super) fn end_ways_back_on(&mut self, slot: Slot) {
+        self.end_ways_back_if(slot, |_, _| true);
+    }
+
+    #[inline]
+    fn end_ways_back_if(&mut self, slot: Slot, ends: impl Fn(AccountId, &[u8]) -> bool) {
+        let relay = self.links.relay.as_ref();
+        let Some(own) = relay.and_then(|relay| relay.ways_back.links.get(&slot)) else {
+            return;
+        };
+        let ending = own
+            .marks
+            .iter()
+            .filter(|(reply, (account, _))| ends(*account, reply));
+        let ending: Vec<_> = ending.map(|(reply, own)| (own.0, reply.clone())).collect();
+        self.charge(own.marks.len() * price::NODE);
+        for (account, reply) in ending {
+            self.end_way_back(slot, account, &reply);
+        }
+    }
+
+    fn end_way_back(&mut self, slot: Slot, account: AccountId, reply: &[u8]) {
+        let is_there = self.links.way_back(slot, account, reply).is_some();
+        let Some(relay) = self.links.relay.as_mut().filter(|_| is_there) else {
+            return;
+        };
+        let links = &mut relay.ways_back.links;
+        let own = links.get_mut(&slot).expect("it was found");
+        own.marks.remove(reply);
+        let wish = RemoteWish {
+            account,
+            pattern: Pattern::new(reply).expect("it was checked when it came"),
+            queue: b"",
+        };
+        let _ = (own.interest).set(&mut self.interest, &wish, 0, &mut |it| {
+            self.lanes.announce(it)
+        });
+        if own.marks.is_empty() {
+            links.remove(&slot);
+        }
+        self.shift_inner(account, reply, Source::Gateway, [1, 0]);
+    }
+}

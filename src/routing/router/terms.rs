@@ -1,0 +1,121 @@
+//! Which subjects may pass a link, in each direction. *Hot path* of links.
+
+use super::relay::LOOP_PREFIX;
+use crate::auth::Permissions;
+use std::sync::Arc;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::model::SubjectRules;
+use trunkline_configuration::subject::{Pattern, covers, intersection};
+use trunkline_protocols::protocol::route::delivery::is_ack;
+
+/// Begins the subjects of replication. The permissions of routes do not apply to them.
+const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
+
+/// Each side of a leaf node's link has a JetStream of its own, and reaches the other one by its
+/// domain only.
+const OF_JETSTREAM: [&[u8]; 3] = [b"$JS.API.", b"$KV.", b"$OBJ."];
+const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
+
+/// What the configuration says about a link.
+#[derive(Clone, Debug)]
+pub struct LinkTerms {
+    /// What may be published is imported, and what may be subscribed to is exported.
+    pub permissions: Option<Arc<Permissions>>,
+    /// The system account, if the server replicates streams.
+    pub replicates_in: Option<AccountId>,
+    /// Bytes of messages that may wait. Other lines may take as many again.
+    pub pending_max: usize,
+    /// For a leaf node.
+    pub border: Option<Border>,
+}
+
+/// What holds for a leaf node beside its permissions.
+#[derive(Clone, Debug, Default)]
+pub struct Border {
+    /// An empty `default_js_domain` lets the account use the JetStream of the other side.
+    pub shares_jetstream: bool,
+    /// `$JS.<domain>.API.`, if this server answers for a domain. Otherwise empty.
+    pub own_api: Box<[u8]>,
+    /// The permissions are those that the other server has given to this one.
+    pub is_dialled: bool,
+}
+
+/// The server has chosen such a subject, so no permission can name it.
+fn is_response(subject: &[u8]) -> bool {
+    subject.starts_with(b"_R_.") || is_ack(subject)
+}
+
+impl Border {
+    /// Whether a subject, or all that a pattern matches, stays on its side.
+    #[inline]
+    pub fn withholds(&self, subject: &[u8]) -> bool {
+        let is_among = |all: &[&[u8]]| all.iter().any(|prefix| subject.starts_with(prefix));
+        subject.starts_with(b"$")
+            && (!self.shares_jetstream && is_among(&OF_JETSTREAM)
+                || is_among(&OF_JETSTREAM_SERVERS))
+    }
+
+    #[inline]
+    fn keeps(&self, subject: &[u8]) -> bool {
+        self.withholds(subject) || !self.own_api.is_empty() && subject.starts_with(&self.own_api)
+    }
+}
+
+impl LinkTerms {
+    /// Whether the other server may send the messages of a subject, or of a whole pattern.
+    #[inline]
+    pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
+        let (permissions, border) = (self.permissions.as_ref(), self.border.as_ref());
+        !border.is_some_and(|border| border.withholds(pattern))
+            && (permissions.is_none_or(|permissions| permissions.may_publish(pattern))
+                || border.is_some() && is_response(pattern)
+                || self.is_replication(account, pattern))
+    }
+
+    /// Whether a leaf node or a gateway is told of a pattern: if it may send a part of it.
+    pub(super) fn asks_for(&self, account: AccountId, pattern: &[u8]) -> bool {
+        let overlaps = |rules: &SubjectRules| {
+            let mut allowed = rules.allow.iter().flatten();
+            allowed.any(|one| intersection(one.as_bytes(), pattern).is_some())
+                && !rules.deny.iter().any(|one| covers(one.as_bytes(), pattern))
+        };
+        let may_respond = |own: &Permissions| own.responses().is_some();
+        let is_withheld = self.border.as_ref().is_some_and(|it| it.withholds(pattern));
+        let permissions = self.permissions.as_deref().filter(|_| !is_withheld);
+        self.imports(account, pattern)
+            || pattern.starts_with(LOOP_PREFIX)
+            || permissions.is_some_and(|own| overlaps(&own.written().publish))
+            || permissions.is_some_and(may_respond) && pattern.starts_with(b"_INBOX.")
+    }
+
+    /// The subjects that other servers may get. `None` for all.
+    pub fn export(&self) -> Option<&SubjectRules> {
+        Some(&self.permissions.as_ref()?.written().subscribe)
+    }
+
+    /// Whether the other server may get the messages of a pattern or a subject.
+    #[inline]
+    pub fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8]) -> bool {
+        let (permissions, border) = (self.permissions.as_ref(), self.border.as_ref());
+        !border.is_some_and(|border| border.keeps(pattern))
+            && (permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
+                || border.is_some_and(|border| border.is_dialled) && is_response(pattern)
+                || self.is_replication(account, pattern))
+    }
+
+    /// Whether a subscription of a leaf node counts. Each message is judged again.
+    pub fn admits(&self, account: AccountId, pattern: Pattern<'_>, queue: &[u8]) -> bool {
+        let text = pattern.as_bytes();
+        let is_kept = self
+            .border
+            .as_ref()
+            .is_some_and(|border| border.keeps(text));
+        self.exports(account, text, queue)
+            || text.starts_with(LOOP_PREFIX)
+            || !pattern.is_literal() && !is_kept
+    }
+
+    fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
+        self.replicates_in == Some(account) && pattern.starts_with(REPLICATION_PREFIX)
+    }
+}

@@ -1,0 +1,508 @@
+//! What the link of a leaf node has beside that of a route. *Hot path: [`Route::publish_of_leaf`].*
+//!
+//! A leaf node is trusted as far as a client is. It has a user in one account, and its messages
+//! pass that user's permissions and the account's mappings and imports.
+
+use super::Route;
+use crate::session::client::Client;
+use crate::session::close::CloseReason;
+use crate::session::connected_user::ConnectedUser;
+use crate::session::role::{Context, Ending, Handled};
+use crate::session::settings::Settings;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::model::{self, SubjectRules};
+use trunkline_configuration::subject::{Mapped, Pattern};
+use trunkline_protocols::events::server_hash;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
+use trunkline_protocols::protocol::route::{Announced, Groups, marks};
+use trunkline_routing::auth::Permissions;
+use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::router::{Border, LOOP_PREFIX, LinkTerms};
+
+/// After a fault of the configuration, which will not be mended within a second.
+const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
+/// Rules that another server sends. Each message is checked against them.
+const RULES_MAX: usize = 4096;
+
+#[derive(Debug)]
+pub(super) struct Leaf {
+    client: Box<Client>,
+}
+
+/// A subscription that a stream import makes in the exporting account: the account, the pattern
+/// there, the queue group, and the pattern of the leaf node.
+type Shadow = (AccountId, Vec<u8>, Vec<u8>, Vec<u8>);
+
+impl Leaf {
+    pub(super) fn new(client: Box<Client>) -> Leaf {
+        Leaf { client }
+    }
+
+    #[inline]
+    pub(super) fn user(&self) -> &ConnectedUser {
+        self.client.user()
+    }
+
+    #[inline]
+    pub(super) fn account(&self) -> AccountId {
+        self.user().account()
+    }
+
+    pub(super) fn client(&mut self) -> &mut Client {
+        &mut self.client
+    }
+
+    pub(super) fn ends(&self) -> (Now, CloseReason) {
+        self.client.login_ends()
+    }
+}
+
+impl Route {
+    /// Gives a dialled link its user, and checks the link against the others of its account.
+    /// Returns its terms.
+    pub(super) fn admit_leaf(
+        &mut self,
+        origin: &Arc<[u8]>,
+        context: &mut Context<'_>,
+    ) -> Result<LinkTerms, CloseReason> {
+        let name = self.facts.share.pinned_account().unwrap_or_default();
+        let accounts = &context.settings.accounts;
+        let Some(account) = accounts.named(name.as_bytes()) else {
+            context.requests.wanted_accounts.push(name.to_owned());
+            self.give_up(
+                &format!("The account {name:?} is not loaded"),
+                Duration::ZERO,
+                context,
+            );
+            return Err(CloseReason::MissingAccount);
+        };
+        let remote_account = self
+            .facts
+            .edge
+            .as_ref()
+            .map_or("", |edge| &edge.remote_account);
+        let (mut is_loop, mut twins) = (false, Vec::new());
+        for other in context.router.links.of_origin(account, origin) {
+            let Some(edge) = &other.edge else { continue };
+            is_loop |= other.kind != self.kind;
+            // Two servers of one hub would both send each message.
+            let is_twin = edge.is_dialled == self.facts.is_dialled
+                && *edge.remote_account == *remote_account
+                && !remote_account.is_empty()
+                && (edge.is_dialled || *edge.server_name == *self.facts.server_name);
+            twins.extend(is_twin.then_some(other.id));
+        }
+        if is_loop {
+            return Err(self.refuse_loop(context));
+        }
+        if self.facts.is_dialled && !twins.is_empty() {
+            let why = "Another remote leads from this account to the same account of that cluster";
+            self.give_up(why, DIAL_AFTER_FAULT, context);
+            return Err(CloseReason::DuplicateLeafnode);
+        }
+        // The old connection may be dead without a sign.
+        let replaced = twins
+            .into_iter()
+            .map(|id| (id, CloseReason::DuplicateLeafnode));
+        context.requests.dismissed.extend(replaced);
+        context.requests.changed.push(self.endpoint.id);
+        if self.leaf.is_none() {
+            let client = Client::of_remote(self.endpoint.id, &self.facts, account, context)?;
+            self.leaf = Some(Leaf::new(client));
+        }
+        Ok(self.leaf_terms(context.settings))
+    }
+
+    fn leaf_terms(&self, settings: &Settings) -> LinkTerms {
+        let granted = self
+            .leaf
+            .as_ref()
+            .and_then(|it| it.user().profile.identity.permissions.as_ref());
+        let mut written = granted.map(|own| own.written().clone()).unwrap_or_default();
+        if self.facts.is_dialled {
+            written.publish = rules_of(self.facts.import.as_ref());
+            written.subscribe = rules_of(self.facts.export.as_ref());
+        }
+        if let Some(edge) = &self.facts.edge {
+            written.publish.deny.extend(patterns(&edge.deny_imports));
+            written.subscribe.deny.extend(patterns(&edge.deny_exports));
+        }
+        let permissions = match granted {
+            Some(granted) if *granted.written() == written => Some(Arc::clone(granted)),
+            _ if written == model::Permissions::default() => None,
+            _ => Some(Arc::new(Permissions::new(&written))),
+        };
+        let account = self.facts.share.pinned_account().unwrap_or_default();
+        let (domain, default) = (
+            &settings.info.domain,
+            settings.options.default_js_domains.get(account),
+        );
+        let own_api =
+            (settings.info.jetstream && !domain.is_empty()).then(|| format!("$JS.{domain}.API."));
+        LinkTerms {
+            permissions,
+            border: Some(Border {
+                shares_jetstream: default.is_some_and(String::is_empty),
+                own_api: own_api.unwrap_or_default().as_bytes().into(),
+                is_dialled: self.facts.is_dialled,
+            }),
+            ..settings.links(&self.facts).terms.clone()
+        }
+    }
+
+    /// Answers the `CONNECT` of a leaf node, before any line of interest.
+    pub(super) fn begin_leaf(&mut self, context: &mut Context<'_>) {
+        let Some(leaf) = &self.leaf else {
+            return;
+        };
+        let (account, accounts) = (leaf.account(), &context.settings.accounts);
+        if !self.facts.is_dialled {
+            let granted = leaf
+                .user()
+                .profile
+                .identity
+                .permissions
+                .as_ref()
+                .map(|it| it.written());
+            // Only this server knows which responses it may publish.
+            let publish = granted.map(|own| SubjectRules {
+                allow: own
+                    .publish
+                    .allow
+                    .clone()
+                    .filter(|_| own.responses.is_none()),
+                deny: own.publish.deny.clone(),
+            });
+            let info = RouteInfo {
+                connect_info: true,
+                import: granted.and_then(|own| Rules::of(&own.subscribe)),
+                export: publish.as_ref().and_then(Rules::of),
+                remote_account: accounts.name(account).to_owned(),
+                acc_is_sys: account == accounts.system(),
+                ..leaf.client.leaf_info(context)
+            };
+            self.send(&info.line(), context);
+        }
+        context
+            .router
+            .renew_standing(account, &loop_subject(account, context.settings));
+    }
+
+    /// The cluster has changed: tells a leaf node where else it can dial.
+    pub(super) fn inform_leaf(&self, context: &mut Context<'_>) -> bool {
+        let leaf = self.leaf.as_ref().filter(|_| !self.facts.is_dialled);
+        let info = leaf.map(|leaf| leaf.client.leaf_info(context));
+        info.inspect(|info| self.send(&info.line(), context))
+            .is_some()
+    }
+
+    /// Publishes messages of a leaf node. Returns how many the budget sufficed for.
+    #[inline]
+    pub(super) fn publish_of_leaf(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        let (subject, link) = (
+            run.first.subject,
+            context.router.links.get(self.endpoint.id.slot),
+        );
+        let terms = link.map(|link| &link.terms);
+        let permissions = terms.and_then(|terms| terms.permissions.as_ref());
+        let steps = permissions.map_or(0, |permissions| permissions.price_of_publish());
+        let is_allowed = terms.is_some_and(|terms| terms.imports(account, subject));
+        context.router.charge(steps);
+        let one = run.beginning(1);
+        let run = match is_allowed {
+            true => run,
+            false if self.admit_response(subject, context) => &one,
+            false => return 1,
+        };
+        let own = context
+            .settings
+            .accounts
+            .get(account)
+            .filter(|own| !own.mappings.is_empty());
+        let Some(own) = own else {
+            return self.dispatch(account, run, shared, groups, context);
+        };
+        context.router.charge(own.mappings.price(subject));
+        let Some(mapping) = own.mappings.find(subject) else {
+            return self.dispatch(account, run, shared, groups, context);
+        };
+        if let Mapped::To(subject) = mapping.map(subject, &mut |below| context.router.draw(below)) {
+            let message = Message {
+                subject: &subject,
+                ..run.first
+            };
+            // The other server cannot know the queue groups of the new subject.
+            if groups.is_empty() {
+                self.publish_to_all(account, &message, context);
+            } else {
+                self.dispatch(account, &Run::of_one(message), shared, groups, context);
+            }
+        }
+        1
+    }
+
+    /// Whether a message outside the permissions answers a request. Otherwise it is dropped. A leaf
+    /// node that has been told its permissions is closed for it.
+    #[cold]
+    fn admit_response(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
+        context.router.charge(price::ERROR);
+        let link = context.router.links.get(self.endpoint.id.slot);
+        let border = link.and_then(|link| link.terms.border.as_ref());
+        let is_withheld = border.is_none_or(|border| border.withholds(subject));
+        let granted = self
+            .leaf
+            .as_mut()
+            .and_then(|leaf| leaf.client.user_mut().granted.as_mut());
+        let Some(granted) = granted.filter(|_| !is_withheld) else {
+            context.router.counters.dropped_no_interest += 1;
+            return false;
+        };
+        if granted.admit_publish(subject, context.now) {
+            return true;
+        }
+        let is_told = !granted.may_respond()
+            && granted.permissions().written().publish.allow != Some(Vec::new());
+        let text = format!("Permissions Violation for Publish to {}", quoted(subject));
+        match is_told {
+            true => self.failure = Some(self.refuse(&text, context)),
+            false => self.endpoint.log_seldom(&text, context),
+        }
+        false
+    }
+
+    pub(super) fn note_interest_of_leaf(
+        &mut self,
+        account: AccountId,
+        announced: Announced<'_>,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let (text, queue, settings) = (announced.pattern, announced.queue, context.settings);
+        let finds_loops = text.starts_with(LOOP_PREFIX);
+        if finds_loops && announced.weight > 0 && text == loop_subject(account, settings) {
+            return Err(self.refuse_loop(context));
+        }
+        let Some(pattern) = Pattern::new(text).filter(|_| !marks::may_be_marked(text)) else {
+            return Ok(());
+        };
+        let link = context.router.links.get(self.endpoint.id.slot);
+        let steps = link
+            .and_then(|it| it.terms.permissions.as_ref())
+            .map_or(0, |it| it.price_of_subscribe());
+        let is_admitted = link.is_some_and(|link| link.terms.admits(account, pattern, queue));
+        context.router.charge(steps);
+        if !is_admitted {
+            context.log.debug(|| {
+                self.endpoint
+                    .line(&format!("Not permitted to subscribe to {}", quoted(text)))
+            });
+            return Ok(());
+        }
+        let rules = self
+            .leaf
+            .as_ref()
+            .filter(|_| !self.facts.is_dialled)
+            .map(|it| it.user().member.rules);
+        let is_full = |max| self.remote_interest.own_count() >= max;
+        if announced.weight > 0
+            && rules
+                .and_then(|rules| rules.subscriptions_max)
+                .is_some_and(is_full)
+            && !self
+                .remote_interest
+                .has(account, pattern, queue, context.router)
+        {
+            self.log_ignored(Err("maximum subscriptions exceeded"), context);
+            return Ok(());
+        }
+        let announced = Announced {
+            account: settings.accounts.name(account).as_bytes(),
+            ..announced
+        };
+        let noted = self
+            .remote_interest
+            .note(&announced, Some(account), context.router);
+        if noted.is_ok() && !finds_loops {
+            for shadow in shadows_of(account, pattern, queue, context) {
+                self.note_shadow(&shadow, announced.weight, context);
+            }
+        }
+        self.log_ignored(noted, context);
+        Ok(())
+    }
+
+    fn note_shadow(
+        &mut self,
+        (exporter, pattern, queue, own): &Shadow,
+        weight: u32,
+        context: &mut Context<'_>,
+    ) {
+        let announced = Announced {
+            origin: own,
+            account: context.settings.accounts.name(*exporter).as_bytes(),
+            pattern,
+            queue,
+            weight,
+        };
+        let noted = self
+            .remote_interest
+            .note(&announced, Some(*exporter), context.router);
+        self.log_ignored(noted, context);
+    }
+
+    /// Gives its subscriptions the stream imports of now. New shadows begin before old ones end.
+    fn renew_shadows(&mut self, account: AccountId, context: &mut Context<'_>) {
+        let (mut new, mut old) = (BTreeMap::<Shadow, u32>::new(), Vec::<Shadow>::new());
+        for (entry, own, weight) in self.remote_interest.relayed().iter() {
+            if !own.is_empty() {
+                old.push((
+                    entry.account,
+                    entry.pattern.into(),
+                    entry.queue.into(),
+                    own.into(),
+                ));
+            } else if let Some(pattern) =
+                Pattern::new(entry.pattern).filter(|_| !entry.pattern.starts_with(LOOP_PREFIX))
+            {
+                let shadows = shadows_of(account, pattern, entry.queue, context);
+                new.extend(shadows.into_iter().map(|shadow| (shadow, weight)));
+            }
+        }
+        for (shadow, weight) in &new {
+            self.note_shadow(shadow, *weight, context);
+        }
+        for shadow in old.iter().filter(|shadow| !new.contains_key(*shadow)) {
+            self.note_shadow(shadow, 0, context);
+        }
+    }
+
+    pub(super) fn reload_leaf(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {
+        let Some(leaf) = &mut self.leaf else {
+            return Ok(());
+        };
+        let (account, settings) = (leaf.account(), context.settings);
+        match self.facts.is_dialled {
+            true => leaf.client.user_mut().renew_rules(settings),
+            false => leaf.client.confirm_leaf(before, context)?,
+        }
+        let terms = self.leaf_terms(settings);
+        if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
+            link.terms = terms;
+        }
+        context
+            .router
+            .renew_standing(account, &loop_subject(account, settings));
+        if !settings
+            .accounts
+            .has_streams_like(&before.accounts, account)
+        {
+            self.renew_shadows(account, context);
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_leaf(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
+        if let Some(leaf) = &mut self.leaf {
+            let user = leaf.client.user_mut();
+            (user.member.published, user.endpoint.round_trip) =
+                (self.received, self.facts.round_trip);
+            user.leave(ending, context);
+        }
+    }
+
+    fn refuse_loop(&self, context: &mut Context<'_>) -> CloseReason {
+        let account = self.facts.share.pinned_account().unwrap_or_default();
+        let why = format!(
+            "Loop detected for leafnode account={account:?}. Delaying attempt to reconnect for 30s"
+        );
+        self.refuse(&why, context)
+    }
+
+    /// Logs why the link ends, and tells the thread that dials.
+    pub(super) fn give_up(&self, why: &str, wait: Duration, context: &mut Context<'_>) {
+        self.endpoint.log_seldom(why, context);
+        let why = why.to_owned();
+        self.report(LinkNews::Refused { why, wait }, context);
+    }
+}
+
+/// How long an error of either side puts off the next dial.
+pub(super) fn pause_after(error: &str) -> Duration {
+    let is_lasting = ["Loop detected", "Permissions Violation"]
+        .iter()
+        .any(|one| error.contains(one));
+    if is_lasting {
+        DIAL_AFTER_FAULT
+    } else {
+        Duration::ZERO
+    }
+}
+
+fn loop_subject(account: AccountId, settings: &Settings) -> Vec<u8> {
+    let names = [&settings.info.server_id, settings.accounts.name(account)];
+    [LOOP_PREFIX, names.map(server_hash).concat().as_bytes()].concat()
+}
+
+fn shadows_of(
+    account: AccountId,
+    pattern: Pattern<'_>,
+    queue: &[u8],
+    context: &mut Context<'_>,
+) -> Vec<Shadow> {
+    let imports = context
+        .settings
+        .accounts
+        .get(account)
+        .map_or(&[][..], |own| &own.streams);
+    let text = pattern.as_bytes();
+    context
+        .router
+        .charge(imports.len() * (price::NODE + text.len() / price::COPIED));
+    let shadows = imports
+        .iter()
+        .filter(|import| import.from != account)
+        .filter_map(|import| {
+            Some((
+                import.from,
+                import.pattern_there(pattern)?,
+                queue.to_vec(),
+                text.to_vec(),
+            ))
+        });
+    shadows.collect()
+}
+
+/// The entries of another server's list that are patterns. One that names a queue group says
+/// nothing about a message.
+fn patterns(entries: &[String]) -> impl Iterator<Item = String> {
+    let is_pattern =
+        |entry: &&String| !entry.contains(' ') && Pattern::new(entry.as_bytes()).is_some();
+    entries.iter().filter(is_pattern).take(RULES_MAX).cloned()
+}
+
+fn rules_of(rules: Option<&Rules>) -> SubjectRules {
+    let Rules { mut allow, deny } = rules.cloned().unwrap_or_default();
+    for entry in &mut allow {
+        entry.truncate(entry.find(' ').unwrap_or(entry.len()));
+    }
+    // The other server enforces a longer list itself.
+    let is_kept = (1..=RULES_MAX).contains(&allow.len());
+    SubjectRules {
+        allow: is_kept.then(|| patterns(&allow).collect()),
+        deny: patterns(&deny).collect(),
+    }
+}

@@ -1,0 +1,342 @@
+//! The messages of a link, from their lines to the router. *Hot path.*
+
+use super::{Route, traces};
+use crate::session::role::Context;
+use bytes::Bytes;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::quoted;
+use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
+use trunkline_protocols::protocol::route::{Groups, delivery};
+use trunkline_routing::cluster::LinkKind;
+use trunkline_routing::interest::{Audience, Memo, Scope};
+use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
+use trunkline_routing::services::is_measured;
+
+/// What is special about a message that goes on into another account.
+#[derive(Clone, Copy)]
+pub(super) enum Way<'a> {
+    Plain,
+    Shown(&'a [u8]),
+    Traced,
+}
+
+impl Route {
+    /// Publishes messages of the other server. Returns how many the budget sufficed for.
+    #[inline]
+    pub(super) fn publish(
+        &mut self,
+        account: &[u8],
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        let (mut count, first) = (run.count, &run.first);
+        if let Some(account) = self.account_named(account, context) {
+            let is_marked = || may_be_marked(first.subject) || may_be_marked(first.reply());
+            count = if context.router.links.relays() && is_marked() {
+                self.publish_marked(account, first, groups, context);
+                1
+            } else {
+                self.publish_unmarked(account, run, shared, groups, context)
+            };
+            let traffic = context
+                .router
+                .links
+                .traffic_mut(account, self.kind.family());
+            traffic.received.count_run(count, first.size());
+        } else {
+            context.router.counters.dropped_no_interest += count as u64;
+            let text = format!("Unknown account {} for a routed message", quoted(account));
+            self.endpoint.log_seldom(&text, context);
+            context.router.charge(price::ERROR);
+        }
+        context.router.charge(count * price::OPERATION);
+        context
+            .router
+            .counters
+            .from_links
+            .count_run(count, first.size());
+        self.received.count_run(count, first.size());
+        count
+    }
+
+    #[inline]
+    fn publish_unmarked(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        if self.kind.is_leaf() {
+            return self.publish_of_leaf(account, run, shared, groups, context);
+        }
+        let (router, services, first) = (&mut *context.router, &mut *context.services, &run.first);
+        if is_measured(first.reply()) {
+            services.note_arrival(router, account, first.reply());
+        }
+        if context.settings.system == Some(account) && services.is_half(first.subject) {
+            services.take_half(router, first.payload());
+            return 1;
+        }
+        self.dispatch(account, run, shared, groups, context)
+    }
+
+    /// Publishes a request or a reply between clusters. Clients see no marks.
+    #[cold]
+    fn publish_marked(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let (router, slot) = (&mut *context.router, self.endpoint.id.slot);
+        router.charge(price::LOOK_UP + message.tail.len() / price::COPIED);
+        let (to, subject) = Mark::split(message.subject).unzip();
+        let (own, is_leaf) = (router.links.own_mark(), self.kind.is_leaf());
+        if let Some(to) = to.filter(|_| !is_leaf) {
+            if own.is_none_or(|own| own.cluster() != to.cluster()) {
+                router.counters.dropped_no_interest += 1;
+                return;
+            }
+            if self.kind == LinkKind::GatewayIn && router.forward_reply(account, to, message) {
+                return;
+            }
+        }
+        let (mark, reply) = Mark::split(message.reply()).unzip();
+        let (subject, reply) = (
+            subject.unwrap_or(message.subject),
+            reply.unwrap_or(message.reply()),
+        );
+        if may_be_marked(subject) || may_be_marked(reply) {
+            router.counters.dropped_no_interest += 1;
+            return;
+        }
+        // A leaf node must not lead the replies of others to a cluster of its choice.
+        let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
+        if let Some(mark) = mark {
+            router.begin_way_back(slot, account, reply, mark);
+        }
+        let mut tail = Vec::with_capacity(message.tail.len());
+        let message = Message::write(
+            subject,
+            reply,
+            message.headers(),
+            message.payload(),
+            &mut tail,
+        );
+        set_mark(mark, context.router);
+        if to.is_some() && !is_leaf {
+            self.publish_to_all(account, &message, context);
+        } else {
+            self.publish_unmarked(account, &Run::of_one(message), None, groups, context);
+        }
+        set_mark(None, context.router);
+    }
+
+    /// Publishes a message for which the other server has picked no queue groups: a leaf node's
+    /// behind a mapping, or a marked reply, which no other server has got.
+    pub(super) fn publish_to_all(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let (reply, shown) = delivery::split_reply(message.reply()).unzip();
+        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        let (headers, payload) = (message.headers(), message.payload());
+        let message = reply.map_or(*message, |it| {
+            Message::write(message.subject, it, headers, payload, &mut tail)
+        });
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let sender = match self.leaf {
+            Some(_) => Sender::link(router.lanes.shard(), self.endpoint.id),
+            None => Sender::server(router.lanes.shard()),
+        };
+        let publisher = |memo| Publisher {
+            sender,
+            scope: Scope::published(account),
+            echo: true,
+            memo,
+        };
+        if router.publish_unasked(publisher(&mut memo), message, shown) != Published::Imported {
+            return;
+        }
+        let mut memo = Memo::default();
+        match self.leaf.as_ref().filter(|_| shown.is_none()) {
+            Some(leaf) => {
+                let describe = |detail| leaf.user().info(detail, context.settings, context.status);
+                services.publish(
+                    router,
+                    publisher(&mut memo),
+                    &Run::of_one(message),
+                    None,
+                    &describe,
+                )
+            }
+            None => services.publish_shown(router, account, sender, &message, shown),
+        };
+    }
+
+    /// Routes messages whose subject is final. Returns how many the budget sufficed for.
+    #[inline]
+    pub(super) fn dispatch(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        if let Some(parts) = delivery::split_reply(run.first.reply()) {
+            self.route_delivery(account, &run.first, parts, groups, context);
+            1
+        } else if run.first.header_len.is_some() && traces::may_ask_for_trace(account, run, context)
+        {
+            self.route_perhaps_traced(account, run, shared, groups, context)
+        } else {
+            self.route(account, run, shared, groups, context)
+        }
+    }
+
+    #[inline]
+    pub(super) fn route(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        let plain = self.is_plain(groups);
+        let publisher = self.publisher(account, context.router);
+        let routed =
+            (context.router).publish_routed(publisher, run, shared, groups, plain, Unwatched);
+        for one in run
+            .singly()
+            .take(routed.count)
+            .take_while(|_| routed.is_response)
+        {
+            self.cross(
+                account,
+                (&one.first, shared),
+                routed.is_reached,
+                Way::Plain,
+                context,
+            );
+        }
+        routed.count
+    }
+
+    /// Routes a delivery of JetStream, which gets another reply subject and shows `shown`.
+    fn route_delivery(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        (reply, shown): (&[u8], &[u8]),
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let router = &mut *context.router;
+        let mut tail = Vec::with_capacity(message.tail.len());
+        let (headers, payload) = (message.headers(), message.payload());
+        let message = Message::write(message.subject, reply, headers, payload, &mut tail);
+        router.charge(message.tail.len() / price::COPIED);
+        let (run, plain) = (Run::of_one(message), self.is_plain(groups));
+        let publisher = self.publisher(account, router);
+        let routed = router.publish_routed(publisher, &run, None, groups, plain, Shown(shown));
+        if routed.is_response {
+            self.cross(
+                account,
+                (&message, None),
+                routed.is_reached,
+                Way::Shown(shown),
+                context,
+            );
+        }
+    }
+
+    /// Takes a message that has been delivered in its account on into others.
+    #[cold]
+    pub(super) fn cross(
+        &mut self,
+        account: AccountId,
+        (message, shared): (&Message<'_>, Option<&Bytes>),
+        is_reached: bool,
+        way: Way<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let (shown, journal) = match way {
+            Way::Plain => (None, None),
+            Way::Shown(shown) => (Some(shown), None),
+            Way::Traced => (None, context.traces.journal()),
+        };
+        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
+        match (&self.leaf, shown) {
+            (Some(leaf), _) => {
+                let describe = |detail| leaf.user().info(detail, context.settings, context.status);
+                let from = (account, sender, is_reached);
+                services.cross_from_leaf(router, from, (message, shown), &describe, journal);
+            }
+            (None, Some(shown)) => {
+                services.respond_shown_from_link(router, account, sender, message, shown)
+            }
+            (None, None) => {
+                services.respond_from_link(router, account, sender, message, shared, journal)
+            }
+        }
+    }
+
+    /// Whether a message with these groups is for plain subscriptions, too.
+    #[inline]
+    pub(super) fn is_plain(&self, groups: Groups<'_>) -> bool {
+        let counts_hops = self.facts.is_trunkline && self.kind == LinkKind::Route;
+        groups.is_empty() || !counts_hops || groups.repetitions() == 0
+    }
+
+    #[inline]
+    pub(super) fn publisher(&mut self, account: AccountId, router: &Router) -> Publisher<'_> {
+        let audience = match self.kind {
+            LinkKind::Route => Audience::ROUTED,
+            LinkKind::Spoke | LinkKind::Hub => Audience::ALL,
+            LinkKind::GatewayIn | LinkKind::GatewayOut => Audience::RELAYED,
+        };
+        Publisher {
+            sender: Sender::link(router.lanes.shard(), self.endpoint.id),
+            scope: Scope::new(account, audience),
+            echo: true,
+            memo: &mut self.memo,
+        }
+    }
+
+    /// The account that a line names. The lines of a pinned account have an empty name.
+    #[inline]
+    pub(super) fn account_named(
+        &mut self,
+        name: &[u8],
+        context: &mut Context<'_>,
+    ) -> Option<AccountId> {
+        match &self.account {
+            Some((last, account)) if last == name => Some(*account),
+            _ => {
+                context.router.charge(price::LOOK_UP);
+                let pinned = self.facts.share.pinned_account().map(str::as_bytes);
+                let account = context.settings.accounts.named(pinned.unwrap_or(name))?;
+                self.account = Some((name.to_vec(), account));
+                Some(account)
+            }
+        }
+    }
+}
+
+fn set_mark(mark: Option<Mark>, router: &mut Router) {
+    if let Some(passing) = router.links.passing() {
+        passing.mark = mark;
+    }
+}

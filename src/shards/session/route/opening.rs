@@ -1,0 +1,177 @@
+//! The beginning of a link of any kind: its terms, and whether it may be. *Control path.*
+
+use super::leaf::Leaf;
+use super::listing::Listing;
+use super::pings::Pings;
+use super::remote_interest::RemoteInterest;
+use super::{FIRST_PING_AFTER, Route};
+use crate::session::carry::{self, Carry};
+use crate::session::client::Client;
+use crate::session::close::CloseReason;
+use crate::session::endpoint::Endpoint;
+use crate::session::role::{Context, Handled};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_protocols::events::server_hash;
+use trunkline_protocols::protocol::route::marks::hash_of;
+use trunkline_protocols::protocol::route::writer::are_words;
+use trunkline_routing::cluster::{EdgeFacts, LinkFacts, LinkKind};
+use trunkline_routing::interest::Memo;
+use trunkline_routing::router::{Edge, OpenLink, Traffic};
+
+impl Route {
+    /// A link whose outbox is open. It begins with its first [`Role::tick`], which fails if the link
+    /// may not be. `client` has logged in for a leaf node that has dialled.
+    ///
+    /// [`Role::tick`]: crate::session::role::Role::tick
+    pub(in crate::session) fn new(
+        id: ConnectionId,
+        facts: LinkFacts,
+        client: Option<Box<Client>>,
+        context: &mut Context<'_>,
+    ) -> Route {
+        let (now, settings, kind) = (context.now, context.settings.links(&facts), facts.kind());
+        let address = PeerAddress::Network(facts.address);
+        let endpoint = Endpoint {
+            link: Some(kind.family()),
+            party: client
+                .as_ref()
+                .and_then(|it| it.user().endpoint.party.clone()),
+            ..Endpoint::new(id, facts.link.number, address, now)
+        };
+        let first_ping_after = match facts.is_trunkline {
+            true => Duration::ZERO,
+            false => FIRST_PING_AFTER.min(settings.ping_interval),
+        };
+        let has_pinged = facts.is_dialled && kind == LinkKind::Route;
+        let origin = facts
+            .edge
+            .as_ref()
+            .map(|edge| origin_of(&facts, edge))
+            .unwrap_or_default();
+        let mut route = Route {
+            endpoint,
+            kind,
+            leaf: client.map(Leaf::new),
+            failure: None,
+            carry: Carry::default(),
+            remote_interest: RemoteInterest::new(
+                id.slot,
+                kind,
+                Arc::clone(&origin),
+                settings.interest_max,
+            ),
+            listing: Some(Listing::new(kind)),
+            works_at: now,
+            pings: Pings::new(has_pinged, now.after(first_ping_after)),
+            pongs_owed: 0,
+            account: None,
+            memo: Memo::default(),
+            tail: Vec::new(),
+            received: Traffic::default(),
+            active_at: now,
+            info_bytes: 0,
+            drops_logged: 0,
+            facts,
+        };
+        route.failure = route.open(origin, context).err();
+        route
+    }
+
+    /// The link of a leaf node that has been let in.
+    pub(in crate::session) fn of_leaf(mut client: Box<Client>, context: &mut Context<'_>) -> Route {
+        let (facts, early) = client.take_link(context.settings);
+        let id = client.user().endpoint.id;
+        let mut route = Route::new(id, facts, Some(client), context);
+        if route.failure.is_none() {
+            route.failure = route.take_early(early, context).err();
+        }
+        route
+    }
+
+    fn take_early(&mut self, early: Option<Vec<u8>>, context: &mut Context<'_>) -> Handled {
+        let early = early
+            .ok_or_else(|| self.refuse("Too much data before the login was answered", context))?;
+        self.carry.keep_all(&early);
+        while !carry::ingest_kept(self, context)? {}
+        Ok(())
+    }
+
+    fn open(&mut self, origin: Arc<[u8]>, context: &mut Context<'_>) -> Handled {
+        if self.kind != LinkKind::Route && !context.router.links.relays() {
+            return Err(self.refuse("This server takes no leaf nodes or gateways here", context));
+        }
+        let terms = match self.kind.is_leaf() {
+            true => self.admit_leaf(&origin, context)?,
+            false => context.settings.links(&self.facts).terms.clone(),
+        };
+        let facts = &self.facts;
+        let edge = facts.edge.as_ref().map(|edge| Edge {
+            account: self.leaf.as_ref().map(|leaf| leaf.account()),
+            is_cluster: *origin == *edge.cluster.as_bytes(),
+            origin,
+            is_isolated: edge.is_isolated,
+            is_dialled: facts.is_dialled,
+            server_name: facts.server_name.as_str().into(),
+            remote_account: edge.remote_account.as_str().into(),
+            round_trip: facts.round_trip,
+            begun: BTreeSet::new(),
+        });
+        let cluster = facts.edge.as_ref().map(|edge| &edge.cluster);
+        context.router.links.add(OpenLink {
+            id: self.endpoint.id,
+            number: facts.link.number,
+            kind: self.kind,
+            edge,
+            hash: hash_of(cluster.unwrap_or(&facts.server_id)),
+            share: facts.share.clone(),
+            has_headers: facts.has_headers,
+            is_trunkline: facts.is_trunkline && self.kind == LinkKind::Route,
+            has_traces: facts.has_traces,
+            terms,
+            dropped: 0,
+        });
+        let (name, cluster) = (&facts.server_name, cluster.map_or("", String::as_str));
+        let text = match self.kind {
+            LinkKind::Route => "Route connection created".to_owned(),
+            LinkKind::GatewayIn => {
+                format!("Inbound gateway connection from {cluster:?} ({name}) registered")
+            }
+            LinkKind::GatewayOut => {
+                format!("Outbound gateway connection to {cluster:?} ({name}) registered")
+            }
+            LinkKind::Spoke | LinkKind::Hub => {
+                let account = facts.share.pinned_account().unwrap_or_default();
+                format!("Leafnode connection created for account: {account} - Remote: {name:?}")
+            }
+        };
+        self.log(Level::Info, &text, context);
+        self.begin_leaf(context);
+        Ok(())
+    }
+
+    /// Why the link may not be, once.
+    pub(super) fn check(&mut self) -> Result<(), CloseReason> {
+        self.failure.take().map_or(Ok(()), Err)
+    }
+}
+
+/// The cluster of a remote. For one without a cluster, a name that stays over reconnects.
+fn origin_of(facts: &LinkFacts, edge: &EdgeFacts) -> Arc<[u8]> {
+    let cluster = edge.cluster.as_bytes();
+    if !cluster.is_empty() && are_words([cluster, b"", b""]) {
+        return cluster.into();
+    }
+    let made_up = match facts.server_id.is_empty() && facts.server_name.is_empty() {
+        true => server_hash(&facts.link.number.0.to_string()),
+        false => server_hash(&format!(
+            "{} {} {}",
+            facts.server_id, facts.server_name, edge.remote_account
+        )),
+    };
+    made_up.as_bytes().into()
+}
