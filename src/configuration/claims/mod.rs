@@ -36,7 +36,7 @@ mod tests;
 
 pub use account::{Account, JetstreamLimits, Limits, MessageTrace, Scope, WeightedSubject};
 pub use activation::Activation;
-pub use decorated::token_in;
+pub use decorated::{seed_in, token_in};
 pub use exchange::{Export, Import, Kind, Latency, ResponseType};
 pub use issues::{Issue, Issues, Severity};
 pub use keys::is_public_key;

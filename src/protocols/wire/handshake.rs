@@ -45,6 +45,8 @@ pub struct Greeting {
     pub insists_on_tls: bool,
     /// `client_ip` is there. The address behind a proxy is known only after the PROXY header.
     pub names_client: bool,
+    /// The request for a WebSocket is that of a leaf node.
+    pub is_leaf: bool,
 }
 
 impl Greeting {
@@ -53,6 +55,7 @@ impl Greeting {
         tls: TlsOffer::NONE,
         insists_on_tls: false,
         names_client: true,
+        is_leaf: false,
     };
 }
 
@@ -292,6 +295,7 @@ impl Handshake {
             tls: self.listener_policy.tls_offer(),
             insists_on_tls: self.is_tls_first,
             names_client: names_client || !self.listener_policy.proxy_protocol,
+            is_leaf: false,
         }
     }
 

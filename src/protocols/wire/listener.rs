@@ -31,6 +31,8 @@ pub struct ListenerPolicy {
     pub websocket: Option<Arc<websocket::Policy>>,
     /// Connections bring requests for the HTTP gateway.
     pub gateway: Option<Arc<HttpGateway>>,
+    /// The connections are those of leaf nodes.
+    pub is_for_leafs: bool,
 }
 
 /// What the clients of a listener learn about TLS before they use it.
@@ -56,7 +58,7 @@ impl TlsOffer {
 impl ListenerPolicy {
     /// Whether there is a stage between the sockets and the sessions of this listener.
     pub fn has_stages(&self) -> bool {
-        self.proxy_protocol || self.tls.is_some() || self.websocket.is_some()
+        self.proxy_protocol || self.tls.is_some() || self.websocket.is_some() || self.is_for_leafs
     }
 
     /// Whether the thread for HTTP accepts its connections, instead of shard 0.
@@ -69,6 +71,7 @@ impl ListenerPolicy {
         match self.websocket {
             Some(_) => ConnectionType::Websocket,
             None if self.gateway.is_some() => ConnectionType::Http,
+            None if self.is_for_leafs => ConnectionType::Leafnode,
             None => ConnectionType::Standard,
         }
     }
@@ -93,6 +96,7 @@ impl ListenerPolicy {
             tls: self.tls_offer(),
             insists_on_tls: false,
             names_client: !self.proxy_protocol,
+            is_leaf: false,
         })
     }
 }

@@ -6,7 +6,7 @@
 //! received bytes ─► handshake                 until the session begins
 //! received bytes ─► tls: decrypts in place ─► websocket: unmasks in place ─► session
 //!  session batch ─► websocket: frames ─► tls: encrypts ─► socket
-//!                    (between servers, s2 has the place of websocket)
+//!                    (between servers, s2 stands next to the session)
 //! ```
 //!
 //! A new stage gets a slot here:
@@ -103,7 +103,12 @@ impl Stages {
         }
     }
 
-    /// From now on, both directions of a route pass this stage.
+    /// From now on, both directions of a dialled link pass this stage.
+    pub fn frame(&mut self, framing: Framing) {
+        self.websocket = Some(Box::new(framing));
+    }
+
+    /// From now on, both directions of a link pass this stage. No opened byte may be waiting.
     pub fn compress(&mut self, s2: S2) {
         self.s2 = Some(Box::new(s2));
     }
@@ -200,7 +205,7 @@ impl Stages {
     /// Whether a batch of `len` bytes can be sent unchanged, behind what this call appends to
     /// `into`. If not, [`Stages::seal`] follows with the same `into`.
     pub fn write_head(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
-        let (None, Some(websocket)) = (&self.tls, &mut self.websocket) else {
+        let (None, None, Some(websocket)) = (&self.tls, &self.s2, &mut self.websocket) else {
             return false;
         };
         into.append(&mut self.outgoing);
@@ -226,10 +231,21 @@ impl Stages {
         if let Some(s2) = &mut self.s2 {
             let mut framed = codec.take_buffer();
             s2.wrap(slices, &mut framed);
-            let sealed = self.encrypt(std::iter::once(&framed[..]), framed.len(), into);
+            let sealed = self.seal_frames(std::iter::once(&framed[..]), framed.len(), codec, into);
             codec.give_back(framed);
             return sealed;
         }
+        self.seal_frames(slices, len, codec, into)
+    }
+
+    /// The part of [`Stages::seal`] behind S2.
+    fn seal_frames<'a>(
+        &mut self,
+        slices: impl Iterator<Item = &'a [u8]>,
+        len: usize,
+        codec: &mut Codec,
+        into: &mut Vec<u8>,
+    ) -> Result<(), WornOut> {
         let Some(websocket) = &mut self.websocket else {
             return self.encrypt(slices, len, into);
         };
@@ -326,7 +342,8 @@ fn open_decrypted(
     session: &mut impl Reader,
 ) -> Intake {
     match (websocket, s2) {
-        (Some(websocket), _) => websocket.open(bytes, codec, session),
+        (Some(websocket), None) => websocket.open(bytes, codec, session),
+        (Some(websocket), Some(s2)) => open_both(websocket, s2, bytes, codec, session),
         (None, Some(s2)) => s2.open(bytes, session),
         (None, None) => {
             let taken = session.read(bytes);
@@ -336,6 +353,66 @@ fn open_decrypted(
                 ..Intake::default()
             }
         }
+    }
+}
+
+/// Opens S2 inside of WebSocket. The frames get their bytes in parts that end a chunk at most, so
+/// nothing waits between the two stages when the budget is spent.
+fn open_both(
+    websocket: &mut Framing,
+    s2: &mut S2,
+    bytes: &mut [u8],
+    codec: &mut Codec,
+    session: &mut impl Reader,
+) -> Intake {
+    let intake = Intake::default();
+    let mut inner = Unpacking {
+        s2,
+        session,
+        intake,
+    };
+    let mut taken = 0;
+    while taken < bytes.len() {
+        let end = bytes.len().min(taken + inner.s2.missing());
+        let outer = websocket.open(&mut bytes[taken..end], codec, &mut inner);
+        inner.intake.end = inner.intake.end.or(outer.end);
+        taken = match inner.intake.end {
+            Some(_) => bytes.len(),
+            None => taken + outer.taken,
+        };
+        if !inner.intake.unread.is_empty() || !inner.pay(0) {
+            break;
+        }
+    }
+    Intake {
+        taken,
+        ..inner.intake
+    }
+}
+
+/// Passes the payloads of frames through S2 to the session.
+struct Unpacking<'a, R> {
+    s2: &'a mut S2,
+    session: &'a mut R,
+    intake: Intake,
+}
+
+impl<R: Reader> Reader for Unpacking<'_, R> {
+    fn read(&mut self, bytes: &mut [u8]) -> usize {
+        if self.intake.end.is_none() {
+            let mut opened = self.s2.open(bytes, self.session);
+            self.intake.unread.append(&mut opened.unread);
+            self.intake.end = opened.end;
+        }
+        bytes.len()
+    }
+
+    fn pay(&mut self, steps: usize) -> bool {
+        self.session.pay(steps)
+    }
+
+    fn is_known(&self) -> bool {
+        self.session.is_known()
     }
 }
 

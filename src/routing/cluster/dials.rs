@@ -356,7 +356,13 @@ impl Target {
 }
 
 /// A random time, in whole milliseconds.
-fn between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
+pub(super) fn between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
     let span = u32::try_from(max.saturating_sub(min).as_millis()).unwrap_or(u32::MAX);
     min + Duration::from_millis(u64::from(rng.below(span.max(1))))
+}
+
+pub(super) fn shuffle<T>(items: &mut [T], rng: &mut Rng) {
+    for (place, count) in (0..items.len()).zip(1..) {
+        items.swap(place, rng.below(count) as usize);
+    }
 }

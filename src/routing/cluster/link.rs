@@ -12,6 +12,11 @@ use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 /// The shard that has all links of a server with leaf nodes or gateways (docs/decisions/0026).
 pub const EDGE_SHARD: ShardId = ShardId(0);
 
+/// Routes count from 1, and an accepted leaf node keeps the number that it had as a client. The
+/// links to hubs and to other clusters count from here, beyond the reach of both.
+pub(super) const FIRST_HUB_NUMBER: u64 = 1_000_000_000_000;
+pub(super) const FIRST_GATEWAY_NUMBER: u64 = 2_000_000_000_000;
+
 /// Names a link in the whole process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {

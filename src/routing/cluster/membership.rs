@@ -12,7 +12,9 @@ mod logins;
 pub(super) mod slots;
 
 use super::dials::{Dial, DialFailure, DialId, Dials, Origin, Presence, State, Target};
-use super::link::{Dismissal, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot};
+use super::gateways::Neighbours;
+use super::link::{Dismissal, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share};
+use super::retries::DialStatus;
 use crate::auth::ServerCredentials;
 use slots::Pins;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +35,8 @@ use trunkline_protocols::protocol::route::greeting::{GossipMode, ROUTE_PROTOCOL,
 /// Other servers in a cluster.
 pub(super) const REMOTES_MAX: usize = 1024;
 /// Addresses for clients of one remote, and the bytes of one address. Every client gets them.
-const URLS_MAX: usize = 64;
-const URL_BYTES_MAX: usize = 260;
+pub(super) const URLS_MAX: usize = 64;
+pub(super) const URL_BYTES_MAX: usize = 260;
 /// A remote that asks for the slot of an older link has lost that link, though this server has not
 /// noticed. A younger link may have crossed with the request.
 pub(super) const REPLACEABLE_AFTER: Duration = Duration::from_secs(2);
@@ -94,6 +96,15 @@ pub struct MeshStatus {
     pub unreachable: Vec<String>,
     /// All configured routes lead to servers, and all links have brought their subscriptions.
     pub is_synced: bool,
+    /// The remotes that this server dials as a leaf node, in the order of the options.
+    pub leaf_remotes: Vec<DialStatus>,
+    /// The other clusters, configured and learnt, in the order of their names.
+    pub gateways: Vec<DialStatus>,
+    /// The gateway ports of this cluster as `host:port`, the own one first.
+    pub gateway_urls: Vec<String>,
+    /// Where this server listens for leaf nodes and for gateways.
+    pub leaf_address: Option<SocketAddr>,
+    pub gateway_address: Option<SocketAddr>,
 }
 
 /// The cluster, as one server knows it.
@@ -178,8 +189,13 @@ impl Membership {
             all.extend(others.filter(|info| !info.ldm).flat_map(new_of));
             Urls { all, own }
         };
+        let others = self.remotes.values().map(|remote| &remote.info);
+        let infos = std::iter::once(own).chain(others.filter(|info| !info.ldm));
+        let mut seen = BTreeSet::new();
+        let leaf_urls = infos.filter_map(|info| info.leafnode_urls.first());
+        let leaf_urls = leaf_urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
         Topology {
-            leafnode_urls: Vec::new(),
+            leafnode_urls: leaf_urls.take(URLS_MAX).cloned().collect(),
             cluster: own.cluster.clone(),
             is_dynamic: own.cluster_dynamic,
             connect_urls: urls(|info| &info.connect_urls),
@@ -203,7 +219,32 @@ impl Membership {
             server_ids: self.remotes.keys().cloned().collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
+            ..MeshStatus::default()
         }
+    }
+
+    /// What the gateways need to know of the remotes.
+    pub fn neighbours(&self) -> Neighbours {
+        let infos = || self.remotes.values().map(|remote| &remote.info);
+        let urls = infos().filter(|info| !info.ldm).map(|it| &it.gateway_url);
+        let urls = urls.filter(|url| (1..=URL_BYTES_MAX).contains(&url.len()));
+        Neighbours {
+            names: infos().map(|info| info.server_name.clone()).collect(),
+            gateway_urls: urls.cloned().collect(),
+        }
+    }
+
+    pub fn has_link(&self, number: ClientNumber) -> bool {
+        let mut links = self.remotes.values().flat_map(|one| one.links.values());
+        links.any(|one| one.link.number == number)
+    }
+
+    /// Sends lines to each remote, on one of its links.
+    pub fn tell_remotes(&mut self, lines: &[u8]) {
+        let remotes = self.remotes.values().filter(|_| !lines.is_empty());
+        let links = remotes.filter_map(|remote| remote.links.values().next());
+        let orders = links.map(|one| Effect::Order(one.link, LinkOrder::Send(lines.to_vec())));
+        self.effects.extend(orders);
     }
 
     pub fn take_effects(&mut self) -> Vec<Effect> {
@@ -394,7 +435,11 @@ impl Membership {
             LinkNews::Info(info) if !info.route_acc_add_reqid.is_empty() => {
                 self.hear_of_pin(&server, link, *info);
             }
-            LinkNews::Info(info) if info.server_id == server => remote.info.ldm |= info.ldm,
+            LinkNews::Info(info) if info.server_id == server => {
+                remote.info.ldm |= info.ldm;
+                remote.info.leafnode_urls = info.leafnode_urls;
+                remote.info.gateway_url = info.gateway_url;
+            }
             LinkNews::Info(info) => {
                 if !self.remotes.contains_key(&info.server_id) {
                     self.learn(&info, Origin::Gossip(info.gossip_mode), now);
@@ -410,6 +455,8 @@ impl Membership {
         setup.own.cluster.clone_from(&before.cluster);
         (setup.own.cluster_dynamic, setup.own.ldm) = (before.cluster_dynamic, before.ldm);
         let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
+        let has_same_ports = (&setup.own.leafnode_urls, &setup.own.gateway_url)
+            == (&before.leafnode_urls, &before.gateway_url);
         let login = self.login();
         let before = std::mem::replace(&mut self.setup, setup);
         if login != self.login() {
@@ -417,7 +464,7 @@ impl Membership {
         }
         self.follow_slots(before.options.pool_size, &before.pinned);
         self.follow_routes(now);
-        if !has_same_permissions {
+        if !has_same_permissions || !has_same_ports {
             // Each remote announces again what it had not been allowed to ask for.
             self.tell_all();
         }
@@ -626,6 +673,36 @@ impl Membership {
 
     fn log(&mut self, level: Level, text: String) {
         self.effects.push(Effect::Log(Record::new(level, text)));
+    }
+}
+
+impl Introduction {
+    /// The facts of a link for all accounts that the other server has dialled.
+    pub(super) fn into_edge(self, link: Link, edge: EdgeFacts) -> LinkFacts {
+        let info = self.info;
+        let is_trunkline = !info.trunkline.is_empty();
+        LinkFacts {
+            link,
+            address: self.address,
+            server_id: info.server_id,
+            server_name: info.server_name,
+            is_trunkline,
+            version: if is_trunkline {
+                info.trunkline
+            } else {
+                info.version
+            },
+            share: Share::everything(),
+            has_headers: info.headers,
+            has_traces: info.proto >= ROUTE_PROTOCOL,
+            is_dialled: false,
+            is_configured: false,
+            compression: self.compression,
+            round_trip: self.round_trip,
+            import: None,
+            export: None,
+            edge: Some(Box::new(edge)),
+        }
     }
 }
 

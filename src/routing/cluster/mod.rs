@@ -10,22 +10,32 @@
 //! | `link` | what a shard knows of a link, and what it reports |
 //! | `membership` | remotes and their links: names, duplicates, gossip, slots |
 //! | `dials` | which address to dial next, and when |
+//! | `gateways` | the other clusters: dials, gossip and admission |
+//! | `hubs` | the remotes that this server dials as a leaf node |
+//! | `retries` | how far the dials of a cluster or a hub have come |
 //!
 //! Invariant: everything that a server announces for one account goes to a remote on one link. The
 //! remote sends that account's messages on the link on which it has heard the interest. So a
 //! message is sent once, and a request never overtakes the subscription for its reply.
 
 mod dials;
+mod gateways;
+mod hubs;
 mod kind;
 mod link;
 mod membership;
+mod retries;
 
 #[cfg(test)]
 mod tests;
 
+use dials::shuffle;
 pub use dials::{Dial, DialFailure, DialId};
+pub use gateways::{GatewayDial, GatewaySetup, Gateways, Neighbours};
+pub use hubs::{HubDial, Hubs};
 pub use kind::{Family, LinkKind, Source};
 pub use link::{
     Dismissal, EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share,
 };
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
+pub use retries::DialStatus;

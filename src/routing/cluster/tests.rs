@@ -40,7 +40,7 @@ fn server(id: &str, routes: &[&str]) -> Membership {
     Membership::new(setup, 7, Now::ZERO)
 }
 
-fn met(info: RouteInfo) -> Introduction {
+pub(super) fn met(info: RouteInfo) -> Introduction {
     Introduction {
         info,
         address: ([10, 0, 0, 1], 6222).into(),

@@ -4,8 +4,11 @@
 use crate::runtime::directive::NewLink;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use trunkline_configuration::base::go_text::go_error;
 use trunkline_protocols::protocol::reply;
 use trunkline_protocols::protocol::route::RouteOp;
@@ -13,9 +16,13 @@ use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{Intake, Reader, Stages, StreamEnd};
-use trunkline_protocols::wire::tls::Secured;
 use trunkline_protocols::wire::tls::handshake::{Progress, TlsHandshake};
+use trunkline_protocols::wire::tls::peer::PeerCertificate;
+use trunkline_protocols::wire::tls::{Acceptor, Connector, Failure, Secured};
 use trunkline_protocols::wire::websocket::codec::Codec;
+use trunkline_protocols::wire::websocket::{
+    dial::head_len, framing::Framing, upgrade::REQUEST_BYTES_MAX,
+};
 use trunkline_routing::cluster::LinkFacts;
 
 const READ_BYTES: usize = 4096;
@@ -36,8 +43,13 @@ pub(super) enum Broken {
     Refused(String),
     /// It has sent something that has no place here.
     Unexpected,
+    /// This server does not want the link, for this reason.
+    Unwanted(String),
     Failed(String),
 }
+
+/// The certificate of the other server, after a TLS handshake.
+type Shown = Result<Option<PeerCertificate>, Broken>;
 
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -80,11 +92,49 @@ impl Connection {
         }
     }
 
+    /// Speaks TLS as a server. Returns the other server's certificate. `what` is the kind of link.
+    pub(super) async fn accept_tls(&mut self, acceptor: &Arc<Acceptor>, what: &str) -> Shown {
+        let handshake = TlsHandshake::new(acceptor);
+        self.secure_within(acceptor.timeout(), handshake, Vec::new(), what)
+            .await
+    }
+
+    /// The same as a client that has dialled `host`.
+    pub(super) async fn dial_tls(
+        &mut self,
+        connector: &Arc<Connector>,
+        host: &str,
+        what: &str,
+    ) -> Shown {
+        // Bytes from before the handshake must not count as encrypted ones.
+        if !self.opened.0.is_empty() {
+            return Err(Broken::Unexpected);
+        }
+        let mut outgoing = Vec::new();
+        let handshake = TlsHandshake::dial(connector, host, &mut outgoing);
+        self.secure_within(connector.timeout, handshake, outgoing, what)
+            .await
+    }
+
+    async fn secure_within(
+        &mut self,
+        within: Duration,
+        handshake: Result<TlsHandshake, Failure>,
+        outgoing: Vec<u8>,
+        what: &str,
+    ) -> Shown {
+        let handshake = handshake.map_err(|failure| Broken::Failed(failure.text))?;
+        let secured = timeout(within, self.secure(handshake, outgoing, what)).await;
+        let late = |_| Broken::Failed(format!("TLS {what} handshake timeout"));
+        Ok(secured.map_err(late)??.peer.into_iter().next())
+    }
+
     /// Finishes a TLS handshake, whose first message may be in `outgoing`.
-    pub(super) async fn secure(
+    async fn secure(
         &mut self,
         mut handshake: TlsHandshake,
         mut outgoing: Vec<u8>,
+        what: &str,
     ) -> Result<Secured, Broken> {
         let mut incoming = Vec::new();
         let finished = loop {
@@ -99,7 +149,7 @@ impl Connection {
             incoming.extend(self.read().await?);
         };
         let sent = self.socket.write_all(&outgoing).await;
-        let failed = |text| Broken::Failed(format!("TLS route handshake error: {text}"));
+        let failed = |text| Broken::Failed(format!("TLS {what} handshake error: {text}"));
         let (stream, secured) = finished.map_err(|failure| failed(failure.text))?;
         sent?;
         self.stages = Stages::encrypted(stream);
@@ -111,7 +161,28 @@ impl Connection {
     pub(super) fn compress(&mut self, s2: S2) -> Result<(), Broken> {
         self.stages.compress(s2);
         let mut framed = std::mem::take(&mut self.opened.0);
+        self.open(&mut framed, |stages, bytes, _, opened| {
+            let s2 = stages.s2();
+            s2.map_or_else(Intake::default, |s2| s2.open(bytes, opened))
+        })
+    }
+
+    /// The same for the frames of a WebSocket.
+    pub(super) fn frame(&mut self, framing: Framing) -> Result<(), Broken> {
+        self.stages.frame(framing);
+        let mut framed = std::mem::take(&mut self.opened.0);
         self.open(&mut framed, Stages::open_decrypted)
+    }
+
+    /// Waits for the head of an HTTP response.
+    pub(super) async fn expect_head(&mut self) -> Result<Vec<u8>, Broken> {
+        loop {
+            match head_len(&self.opened.0) {
+                Some(len) => return Ok(self.opened.0.drain(..len).collect()),
+                None if self.opened.0.len() > REQUEST_BYTES_MAX => return Err(Broken::Unexpected),
+                None => self.receive().await?,
+            }
+        }
     }
 
     pub(super) async fn send(&mut self, line: &[u8]) -> Result<(), Broken> {
@@ -125,6 +196,7 @@ impl Connection {
 
     /// Says why the connection is closed.
     pub(super) async fn refuse(&mut self, why: &str) {
+        let why = why.replace(['\r', '\n'], " ");
         // The other end may have gone already.
         let _ = self.send(format!("-ERR '{why}'\r\n").as_bytes()).await;
         let _ = self.socket.shutdown().await;
@@ -166,10 +238,20 @@ impl Connection {
         while self.opened.0.is_empty() {
             self.receive().await?;
         }
+        self.check_refusal().await
+    }
+
+    /// Fails if the next operation that has come is an error.
+    pub(super) async fn check_refusal(&mut self) -> Result<(), Broken> {
         if self.opened.0.starts_with(b"-") {
             self.peek(|_| ()).await?;
         }
         Ok(())
+    }
+
+    /// The socket of a connection that has read nothing.
+    pub(super) fn into_socket(self) -> TcpStream {
+        self.socket
     }
 
     /// The connection for its shard.
@@ -230,6 +312,20 @@ impl Connection {
     }
 }
 
+impl Broken {
+    pub(super) fn late() -> Broken {
+        Broken::Failed("i/o timeout".to_owned())
+    }
+
+    /// A port that waits for TLS says nothing. `setting` would make this server begin with TLS.
+    pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
+        match has_begun {
+            true => Broken::late(),
+            false => Broken::Failed(format!("i/o timeout; the port may need `{setting}`")),
+        }
+    }
+}
+
 impl From<io::Error> for Broken {
     fn from(error: io::Error) -> Broken {
         match error.kind() {
@@ -244,7 +340,7 @@ impl std::fmt::Display for Broken {
         f.write_str(match self {
             Broken::Closed => "the other server has closed the connection",
             Broken::Unexpected => "Unknown Protocol Operation",
-            Broken::Refused(text) | Broken::Failed(text) => text,
+            Broken::Refused(text) | Broken::Unwanted(text) | Broken::Failed(text) => text,
         })
     }
 }

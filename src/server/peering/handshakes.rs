@@ -1,4 +1,4 @@
-//! What is said on a new connection between servers, as nats-server says it. *Control path.*
+//! What is said on a new connection for a route, as nats-server says it. *Control path.*
 //!
 //! ```text
 //! dialled server                     server that dials
@@ -13,32 +13,26 @@
 
 use super::Shared;
 use super::connection::{Broken, Connection};
-use crate::runtime::directive::Directive;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, Login};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::reply;
-use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL_MIN, RouteConnect, RouteInfo};
+use trunkline_protocols::protocol::route::greeting::{PortKind, RouteConnect, RouteInfo};
 use trunkline_protocols::wire::s2::S2;
-use trunkline_protocols::wire::tls::handshake::TlsHandshake;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::cluster::{Dial, DialFailure, Introduction, LinkFacts, LinkNews, Refusal};
+use trunkline_routing::cluster::{Dial, DialFailure, Introduction, LinkFacts, Refusal};
 
 /// For connecting to one address.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// For all that follows TLS on a dialled connection, and the login on an accepted one.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
-/// Addresses of one name that a dial tries.
-const ADDRESSES_MAX: usize = 8;
-const NOT_AUTHORIZED: &str = "Authorization Violation";
+pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const NOT_AUTHORIZED: &str = "Authorization Violation";
 
 /// Why an accepted connection becomes no link.
 enum Failure {
@@ -53,7 +47,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
     let (text, is_told) = match welcome(&shared, &mut connection).await {
-        Ok(facts) => return hand_over(&shared, connection, facts),
+        Ok(facts) => return shared.hand_over(connection, facts),
         Err(Failure::Broken(Broken::Closed) | Failure::Refused(Refusal::Duplicate)) => {
             let text = format!("{address} - Router connection closed before it was needed");
             return shared.log(Level::Debug, text);
@@ -72,7 +66,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
 async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Failure> {
     let rules_number = shared.rules_number.get();
     let certificate = secure(shared, connection, None).await?;
-    let within = shared.membership.borrow().setup().options.auth_timeout();
+    let within = shared.membership().borrow().setup().options.auth_timeout();
     let late = |_| Failure::Told("Authentication Timeout".to_owned());
     let login = timeout(within, read_login(shared, connection)).await;
     let (connect, round_trip) = login.map_err(late)??;
@@ -86,7 +80,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
         let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
-        shared.membership.borrow().check_name(&info)?;
+        shared.membership().borrow().check_name(&info)?;
         let compression = agreed_compression(shared, &info, round_trip)?;
         if let Some(s2) = stage_for(compression) {
             connection.compress(s2)?;
@@ -102,7 +96,7 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
             round_trip,
             credentials,
         };
-        check_rules(shared, rules_number)?;
+        shared.check_rules(rules_number)?;
         Ok(shared.change(|membership, now| membership.accepted(met, now))?)
     };
     timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
@@ -113,7 +107,7 @@ async fn read_login(
     shared: &Shared,
     connection: &mut Connection,
 ) -> Result<(RouteConnect, Duration), Failure> {
-    let (greeting, began) = (shared.membership.borrow().own_info(), shared.clock.now());
+    let (greeting, began) = (shared.membership().borrow().own_info(), shared.clock.now());
     connection.send(&greeting.line()).await?;
     let connect = match connection.expect_connect().await {
         Err(Broken::Unexpected) if greeting.auth_required => {
@@ -129,13 +123,8 @@ async fn check_login(
     connect: &RouteConnect,
     credentials: ServerCredentials,
 ) -> Result<(), Failure> {
-    let options = shared.membership.borrow().setup().options.clone();
-    let turn = Arc::clone(&shared.passwords).acquire_owned().await;
-    let is_admitted = spawn_blocking(move || {
-        let _turn = turn;
-        credentials.is_admitted(&options)
-    });
-    let text = if !is_admitted.await.unwrap_or(false) {
+    let options = shared.membership().borrow().setup().options.clone();
+    let text = if !shared.admits(credentials, options).await {
         NOT_AUTHORIZED
     } else if !connect.lang.is_empty() {
         "attempted to connect to route port"
@@ -145,15 +134,6 @@ async fn check_login(
         return Ok(());
     };
     Err(Failure::Told(text.to_owned()))
-}
-
-/// Ends a handshake that has begun under other rules. The server that has dialled tries again.
-fn check_rules(shared: &Shared, rules_number: u64) -> Result<(), Broken> {
-    let text = "the configuration was reloaded during the handshake";
-    match shared.rules_number.get() == rules_number {
-        true => Ok(()),
-        false => Err(Broken::Failed(text.to_owned())),
-    }
 }
 
 /// Makes one link to the server at an address.
@@ -169,7 +149,7 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
     });
     for address in addresses {
         failure = match dial_address(&shared, &dial, address).await {
-            Ok((connection, facts)) => return hand_over(&shared, connection, facts),
+            Ok((connection, facts)) => return shared.hand_over(connection, facts),
             Err(failure) => failure,
         };
         // A name may stand for all servers of the cluster.
@@ -180,18 +160,13 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: Dial) {
     shared.change(|membership, now| membership.dial_failed(dial.id, &failure, now));
 }
 
-/// The addresses to try. A name is looked up anew each time, and the first of its addresses
-/// changes.
+/// The addresses to try. A name is looked up anew each time.
 async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, String> {
     if let Some(address) = dial.address {
         return Ok(vec![address]);
     }
     let (host, port) = (&dial.url.host, dial.url.port);
-    let mut found = shared.names.resolve(host, port, shared.clock).await?;
-    let first = shared.clock.now().nanos().checked_rem(found.len() as u64);
-    found.rotate_left(usize::try_from(first.unwrap_or(0)).unwrap_or(0));
-    found.truncate(ADDRESSES_MAX);
-    Ok(found)
+    shared.names.resolve(host, port, shared.clock).await
 }
 
 async fn dial_address(
@@ -199,17 +174,13 @@ async fn dial_address(
     dial: &Dial,
     address: SocketAddr,
 ) -> Result<(Connection, LinkFacts), DialFailure> {
-    let late = |_| Broken::Failed("i/o timeout".to_owned());
-    let began = shared.clock.now();
-    let socket = timeout(CONNECT_WITHIN, TcpStream::connect(address)).await;
-    let socket = socket.map_err(late)?.map_err(Broken::from)?;
-    let round_trip = shared.clock.now().since(began);
-    let mut connection = Connection::new(socket, address);
+    let late = |_| Broken::late();
+    let (mut connection, round_trip) = shared.connect_to(address, CONNECT_WITHIN).await?;
     let rules_number = shared.rules_number.get();
     let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
     let joined = join(shared, dial, &mut connection, round_trip, certificate);
     let met = timeout(HANDSHAKE_WITHIN, joined).await.map_err(late)??;
-    check_rules(shared, rules_number)?;
+    shared.check_rules(rules_number)?;
     let facts = shared.change(|membership, now| membership.dialled(dial.id, met, now))?;
     Ok((connection, facts))
 }
@@ -222,9 +193,12 @@ async fn join(
     certificate: Option<PeerCertificate>,
 ) -> Result<Introduction, DialFailure> {
     let info = connection.expect_info().await?;
-    // The port for clients speaks a lower level, and would take the password of the route.
-    if info.proto < ROUTE_PROTOCOL_MIN {
-        return Err(DialFailure::Refused("this is no route port".to_owned()));
+    // Another kind of port must not get the password of the route.
+    let port = info.port_kind();
+    if port != PortKind::Route {
+        return Err(DialFailure::Refused(format!(
+            "this is no route port, but {port}"
+        )));
     }
     let greeted = shared.change(|membership, now| membership.greeted(dial.id, &info, now));
     if matches!(greeted, Err(DialFailure::Refused(_))) {
@@ -271,7 +245,7 @@ async fn show_conflict(
     theirs: &RouteInfo,
     connection: &mut Connection,
 ) -> Result<(), Broken> {
-    let own = shared.membership.borrow().own_info();
+    let own = shared.membership().borrow().own_info();
     let mut lines = login(&own, dial).line();
     if theirs.server_name == own.server_name {
         lines.extend_from_slice(&own.line());
@@ -305,22 +279,13 @@ async fn secure(
     connection: &mut Connection,
     dialled: Option<&str>,
 ) -> Result<Option<PeerCertificate>, Broken> {
-    let Some(connector) = shared.tls.borrow().clone() else {
+    let Some(tls) = shared.tls.borrow().routes.clone() else {
         return Ok(None);
     };
-    let mut outgoing = Vec::new();
-    let handshake = match dialled {
-        Some(host) => TlsHandshake::dial(&connector, host, &mut outgoing),
-        None => TlsHandshake::new(&connector.acceptor),
-    };
-    let handshake = handshake.map_err(|failure| Broken::Failed(failure.text))?;
-    let secured = timeout(
-        connector.acceptor.timeout(),
-        connection.secure(handshake, outgoing),
-    )
-    .await;
-    let late = |_| Broken::Failed("TLS route handshake timeout".to_owned());
-    Ok(secured.map_err(late)??.peer.into_iter().next())
+    match dialled {
+        Some(host) => connection.dial_tls(&tls.connector, host, "route").await,
+        None => connection.accept_tls(&tls.acceptor, "route").await,
+    }
 }
 
 fn agreed_compression(
@@ -330,32 +295,21 @@ fn agreed_compression(
 ) -> Result<Compression, Refusal> {
     let unknown = || Refusal::Violation("unsupported route compression mode".to_owned());
     let theirs = Compression::named(&info.compression).ok_or_else(unknown)?;
-    let own = shared.membership.borrow().setup().options.compression;
+    let own = shared.membership().borrow().setup().options.compression;
     Ok(own.agreed(theirs, round_trip))
 }
 
-fn stage_for(compression: Compression) -> Option<S2> {
+pub(super) fn stage_for(compression: Compression) -> Option<S2> {
     (compression != Compression::Off).then(|| S2::new(compression != Compression::Uncompressed))
 }
 
 /// This server's `INFO` once the compression is agreed. `s2_auto` is announced as such.
 fn own_info(shared: &Shared, agreed: Compression) -> RouteInfo {
-    let mut info = shared.membership.borrow().own_info();
+    let mut info = shared.membership().borrow().own_info();
     if agreed == Compression::Off || info.compression != Compression::AUTO.name() {
         agreed.name().clone_into(&mut info.compression);
     }
     info
-}
-
-fn hand_over(shared: &Shared, connection: Connection, facts: LinkFacts) {
-    let link = facts.link;
-    match connection.into_link(facts) {
-        Ok(new) => shared.post(link.shard, Directive::Link(Box::new(new))),
-        Err(_) => {
-            let ended = LinkNews::Ended { was_silent: false };
-            shared.change(|membership, now| membership.hear(link.number, ended, now));
-        }
-    }
 }
 
 impl From<Broken> for Failure {

@@ -1,15 +1,20 @@
 //! The thread that makes the links to other servers. *Control path.*
 //!
-//! It accepts on the route port, dials, and speaks TLS, the login and `INFO`. `cluster` decides.
-//! Then the connection goes to its shard, with its stages and the bytes that have come meanwhile.
-//! So a shard never sees a server that has not logged in, and never waits for DNS
-//! (docs/decisions/0016).
+//! It accepts on the ports for routes and gateways, dials routes, gateways and hubs, and speaks
+//! TLS, the login and `INFO`. `cluster` decides. Then the connection goes to its shard, with its
+//! stages and the bytes that have come meanwhile. So a shard never waits for DNS, and sees no
+//! server that has not logged in, apart from leaf nodes (docs/decisions/0016).
 //!
 //! | file | what |
 //! |---|---|
-//! | `handshakes` | what is said on a new connection, in both roles |
+//! | `handshakes` | what is said on a new route, in both roles |
+//! | `gateway` | the same between clusters |
+//! | `leaf` | what a leaf node says when it dials |
+//! | `tunnel` | its way through an HTTP proxy |
+//! | `admission` | which servers are let in, also after a reload |
+//! | `certificates` | the `tls` blocks of all of these |
 //! | `names` | look-ups of host names |
-//! | `connection` | lines over a socket, through TLS and S2 |
+//! | `connection` | lines over a socket, through TLS, WebSocket and S2 |
 //!
 //! Invariants
 //! - Each handshake has a time limit, and their number is limited. A new one ends the oldest.
@@ -17,38 +22,49 @@
 //! - A reload that changes which servers are let in applies to all links. Those that exist are
 //!   judged again, and a handshake that has begun before it makes no link.
 
+mod admission;
+mod certificates;
 mod connection;
+mod gateway;
 mod handshakes;
+mod leaf;
 mod names;
+mod tunnel;
 
 use crate::logger::Logger;
 use crate::runtime::clock::Clock;
 use crate::runtime::directive::Directive;
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::tasks;
+use connection::{Broken, Connection};
 use futures_lite::future::or;
 use names::Names;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
-use tokio::time::sleep;
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::{sleep, timeout};
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ClientNumber, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::config::Leafnodes;
 use trunkline_protocols::protocol::info::Topology;
-use trunkline_protocols::wire::tls::Connector;
-use trunkline_routing::auth::judges_servers_alike;
-use trunkline_routing::cluster::{self, Dismissal, Effect, LinkNews, Membership, MeshStatus};
+use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
+use trunkline_routing::cluster::{self, Effect, GatewaySetup, Gateways, Hubs, LinkFacts, LinkKind};
+use trunkline_routing::cluster::{LinkNews, LinkOrder, Membership, MeshStatus, RouteSlot};
 
-/// Accepted connections whose handshakes are not over.
+pub use certificates::Certificates;
+
+/// Accepted connections of one port whose handshakes are not over.
 const HANDSHAKES_MAX: usize = 256;
 /// How long to wait for a full mailbox, or after an error of accept.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
@@ -58,26 +74,33 @@ const CHANGES_EVERY: Duration = Duration::from_millis(50);
 /// lines.
 const STRANGERS_LOGGED_EVERY: Duration = Duration::from_millis(100);
 
-/// What the configuration says.
+/// What the configuration says. A reload adds or removes neither `cluster` nor `gateway`.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    pub cluster: cluster::Setup,
-    pub tls: Option<Arc<Connector>>,
+    /// What this server says of itself on every kind of link.
+    pub own: RouteInfo,
+    pub cluster: Option<cluster::Setup>,
+    pub gateway: Option<GatewaySetup>,
+    pub leafnodes: Leafnodes,
+    /// What the shards are told without `cluster`.
+    pub topology: Topology,
+    pub tls: Certificates,
 }
 
 /// The parts of the server that the thread uses.
 #[derive(Debug)]
 pub struct Dependencies {
-    pub socket: OwnedFd,
+    pub route_socket: Option<OwnedFd>,
+    pub gateway_socket: Option<OwnedFd>,
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
     /// What the shards report of their links. The links limit how much that is.
     pub news: UnboundedReceiver<(ClientNumber, LinkNews)>,
-    pub seed: u64,
+    pub secrets: Secrets,
 }
 
-/// The cluster, for clients and for the monitor.
+/// The other servers, for clients and for the monitor.
 pub type Survey = (Topology, MeshStatus);
 
 /// The supervisor's end. The thread ends when this is dropped.
@@ -91,7 +114,7 @@ enum Order {
 }
 
 impl Peering {
-    /// Starts the thread. It calls `changed` when the cluster has changed.
+    /// Starts the thread. It calls `changed` when its survey has changed.
     ///
     /// # Errors
     /// When the thread cannot be started.
@@ -103,32 +126,27 @@ impl Peering {
         let (sender, orders) = unbounded_channel();
         tasks::spawn_thread("peering", async move || {
             let Dependencies {
-                socket,
+                route_socket,
+                gateway_socket,
                 bells,
                 clock,
                 logger,
                 news,
-                seed,
+                secrets,
             } = dependencies;
             let (mail, directives) = unbounded_channel();
-            let shared = Rc::new(Shared {
-                membership: RefCell::new(Membership::new(setup.cluster, seed, clock.now())),
-                tls: RefCell::new(setup.tls),
-                mail,
-                names: Names::default(),
-                has_changed: [Notify::new(), Notify::new()],
-                passwords: Arc::new(Semaphore::new(1)),
-                rules_number: Cell::new(0),
-                stranger_logged_at: Cell::new(None),
-                clock,
-                logger,
-            });
+            let shared = Rc::new(Shared::new(setup, mail, secrets, clock, logger));
             spawn_local(deliver(directives, bells));
-            spawn_local(Rc::clone(&shared).hear(news));
+            spawn_local(Rc::clone(&shared).hear_shards(news));
             spawn_local(Rc::clone(&shared).dial_when_due());
             spawn_local(Rc::clone(&shared).report_changes(changed));
-            let accepting = spawn_local(Rc::clone(&shared).accept(socket));
-            shared.follow(orders, &accepting).await;
+            let routes = route_socket.map(|socket| {
+                spawn_local(Rc::clone(&shared).accept(socket, "Route", handshakes::accept))
+            });
+            let gateways = gateway_socket.map(|socket| {
+                spawn_local(Rc::clone(&shared).accept(socket, "Gateway", gateway::accept))
+            });
+            shared.follow(orders, [routes, gateways]).await;
         })?;
         Ok(Peering(sender))
     }
@@ -144,11 +162,16 @@ impl Peering {
     }
 }
 
-/// What the tasks of the thread share.
+/// What the tasks of the thread share. [`Shared::settle`] follows each change of a state machine.
 #[derive(Debug)]
 struct Shared {
-    membership: RefCell<Membership>,
-    tls: RefCell<Option<Arc<Connector>>>,
+    membership: Option<RefCell<Membership>>,
+    gateways: Option<RefCell<Gateways>>,
+    hubs: RefCell<Hubs>,
+    own: RefCell<RouteInfo>,
+    /// Counts without a membership.
+    topology: RefCell<Topology>,
+    tls: RefCell<Certificates>,
     mail: UnboundedSender<(ShardId, Directive)>,
     names: Names,
     /// For the task that dials, and for the one that reports.
@@ -158,16 +181,79 @@ struct Shared {
     /// Counts the reloads that have changed which servers are let in.
     rules_number: Cell<u64>,
     stranger_logged_at: Cell<Option<Now>>,
+    secrets: RefCell<Secrets>,
     clock: Clock,
     logger: Logger,
 }
 
 impl Shared {
+    fn new(
+        setup: Setup,
+        mail: UnboundedSender<(ShardId, Directive)>,
+        mut secrets: Secrets,
+        clock: Clock,
+        logger: Logger,
+    ) -> Shared {
+        let (now, mut seed) = (clock.now(), || secrets.next_u64());
+        let membership = setup.cluster.map(|own| Membership::new(own, seed(), now));
+        let gateways = setup.gateway.map(|own| Gateways::new(own, seed(), now));
+        let mut hubs = Hubs::new(setup.topology.cluster.clone(), seed());
+        hubs.configure(&setup.leafnodes, now);
+        Shared {
+            membership: membership.map(RefCell::new),
+            gateways: gateways.map(RefCell::new),
+            hubs: RefCell::new(hubs),
+            own: RefCell::new(setup.own),
+            topology: RefCell::new(setup.topology),
+            tls: RefCell::new(setup.tls),
+            mail,
+            names: Names::default(),
+            has_changed: [Notify::new(), Notify::new()],
+            passwords: Arc::new(Semaphore::new(1)),
+            rules_number: Cell::new(0),
+            stranger_logged_at: Cell::new(None),
+            secrets: RefCell::new(secrets),
+            clock,
+            logger,
+        }
+    }
+
+    /// For the handshakes of routes.
+    fn membership(&self) -> &RefCell<Membership> {
+        let membership = self.membership.as_ref();
+        membership.expect("only a server in a cluster has routes")
+    }
+
+    /// For the handshakes of gateways.
+    fn gateways(&self) -> &RefCell<Gateways> {
+        let gateways = self.gateways.as_ref();
+        gateways.expect("only a server with a gateway block has gateways")
+    }
+
     /// Changes the membership, and does what follows from that.
     fn change<T>(&self, act: impl FnOnce(&mut Membership, Now) -> T) -> T {
-        let mut membership = self.membership.borrow_mut();
-        let result = act(&mut membership, self.clock.now());
-        for effect in membership.take_effects() {
+        let result = act(&mut self.membership().borrow_mut(), self.clock.now());
+        self.settle();
+        result
+    }
+
+    /// Tells the state machines of each other, and does what they ask for.
+    fn settle(&self) {
+        let mut hubs = self.hubs.borrow_mut();
+        let mut gateways = self.gateways.as_ref().map(RefCell::borrow_mut);
+        let gossip = gateways.as_mut().map(|gateways| gateways.take_gossip());
+        let mut effects = Vec::new();
+        if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
+            hubs.follow_cluster(&membership.setup().own.cluster, self.clock.now());
+            if let Some(gateways) = &mut gateways {
+                gateways.follow_neighbours(membership.neighbours());
+                membership.tell_remotes(&gossip.unwrap_or_default());
+            }
+            effects = membership.take_effects();
+        }
+        effects.extend(hubs.take_effects());
+        effects.extend(gateways.iter_mut().flat_map(|all| all.take_effects()));
+        for effect in effects {
             match effect {
                 Effect::Log(record) => self.logger.log(record),
                 Effect::Order(link, order) => {
@@ -176,12 +262,56 @@ impl Shared {
             }
         }
         self.has_changed.iter().for_each(Notify::notify_one);
-        result
     }
 
     fn post(&self, shard: ShardId, directive: Directive) {
         // The task that delivers lives as long as the thread.
         let _ = self.mail.send((shard, directive));
+    }
+
+    /// Gives a link to its shard. A new server of the cluster hears of the other clusters.
+    fn hand_over(&self, connection: Connection, facts: LinkFacts) {
+        let link = facts.link;
+        let is_first = facts.kind() == LinkKind::Route && facts.share.slot == RouteSlot::Pooled(0);
+        let Ok(new) = connection.into_link(facts) else {
+            return self.hear(link.number, LinkNews::Ended { was_silent: false });
+        };
+        self.post(link.shard, Directive::Link(Box::new(new)));
+        if let Some(gateways) = self.gateways.as_ref().filter(|_| is_first) {
+            let order = LinkOrder::Send(gateways.borrow().gossip_for_newcomer());
+            self.post(link.shard, Directive::Order(link.number, order));
+        }
+        self.settle();
+    }
+
+    /// Connects to the first address of a host that answers. Also returns how long that took.
+    async fn connect(
+        &self,
+        host: &str,
+        port: u16,
+        within: Duration,
+    ) -> Result<(Connection, Duration), Broken> {
+        let addresses = self.names.resolve(host, port, self.clock).await;
+        let mut outcome = Err(Broken::Failed(format!("lookup {host}: no such host")));
+        for address in addresses.map_err(Broken::Failed)? {
+            outcome = self.connect_to(address, within).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    async fn connect_to(
+        &self,
+        address: SocketAddr,
+        within: Duration,
+    ) -> Result<(Connection, Duration), Broken> {
+        let began = self.clock.now();
+        let socket = timeout(within, TcpStream::connect(address)).await;
+        let socket = socket.map_err(|_| Broken::late())??;
+        let round_trip = self.clock.now().since(began);
+        Ok((Connection::new(socket, address), round_trip))
     }
 
     /// Logs an error that any host on the network can cause.
@@ -203,71 +333,78 @@ impl Shared {
     async fn follow(
         self: Rc<Self>,
         mut orders: UnboundedReceiver<Order>,
-        accepting: &JoinHandle<()>,
+        accepting: [Option<JoinHandle<()>>; 2],
     ) {
         while let Some(order) = orders.recv().await {
             match order {
                 Order::Reload(setup) => {
-                    let Setup { cluster, tls } = *setup;
-                    self.tls.replace(tls);
-                    let is_alike = self.change(|membership, now| {
-                        let before = &membership.setup().options;
-                        let is_alike = judges_servers_alike(before, &cluster.options);
-                        membership.reload(cluster, now);
-                        is_alike
-                    });
-                    if !is_alike {
-                        self.rules_number.set(self.rules_number.get() + 1);
-                        spawn_local(Rc::clone(&self).judge_links());
-                    }
+                    let before = self.rules();
+                    self.reload(*setup);
+                    self.judge_links_if_changed(&before);
                 }
                 Order::LameDuck => {
-                    accepting.abort();
-                    self.change(|membership, _| membership.enter_lame_duck());
+                    accepting.iter().flatten().for_each(JoinHandle::abort);
+                    self.enter_lame_duck();
                 }
             }
+            self.settle();
         }
     }
 
-    /// Closes the links whose credentials do not hold any more. Ends when the rules change again,
-    /// because another task takes over then.
-    async fn judge_links(self: Rc<Self>) {
-        let rules_number = self.rules_number.get();
-        let options = Arc::new(self.membership.borrow().setup().options.clone());
-        let all = self.membership.borrow().credentials();
-        for credentials in all {
-            let why = if credentials.is_pinned(&options) {
-                // Not behind `passwords`: the guesses of strangers must not delay this.
-                let (judged, options) = (credentials.clone(), Arc::clone(&options));
-                let is_admitted = spawn_blocking(move || judged.is_admitted(&options)).await;
-                (!is_admitted.unwrap_or(false)).then_some(Dismissal::Unauthorized)
-            } else {
-                Some(Dismissal::Unpinned)
-            };
-            if self.rules_number.get() != rules_number {
-                return;
-            }
-            if let Some(why) = why {
-                self.change(|membership, now| membership.lock_out(&credentials, why, now));
-            }
+    fn reload(&self, setup: Setup) {
+        let now = self.clock.now();
+        self.tls.replace(setup.tls);
+        self.own.replace(setup.own);
+        self.topology.replace(setup.topology);
+        self.hubs.borrow_mut().configure(&setup.leafnodes, now);
+        if let Some(cluster) = setup.cluster {
+            self.membership().borrow_mut().reload(cluster, now);
+        }
+        if let Some(gateway) = setup.gateway {
+            self.gateways().borrow_mut().reload(gateway, now);
         }
     }
 
-    async fn hear(self: Rc<Self>, mut news: UnboundedReceiver<(ClientNumber, LinkNews)>) {
+    fn enter_lame_duck(&self) {
+        self.hubs.borrow_mut().enter_lame_duck();
+        if let Some(membership) = &self.membership {
+            membership.borrow_mut().enter_lame_duck();
+        }
+        if let Some(gateways) = &self.gateways {
+            gateways.borrow_mut().enter_lame_duck();
+        }
+    }
+
+    async fn hear_shards(self: Rc<Self>, mut news: UnboundedReceiver<(ClientNumber, LinkNews)>) {
         while let Some((number, news)) = news.recv().await {
-            self.change(|membership, now| membership.hear(number, news, now));
+            self.hear(number, news);
         }
+    }
+
+    /// Each state machine knows its own links by their numbers.
+    fn hear(&self, number: ClientNumber, news: LinkNews) {
+        let now = self.clock.now();
+        self.hubs.borrow_mut().hear(number, &news, now);
+        if let Some(mut gateways) = self.gateways.as_ref().map(RefCell::borrow_mut) {
+            let mut membership = self.membership.iter();
+            let is_route = membership.any(|all| all.borrow().has_link(number));
+            match &news {
+                LinkNews::Info(info) if is_route && info.gateway_cmd == GATEWAY_GOSSIP => {
+                    gateways.learn(info, now);
+                }
+                news => gateways.hear(number, news, now),
+            }
+        }
+        if let Some(membership) = &self.membership {
+            membership.borrow_mut().hear(number, news, now);
+        }
+        self.settle();
     }
 
     async fn dial_when_due(self: Rc<Self>) {
         loop {
             let now = self.clock.now();
-            let next = self.membership.borrow_mut().next_dial(now);
-            if let Some(dial) = next {
-                spawn_local(handshakes::dial(Rc::clone(&self), dial));
-                continue;
-            }
-            let deadline = self.membership.borrow().deadline();
+            let deadline = self.begin_dials(now);
             let changed = self.has_changed[0].notified();
             match deadline {
                 Some(at) => or(changed, sleep(at.since(now))).await,
@@ -276,13 +413,32 @@ impl Shared {
         }
     }
 
+    /// Begins the dials that are due. Returns when the next one is.
+    fn begin_dials(self: &Rc<Self>, now: Now) -> Option<Now> {
+        let mut hubs = self.hubs.borrow_mut();
+        while let Some(dial) = hubs.next_dial(now) {
+            spawn_local(leaf::dial(Rc::clone(self), dial));
+        }
+        let mut deadlines = [hubs.deadline(), None, None];
+        if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
+            while let Some(dial) = membership.next_dial(now) {
+                spawn_local(handshakes::dial(Rc::clone(self), dial));
+            }
+            deadlines[1] = membership.deadline();
+        }
+        if let Some(mut gateways) = self.gateways.as_ref().map(RefCell::borrow_mut) {
+            while let Some(dial) = gateways.next_dial(now) {
+                spawn_local(gateway::dial(Rc::clone(self), dial));
+            }
+            deadlines[2] = gateways.deadline();
+        }
+        deadlines.into_iter().flatten().min()
+    }
+
     async fn report_changes(self: Rc<Self>, changed: impl Fn(Survey)) {
         let mut last = None;
         loop {
-            let survey = {
-                let membership = self.membership.borrow();
-                (membership.topology(), membership.status())
-            };
+            let survey = self.survey();
             if last.as_ref() != Some(&survey) {
                 changed(last.insert(survey).clone());
                 sleep(CHANGES_EVERY).await;
@@ -291,11 +447,30 @@ impl Shared {
         }
     }
 
-    async fn accept(self: Rc<Self>, socket: OwnedFd) {
+    fn survey(&self) -> Survey {
+        let (topology, mut status) = match self.membership.as_ref().map(RefCell::borrow) {
+            Some(membership) => (membership.topology(), membership.status()),
+            None => (self.topology.borrow().clone(), MeshStatus::default()),
+        };
+        status.leaf_remotes = self.hubs.borrow().status();
+        if let Some(gateways) = self.gateways.as_ref().map(RefCell::borrow) {
+            status.gateways = gateways.status();
+            status.gateway_urls = gateways.own_info().gateway_urls;
+        }
+        (topology, status)
+    }
+
+    /// `what` names the kind of the links for the log.
+    async fn accept<F: Future<Output = ()> + 'static>(
+        self: Rc<Self>,
+        socket: OwnedFd,
+        what: &str,
+        greet: fn(Rc<Shared>, TcpStream, SocketAddr) -> F,
+    ) {
         let listener = match TcpListener::from_std(socket.into()) {
             Ok(listener) => listener,
             Err(error) => {
-                return self.log(Level::Error, format!("No routes are accepted: {error}"));
+                return self.log(Level::Error, format!("{what}s are not accepted: {error}"));
             }
         };
         let mut handshakes: VecDeque<JoinHandle<()>> = VecDeque::new();
@@ -303,7 +478,7 @@ impl Shared {
             let (socket, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    self.log_of_stranger(format!("Temporary Route Accept Error ({error})"));
+                    self.log_of_stranger(format!("Temporary {what} Accept Error ({error})"));
                     sleep(RETRY_AFTER).await;
                     continue;
                 }
@@ -312,8 +487,7 @@ impl Shared {
             if handshakes.len() >= HANDSHAKES_MAX {
                 handshakes.pop_front().iter().for_each(JoinHandle::abort);
             }
-            let handshake = handshakes::accept(Rc::clone(&self), socket, address);
-            handshakes.push_back(spawn_local(handshake));
+            handshakes.push_back(spawn_local(greet(Rc::clone(&self), socket, address)));
         }
     }
 }

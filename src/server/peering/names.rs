@@ -1,4 +1,4 @@
-//! Looks up the host names of routes. *Control path.*
+//! Looks up the host names of other servers. *Control path.*
 //!
 //! The system's resolver blocks, and cannot be interrupted. So each look-up has a thread of its
 //! own, and nothing else waits for these threads.
@@ -25,6 +25,9 @@ const KEPT_FOR: Duration = Duration::from_secs(60);
 /// Look-ups under way.
 const THREADS_MAX: usize = 128;
 
+/// Addresses of one name that a dial tries.
+const ADDRESSES_MAX: usize = 8;
+
 /// The addresses of a name, or why there are none.
 type Found = Result<Vec<SocketAddr>, String>;
 /// Has the answer and its time, once the thread has ended.
@@ -35,7 +38,8 @@ type LookUp = watch::Receiver<Option<(Found, Now)>>;
 pub(super) struct Names(RefCell<BTreeMap<String, LookUp>>);
 
 impl Names {
-    /// The addresses of a host, which is a name or an address.
+    /// The addresses of a host, which is a name or an address. The first of them changes from one
+    /// dial to the next.
     ///
     /// # Errors
     /// Why there is none, in Go's words.
@@ -46,6 +50,9 @@ impl Names {
         let found = self.await_answer(host, clock).await;
         let mut found = found.map_err(|why| format!("lookup {host}: {why}"))?;
         found.iter_mut().for_each(|one| one.set_port(port));
+        let first = clock.now().nanos().checked_rem(found.len() as u64);
+        found.rotate_left(usize::try_from(first.unwrap_or(0)).unwrap_or(0));
+        found.truncate(ADDRESSES_MAX);
         Ok(found)
     }
 

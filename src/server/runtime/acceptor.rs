@@ -20,6 +20,7 @@ use trunkline_configuration::base::limits::DESCRIPTORS_RESERVED;
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_protocols::wire::listener::ListenerId;
+use trunkline_routing::cluster::EDGE_SHARD;
 
 /// How long to stop accepting after an error. It doubles up to the maximum (nats-server: 10 ms to 1
 /// s).
@@ -42,6 +43,17 @@ pub struct ListeningSocket {
     /// `None` if the thread for HTTP has it.
     pub socket: Option<OwnedFd>,
     pub kind: ListenerKind,
+    pub callers: Callers,
+}
+
+/// Who connects to a listener. Leaf nodes must be on the shard of the links, and `max_connections`
+/// is for clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Callers {
+    Clients,
+    /// Only its request shows what a WebSocket is.
+    Both,
+    Leafs,
 }
 
 /// What a listener's address is. It decides how the acceptor learns where a connection comes from.
@@ -80,6 +92,7 @@ struct Listener {
     /// `None` once it is closed.
     socket: Option<OwnedFd>,
     kind: ListenerKind,
+    callers: Callers,
     /// A multishot accept is armed.
     is_armed: bool,
 }
@@ -94,7 +107,12 @@ impl Acceptor {
             sockets,
             connections_max,
         } = listening_sockets;
-        let listener = |ListeningSocket { socket, kind }| Listener {
+        let listener = |ListeningSocket {
+                            socket,
+                            kind,
+                            callers,
+                        }| Listener {
+            callers,
             socket,
             kind,
             is_armed: false,
@@ -261,13 +279,15 @@ impl Acceptor {
     /// Gives a connection to the shard with the fewest, or to the first one that has room.
     fn place(&mut self, accepted: Accepted, now: Now, log: &mut Vec<Record>) -> Option<Arrival> {
         let total: u64 = self.actives().map(|(active, _)| active).sum();
+        let callers = self.listeners[usize::from(accepted.listener.0)].callers;
         let shard = match &self.loads {
+            _ if callers != Callers::Clients => EDGE_SHARD,
             Some(loads) => loads.shard_for_new(now),
             None => self.actives().min()?.1,
         };
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
-        let is_welcome = total < self.connections_max;
+        let is_welcome = total < self.connections_max || callers == Callers::Leafs;
         self.handed[shard.index()] += 1;
         let origin = accepted.origin.clone();
         let arrival = Arrival {

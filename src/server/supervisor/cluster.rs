@@ -1,129 +1,201 @@
-//! The server in a cluster: its route port, the thread that makes links, and what clients learn of
-//! the other servers. *Control path*, on the main thread.
+//! The server among other servers: its ports for routes and gateways, the thread that makes links,
+//! and what clients learn of the other servers. *Control path*, on the main thread.
 //!
 //! A new topology takes the way of a reload, so the shards and the monitor have one source for
 //! `INFO`. Changes that come meanwhile wait, and the last one counts.
 
-use super::listening::TlsBlocks;
-use super::process_files::addresses;
+use super::introductions::{self, Ports};
 use super::{Broker, Message, process};
-use crate::peering::{self, Peering, Survey};
+use crate::peering::{self, Certificates, Peering, Survey};
 use crate::runtime::listener;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use trunkline_configuration::base::go_text::go_error;
 use trunkline_configuration::base::ids::ClientNumber;
 use trunkline_configuration::base::log::Level;
-use trunkline_configuration::config::listening_host;
-use trunkline_configuration::config::{Cluster, HostPort, Options, Placement, host_port};
+use trunkline_configuration::config::{Options, host_port, listening_host};
 use trunkline_protocols::protocol::info::Topology;
-use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo, Rules};
-use trunkline_protocols::wire::tls::Connector;
-use trunkline_routing::cluster::{self, LinkNews};
+use trunkline_routing::cluster::{LinkNews, MeshStatus};
 
 /// How long clients wait with `accept_clients_after: synced`.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);
 
-/// The open route port.
+/// The open ports for routes and gateways.
 #[derive(Debug)]
-pub(super) struct RoutePort {
-    socket: OwnedFd,
-    pub(super) address: SocketAddr,
+pub(super) struct ServerPorts {
+    routes: Option<(OwnedFd, SocketAddr)>,
+    gateways: Option<(OwnedFd, SocketAddr)>,
 }
 
-/// What the supervisor has of the cluster.
+/// What the supervisor has of the other servers.
 #[derive(Debug)]
-pub(super) struct InCluster {
-    pub(super) peering: Peering,
-    pub(super) address: SocketAddr,
+pub(super) struct Peers {
+    pub(super) ports: Ports,
     /// For new links, once the shards have the configuration that it belongs to.
-    pub(super) tls: Option<Arc<Connector>>,
+    pub(super) tls: Certificates,
+    /// `None` until the configuration asks for a link.
+    pub(super) peering: Option<Peering>,
+    /// What the thread gets at its start.
+    unused: Option<Unused>,
     /// What the shards do not know yet.
     next_topology: Option<Topology>,
 }
 
-impl RoutePort {
-    /// `None` if the server is in no cluster.
-    ///
+#[derive(Debug)]
+struct Unused {
+    sockets: ServerPorts,
+    news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+    sender: Sender<Message>,
+}
+
+impl ServerPorts {
     /// # Errors
     /// nats-server's text for the log.
-    pub(super) fn open(options: &Options) -> Result<Option<RoutePort>, String> {
-        let Some(cluster) = &options.cluster else {
-            return Ok(None);
+    pub(super) fn open(options: &Options) -> Result<ServerPorts, String> {
+        let open = |what: &str, host: &str, port: u16| {
+            listener::open(host, port).map_err(|error| {
+                let (wanted, why) = (host_port(host, port), go_error(&error));
+                format!("Error listening on {what} port: {port} - listen tcp {wanted}: bind: {why}")
+            })
         };
-        let (socket, address) = listener::open(&cluster.host, cluster.port).map_err(|error| {
-            let (port, why) = (cluster.port, go_error(&error));
-            let wanted = host_port(&cluster.host, port);
-            format!("Error listening on router port: {port} - listen tcp {wanted}: bind: {why}")
-        })?;
-        Ok(Some(RoutePort { socket, address }))
+        let (cluster, gateway) = (options.cluster.as_ref(), options.gateway.as_ref());
+        let routes = cluster.map(|own| open("router", &own.host, own.port));
+        let gateways = gateway.map(|own| open("gateway", &own.host, own.port));
+        Ok(ServerPorts {
+            routes: routes.transpose()?,
+            gateways: gateways.transpose()?,
+        })
+    }
+
+    pub(super) fn route_address(&self) -> Option<SocketAddr> {
+        self.routes.as_ref().map(|(_, address)| *address)
+    }
+
+    pub(super) fn gateway_address(&self) -> Option<SocketAddr> {
+        self.gateways.as_ref().map(|(_, address)| *address)
+    }
+}
+
+impl Peers {
+    pub(super) fn new(
+        ports: Ports,
+        tls: Certificates,
+        sockets: ServerPorts,
+        news: UnboundedReceiver<(ClientNumber, LinkNews)>,
+        sender: Sender<Message>,
+    ) -> Peers {
+        Peers {
+            ports,
+            tls,
+            peering: None,
+            unused: Some(Unused {
+                sockets,
+                news,
+                sender,
+            }),
+            next_topology: None,
+        }
+    }
+
+    /// A status with the addresses of the ports, which the thread does not know.
+    pub(super) fn with_addresses(&self, status: MeshStatus) -> MeshStatus {
+        MeshStatus {
+            leaf_address: self.ports.leafs,
+            gateway_address: self.ports.gateways,
+            ..status
+        }
     }
 }
 
 /// The cluster as clients see it before there is another server.
-pub(super) fn first_topology(options: &Options) -> Result<Topology, String> {
-    let Some(cluster) = &options.cluster else {
-        return Ok(Topology {
-            cluster: options
-                .cluster_name_without_port
-                .clone()
-                .unwrap_or_default(),
-            ..Topology::default()
-        });
+pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topology, String> {
+    let name = match &options.cluster {
+        Some(cluster) => cluster.name.clone(),
+        None => (options.cluster_name_without_port.clone()).or_else(|| Some(String::new())),
     };
-    let generated = process::secrets()?.name();
     Ok(Topology {
-        is_dynamic: cluster.name.is_none(),
-        cluster: cluster.name.clone().unwrap_or(generated),
+        is_dynamic: name.is_none(),
+        cluster: name.unwrap_or(process::secrets()?.name()),
+        leafnode_urls: introductions::leaf_urls(options, ports),
         ..Topology::default()
     })
 }
 
 impl Broker<'_> {
-    /// Starts the thread that makes links. Returns when clients may come.
-    pub(super) fn join_cluster(
-        &mut self,
-        port: RoutePort,
-        tls: &TlsBlocks,
-        news: UnboundedReceiver<(ClientNumber, LinkNews)>,
-        sender: Sender<Message>,
-    ) -> Result<(), String> {
-        let RoutePort { socket, address } = port;
-        let Some(setup) = self.cluster_setup(address, tls.cluster.clone()) else {
-            return Ok(());
-        };
-        let (own, awaits_sync) = (&setup.cluster.own, setup.cluster.options.awaits_sync);
-        self.info(format!("Cluster name is {}", own.cluster));
-        if own.cluster_dynamic {
-            let text = "Cluster name was dynamically generated, consider setting one";
-            self.log(Level::Warn, text);
-        }
-        let shown = host_port(listening_host(&setup.cluster.options.host), address.port());
-        self.info(format!("Listening for route connections on {shown}"));
-        let dependencies = peering::Dependencies {
-            socket,
-            bells: self.bells.clone(),
-            clock: self.clock,
-            logger: self.logger.clone(),
-            news,
-            seed: process::secrets()?.next_u64(),
-        };
-        // The main thread reads no more messages when the server stops.
-        let changed = move |survey| drop(sender.send(Message::Cluster(survey)));
-        let peering = Peering::start(setup, dependencies, changed);
-        self.cluster = Some(InCluster {
-            peering: peering.map_err(|error| format!("Could not start a thread: {error}"))?,
-            address,
-            tls: tls.cluster.clone(),
-            next_topology: None,
-        });
-        if awaits_sync && !self.await_sync() {
+    /// Begins to make links. Returns when clients may come.
+    pub(super) fn join_cluster(&mut self) -> Result<(), String> {
+        self.announce_ports();
+        self.follow_peers()?;
+        let cluster = self.running.settings.options.cluster.as_ref();
+        if cluster.is_some_and(|own| own.awaits_sync) && !self.await_sync() {
             let text = "Clients are accepted before all routes have brought their subscriptions";
             self.log(Level::Warn, text);
+        }
+        Ok(())
+    }
+
+    fn announce_ports(&self) {
+        let (settings, ports) = (&self.running.settings, &self.peers.ports);
+        let shown = |host, address: SocketAddr| host_port(listening_host(host), address.port());
+        if let Some((gateway, address)) = settings.options.gateway.as_ref().zip(ports.gateways) {
+            self.info(format!("Gateway name is {}", gateway.name));
+            let shown = shown(&gateway.host, address);
+            self.info(format!("Listening for gateways connections on {shown}"));
+        }
+        if let Some((cluster, address)) = settings.options.cluster.as_ref().zip(ports.routes) {
+            let topology = &settings.info.topology;
+            self.info(format!("Cluster name is {}", topology.cluster));
+            if topology.is_dynamic {
+                let text = "Cluster name was dynamically generated, consider setting one";
+                self.log(Level::Warn, text);
+            }
+            let shown = shown(&cluster.host, address);
+            self.info(format!("Listening for route connections on {shown}"));
+        }
+    }
+
+    /// A configuration holds on all shards: now the other servers may learn of it. Starts the
+    /// thread that makes links, if this configuration is the first that needs it.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub(super) fn follow_peers(&mut self) -> Result<(), String> {
+        let (settings, peers) = (&self.running.settings, &mut self.peers);
+        if settings.options.cluster.is_none() && !settings.options.has_edges() {
+            return Ok(());
+        }
+        if let Some(mode) = &mut self.operator_mode {
+            let leafnodes = settings.options.leafnodes.iter();
+            for remote in leafnodes.flat_map(|leaf| &leaf.remotes) {
+                mode.loader().require(&remote.account);
+            }
+        }
+        let tls = peers.tls.clone();
+        let setup = introductions::setup(settings, &peers.ports, self.bells.shards(), tls);
+        if let Some(peering) = &peers.peering {
+            peering.reload(setup);
+        } else if let Some(unused) = peers.unused.take() {
+            let dependencies = peering::Dependencies {
+                route_socket: unused.sockets.routes.map(|(socket, _)| socket),
+                gateway_socket: unused.sockets.gateways.map(|(socket, _)| socket),
+                bells: self.bells.clone(),
+                clock: self.clock,
+                logger: self.logger.clone(),
+                news: unused.news,
+                secrets: process::secrets()?,
+            };
+            // The main thread reads no more messages when the server stops.
+            let changed =
+                move |survey| drop(unused.sender.send(Message::Cluster(Box::new(survey))));
+            let peering = Peering::start(setup, dependencies, changed);
+            let peering = peering.map_err(|error| format!("Could not start a thread: {error}"))?;
+            if self.lame_duck.has_begun() {
+                peering.enter_lame_duck();
+            }
+            peers.peering = Some(peering);
         }
         Ok(())
     }
@@ -132,7 +204,7 @@ impl Broker<'_> {
     fn await_sync(&mut self) -> bool {
         let end = self.clock.now().after(SYNC_WITHIN);
         while let Ok(message) = self.messages.recv_timeout(end.since(self.clock.now())) {
-            let is_synced = matches!(&message, Message::Cluster((_, status)) if status.is_synced);
+            let is_synced = matches!(&message, Message::Cluster(survey) if survey.1.is_synced);
             self.kept.push_back(message);
             if is_synced {
                 return true;
@@ -141,20 +213,18 @@ impl Broker<'_> {
         false
     }
 
-    /// The cluster has changed.
+    /// The other servers have changed.
     pub(super) fn hear_of_cluster(&mut self, (topology, status): Survey) {
         if let Some(monitor) = &self.monitor {
-            monitor.tell_mesh(status);
+            monitor.tell_mesh(self.peers.with_addresses(status));
         }
-        if let Some(cluster) = &mut self.cluster {
-            cluster.next_topology = Some(topology);
-        }
+        self.peers.next_topology = Some(topology);
     }
 
     /// Brings a new topology to the shards, unless they are busy with other settings.
     pub(super) fn advance_topology(&mut self) {
-        let cluster = self.cluster.as_mut().filter(|_| self.reloading.is_none());
-        let next = cluster.and_then(|cluster| cluster.next_topology.take());
+        let is_free = self.reloading.is_none();
+        let next = self.peers.next_topology.take_if(|_| is_free);
         let settings = &self.running.settings;
         let Some(topology) = next.filter(|next| *next != *settings.info.topology) else {
             return;
@@ -164,98 +234,4 @@ impl Broker<'_> {
             Err(error) => self.log(Level::Error, error.to_string()),
         }
     }
-
-    /// A new configuration holds on all shards: now the other servers may learn of it.
-    pub(super) fn reload_cluster(&self) {
-        if let Some(cluster) = &self.cluster
-            && let Some(setup) = self.cluster_setup(cluster.address, cluster.tls.clone())
-        {
-            cluster.peering.reload(setup);
-        }
-    }
-
-    fn cluster_setup(
-        &self,
-        address: SocketAddr,
-        tls: Option<Arc<Connector>>,
-    ) -> Option<peering::Setup> {
-        let settings = &self.running.settings;
-        let options = settings.options.cluster.clone()?;
-        let system = settings
-            .system
-            .map(|id| settings.accounts.name(id).to_owned());
-        let system = system.filter(|name| !options.accounts.contains(name));
-        let cluster = cluster::Setup {
-            own: self.route_info(&options, address),
-            pinned: system.into_iter().chain(options.accounts.clone()).collect(),
-            // Under light load all clients are on the first shard, and no other one is woken.
-            shards: match settings.options.placement {
-                Placement::Pack => 1,
-                Placement::Spread => u8::try_from(self.bells.shards()).unwrap_or(1),
-            },
-            options,
-        };
-        Some(peering::Setup { cluster, tls })
-    }
-
-    /// What this server tells other servers of itself.
-    fn route_info(&self, cluster: &Cluster, address: SocketAddr) -> RouteInfo {
-        let (info, options) = (&self.running.settings.info, &self.running.settings.options);
-        let advertised = cluster.advertise.as_ref();
-        let host = advertised.map_or_else(
-            || listening_host(&cluster.host).to_owned(),
-            |at| at.host.clone(),
-        );
-        let port = advertised
-            .and_then(|at| at.port)
-            .unwrap_or_else(|| address.port());
-        let url = advertised.map(|_| format!("nats-route://{}/", host_port(&host, port)));
-        let websocket = options.websocket.as_ref();
-        let websocket = websocket.and_then(|websocket| websocket.advertise.as_ref());
-        let permissions = cluster.permissions.as_ref();
-        RouteInfo {
-            server_id: info.server_id.clone(),
-            server_name: info.server_name.clone(),
-            version: info.version.clone(),
-            trunkline: info.trunkline.clone(),
-            proto: ROUTE_PROTOCOL,
-            go: info.go.clone(),
-            host,
-            port,
-            headers: info.headers,
-            auth_required: cluster.login.is_some(),
-            tls_required: cluster.tls.is_some(),
-            tls_verify: cluster.tls.is_some(),
-            max_payload: i64::from(options.max_payload),
-            ip: url.unwrap_or_default(),
-            cluster: info.topology.cluster.clone(),
-            cluster_dynamic: info.topology.is_dynamic,
-            connect_urls: urls(
-                options.client_advertise.as_ref(),
-                self.listeners.client_address(),
-            ),
-            ws_connect_urls: urls(websocket, self.listeners.websocket_address()),
-            compression: cluster.compression.name().to_owned(),
-            import: permissions.and_then(|both| Rules::of(&both.publish)),
-            export: permissions.and_then(|both| Rules::of(&both.subscribe)),
-            lnoc: true,
-            lnocu: true,
-            route_pool_size: i64::from(cluster.pool_size),
-            ..RouteInfo::default()
-        }
-    }
-}
-
-/// Where clients reach a listener, as `host:port`. Clients on other machines cannot use a loopback
-/// address, so a listener on all addresses leaves these out.
-fn urls(advertised: Option<&HostPort>, listening: Option<SocketAddr>) -> Vec<String> {
-    let Some(listening) = listening else {
-        return Vec::new();
-    };
-    if let Some(HostPort { host, port }) = advertised {
-        return vec![host_port(host, port.unwrap_or(listening.port()))];
-    }
-    let is_useful = |one: &SocketAddr| !listening.ip().is_unspecified() || !one.ip().is_loopback();
-    let useful = addresses(listening).filter(is_useful);
-    useful.map(|address| address.to_string()).collect()
 }

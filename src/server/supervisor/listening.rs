@@ -1,11 +1,13 @@
-//! The listeners for clients. *At start and on reload.*
+//! The listeners for clients and leaf nodes. *At start and on reload.*
 //!
 //! `listeners` is the list. A new listener is one more entry there: the log, the ports file, the
 //! acceptor, reloads and lame duck mode all work over the list.
 
+use super::introductions::Ports;
 use super::process_files::{PortsList, urls};
 use super::signals::Start;
-use crate::runtime::acceptor::{ListenerKind, ListeningSocket, ListeningSockets};
+use crate::peering::Certificates;
+use crate::runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
 use crate::runtime::files::tls_files;
 use crate::runtime::listener;
 use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
@@ -19,13 +21,14 @@ use trunkline_configuration::config::listening_host;
 use trunkline_configuration::config::{Options, Tls, host_port};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
-use trunkline_protocols::wire::tls::{Acceptor, Connector};
+use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::websocket;
 
 /// Lists in the ports file.
 const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
 const GATEWAY: &str = "http_gateway";
+const LEAFS: &str = "leafnodes";
 
 /// The `tls` blocks of the options, ready for handshakes.
 #[derive(Debug, Default)]
@@ -34,7 +37,8 @@ pub(super) struct TlsBlocks {
     pub(super) clients: Option<Arc<Acceptor>>,
     websocket: Option<Arc<Acceptor>>,
     gateway: Option<Arc<Acceptor>>,
-    pub(super) cluster: Option<Arc<Connector>>,
+    leafs: Option<Arc<Acceptor>>,
+    pub(super) peers: Certificates,
 }
 
 impl TlsBlocks {
@@ -49,12 +53,9 @@ impl TlsBlocks {
             Ok::<_, String>(loaded)
         };
         let of = |kind| options.tls_of(kind).map(load).transpose();
-        let cluster = options.cluster.as_ref().and_then(|cluster| {
-            let tls = cluster.tls.as_ref()?;
-            Some(load(tls).and_then(|own| tls_files::connector(tls, own, &cluster.routes)))
-        });
         Ok(TlsBlocks {
-            cluster: cluster.transpose()?.map(Arc::new),
+            peers: Certificates::load(options, &warn)?,
+            leafs: of(ConnectionType::Leafnode)?,
             clients: of(ConnectionType::Standard)?,
             websocket: of(ConnectionType::Websocket)?,
             gateway: of(ConnectionType::Http)?,
@@ -124,6 +125,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             websocket: Some(Arc::new(websocket::Policy {
                 options: websocket.clone(),
                 payload_max: options.max_payload as usize,
+                takes_leafs: options.leaf_port().is_some(),
             })),
             ..ListenerPolicy::default()
         },
@@ -153,11 +155,29 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ports: (GATEWAY, scheme),
         }
     });
+    let leafs = options.leaf_port().map(|leaf| Listener {
+        address: ListenerAddress::Port {
+            host: listening_host(&leaf.host),
+            port: leaf.port.unwrap_or_default(),
+        },
+        policy: ListenerPolicy {
+            tls: tls.leafs.clone(),
+            is_for_leafs: true,
+            ..ListenerPolicy::default()
+        },
+        announcement: "Listening for leafnode connections on ".to_owned(),
+        ports: (LEAFS, scheme_of(leaf.tls.as_ref())),
+    });
     port.into_iter()
         .chain(websocket)
         .chain(gateway)
+        .chain(leafs)
         .chain(unix_socket)
         .collect()
+}
+
+fn scheme_of(tls: Option<&Tls>) -> &'static str {
+    tls.map_or("nats", |_| "tls")
 }
 
 /// The policies of all listeners.
@@ -211,9 +231,14 @@ impl OpenListeners {
         let (mut sockets, mut opened) = (Vec::new(), Vec::new());
         for listener in listeners(options, &TlsBlocks::default()) {
             let name = listener.ports.0;
-            let (socket, one) = match listener.address {
+            let (mut socket, one) = match listener.address {
                 ListenerAddress::Port { host, port } => open_port(name, host, port)?,
                 ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
+            };
+            socket.callers = match name {
+                LEAFS => Callers::Leafs,
+                WEBSOCKET if options.leaf_port().is_some() => Callers::Both,
+                _ => Callers::Clients,
             };
             sockets.push(socket);
             opened.push(one);
@@ -233,6 +258,11 @@ impl OpenListeners {
     /// The address of the WebSocket port, if there is one.
     pub(super) fn websocket_address(&self) -> Option<SocketAddr> {
         self.address_of(WEBSOCKET)
+    }
+
+    /// The address of the port for leaf nodes, if there is one.
+    pub(super) fn leaf_address(&self) -> Option<SocketAddr> {
+        self.address_of(LEAFS)
     }
 
     fn address_of(&self, name: &str) -> Option<SocketAddr> {
@@ -262,16 +292,14 @@ impl OpenListeners {
         &self,
         options: &Options,
         monitor: Option<(&str, SocketAddr)>,
-        routes: Option<SocketAddr>,
+        ports: &Ports,
     ) -> Vec<PortsList> {
         let monitoring = monitor.map(urls).unwrap_or_default();
         let mut lists = vec![(CLIENTS, Vec::new()), ("monitoring", monitoring)];
-        let has_tls = options
-            .cluster
-            .as_ref()
-            .is_some_and(|one| one.tls.is_some());
-        let scheme = if has_tls { "tls" } else { "nats" };
-        lists.extend(routes.map(|address| ("cluster", urls((scheme, address)))));
+        let scheme = scheme_of(options.cluster.as_ref().and_then(|own| own.tls.as_ref()));
+        lists.extend(ports.routes.map(|at| ("cluster", urls((scheme, at)))));
+        let scheme = scheme_of(options.gateway.as_ref().and_then(|own| own.tls.as_ref()));
+        lists.extend(ports.gateways.map(|at| ("gateway", urls((scheme, at)))));
         for (listener, opened) in self.described(options) {
             let (name, scheme) = listener.ports;
             let urls = match opened.address {
@@ -305,12 +333,14 @@ fn open_port(
         };
         match name {
             WEBSOCKET => format!("Unable to listen for websocket connections: {why}"),
+            LEAFS => format!("Error listening on leafnode port: {port} - {why}"),
             _ => format!("Error listening on port: {wanted}, {why:?}"),
         }
     })?;
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::Port,
+        callers: Callers::Clients,
     };
     let opened = OpenListener {
         name,
@@ -335,6 +365,7 @@ fn open_unix_socket(
     let socket = ListeningSocket {
         socket: Some(socket),
         kind: ListenerKind::UnixSocket,
+        callers: Callers::Clients,
     };
     let opened = OpenListener {
         name,

@@ -6,6 +6,7 @@ mod accounts;
 mod cluster;
 pub mod config_file;
 pub mod explain_command;
+mod introductions;
 pub mod jwt_command;
 mod lame_duck;
 pub mod listening;
@@ -37,7 +38,8 @@ use crate::runtime::machine::cores::{self, ThreadId};
 use crate::runtime::machine::locked_memory;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use accounts::{OperatorMode, Waiter};
-use cluster::{InCluster, RoutePort};
+use cluster::{Peers, ServerPorts};
+use introductions::Ports;
 use lame_duck::LameDuck;
 use listening::{OpenListeners, ShownSocket, TlsBlocks};
 use pinning::{Move, Pinning};
@@ -133,7 +135,7 @@ struct Broker<'a> {
     lookups: Option<Lookups>,
     /// With the HTTP gateway, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
-    cluster: Option<InCluster>,
+    peers: Peers,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,
     services: Option<system::SystemServices>,
@@ -157,7 +159,7 @@ enum Message {
     ClaimsAsked(ClaimsRequest),
     Fetched(Fetched),
     /// Servers have joined or left the cluster.
-    Cluster(Survey),
+    Cluster(Box<Survey>),
     /// Time to ask every shard for a sign of life.
     Tick,
 }
@@ -203,7 +205,7 @@ impl<'a> Broker<'a> {
         process::raise_descriptor_limit(logger);
         process::enlarge_descriptor_table();
         let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
-        let route_port = RoutePort::open(options)?;
+        let server_ports = ServerPorts::open(options)?;
         let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
         // After the ports, which a second server with this configuration does not get, and before
         // the store: tools need the file to signal a server that starts.
@@ -216,7 +218,14 @@ impl<'a> Broker<'a> {
             let address = listeners.websocket_address()?;
             Some((listening_host(&websocket.host).to_owned(), address.port()))
         });
-        info.topology = Arc::new(cluster::first_topology(options)?);
+        let ports = Ports {
+            clients: address,
+            websocket: listeners.websocket_address(),
+            routes: server_ports.route_address(),
+            gateways: server_ports.gateway_address(),
+            leafs: listeners.leaf_address(),
+        };
+        info.topology = Arc::new(cluster::first_topology(options, &ports)?);
         let key = process::nonce_key()?;
         // A reload compares the port with the one that the kernel has chosen.
         let mut resolved = Options {
@@ -285,7 +294,7 @@ impl<'a> Broker<'a> {
             operator_mode,
             lookups: None,
             http: None,
-            cluster: None,
+            peers: Peers::new(ports, tls.peers, server_ports, link_news, sender.clone()),
             ports_file: None,
             monitor: None,
             services: None,
@@ -323,19 +332,11 @@ impl<'a> Broker<'a> {
             logger: logger.clone(),
             store,
             tls: tls.clients.clone(),
-            route_address: route_port.as_ref().map(|port| port.address),
-            mesh: MeshStatus::default(),
+            route_address: ports.routes,
+            mesh: broker.peers.with_addresses(MeshStatus::default()),
         };
-        broker.start_services(
-            monitor,
-            server_state,
-            sender.clone(),
-            account_changes,
-            events,
-        )?;
-        if let Some(port) = route_port {
-            broker.join_cluster(port, &tls, link_news, sender)?;
-        }
+        broker.start_services(monitor, server_state, sender, account_changes, events)?;
+        broker.join_cluster()?;
         broker.send_to_all(|| Directive::Accept);
         broker.start_http(relayed)?;
         broker.write_ports_file();
@@ -585,7 +586,7 @@ impl<'a> Broker<'a> {
                         mode.loader().require(&key);
                     }
                 }
-                Ok(Message::Cluster(survey)) => self.hear_of_cluster(survey),
+                Ok(Message::Cluster(survey)) => self.hear_of_cluster(*survey),
                 Ok(Message::Tick) => self.ask_shards_for_signs_of_life(),
                 Ok(Message::Report(Report::Alive(shard))) => {
                     if self.watchdog.heard(shard) {
@@ -624,8 +625,8 @@ impl<'a> Broker<'a> {
         self.lame_duck.begin();
         self.info(ENTERING_LAME_DUCK);
         self.announce_departure(Departure::LameDuck);
-        if let Some(cluster) = &self.cluster {
-            cluster.peering.enter_lame_duck();
+        if let Some(peering) = &self.peers.peering {
+            peering.enter_lame_duck();
         }
         self.http = None;
         self.listeners.remove_files();

@@ -134,7 +134,9 @@ impl Broker<'_> {
             self.release(waiters);
         } else {
             self.tell_monitor();
-            self.reload_cluster();
+            if let Err(why) = self.follow_peers() {
+                self.log(Level::Error, why);
+            }
             match &mut self.operator_mode {
                 // The accounts of the new configuration follow.
                 Some(mode) => mode.loader().after_changes(Waiter::Reload(askers)),
@@ -246,9 +248,7 @@ impl Broker<'_> {
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
         self.running.tls = tls.clients;
-        if let Some(cluster) = &mut self.cluster {
-            cluster.tls = tls.cluster;
-        }
+        self.peers.tls = tls.peers;
         if let Some(http) = &self.http {
             http.reload(reload.listener_policies.clone());
         }
@@ -334,8 +334,9 @@ impl Broker<'_> {
         let Some(folder) = &options.ports_file_dir else {
             return;
         };
-        let routes = self.cluster.as_ref().map(|cluster| cluster.address);
-        let lists = self.listeners.ports_lists(options, *monitored, routes);
+        let lists = self
+            .listeners
+            .ports_lists(options, *monitored, &self.peers.ports);
         match PortsFile::write(folder, identity, &lists) {
             Ok(file) => self.ports_file = Some(file),
             Err(error) => self.log(Level::Error, error.to_string()),

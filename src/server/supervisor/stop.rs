@@ -34,7 +34,7 @@ impl Broker<'_> {
         self.announce_departure(Departure::Shutdown);
         self.services = None;
         self.monitor = None;
-        self.cluster = None;
+        self.peers.peering = None;
         self.http = None;
         self.listeners.remove_files();
         self.send_to_all(|| Directive::StopAccepting);

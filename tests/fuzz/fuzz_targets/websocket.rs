@@ -7,6 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use std::sync::Arc;
 use trunkline::config::Websocket;
 use trunkline::wire::stages::{Reader, StreamEnd};
+use trunkline::wire::websocket::dial;
 use trunkline::wire::websocket::Policy;
 use trunkline::wire::websocket::codec::Codec;
 use trunkline::wire::websocket::framing::{Agreement, Framing};
@@ -54,8 +55,11 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
             ..Websocket::default()
         },
         payload_max: 1 << 16,
+        takes_leafs: true,
     };
     let _ = upgrade::answer(request, false, &policy);
+    let _ = dial::check_tunnel(&request[..dial::head_len(request).unwrap_or(0)]);
+    let _ = dial::UpgradeRequest::new([0; 16], true).check(request);
     let policy = Arc::new(policy);
     let mut bytes = Vec::new();
     parts.iter().for_each(|part| write(part, &mut bytes));

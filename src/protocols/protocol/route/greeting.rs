@@ -244,7 +244,38 @@ impl std::fmt::Debug for LeafConnect {
     }
 }
 
+/// For whom a port is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortKind {
+    Client,
+    Route,
+    Gateway,
+    Leaf,
+}
+
+impl std::fmt::Display for PortKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            PortKind::Client => "a port for clients",
+            PortKind::Route => "a port for routes",
+            PortKind::Gateway => "a port for gateways",
+            PortKind::Leaf => "a port for leaf nodes",
+        })
+    }
+}
+
 impl RouteInfo {
+    /// The port that greets with this `INFO`.
+    pub fn port_kind(&self) -> PortKind {
+        let is_for_leafs = self.info_on_connect || !self.leafnode_urls.is_empty();
+        match self.client_id {
+            _ if !self.gateway.is_empty() => PortKind::Gateway,
+            0 if self.proto >= ROUTE_PROTOCOL_MIN => PortKind::Route,
+            1.. if is_for_leafs => PortKind::Leaf,
+            _ => PortKind::Client,
+        }
+    }
+
     /// `INFO {…}\r\n`.
     pub fn line(&self) -> Vec<u8> {
         line("INFO", self)

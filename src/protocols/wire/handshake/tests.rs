@@ -335,6 +335,7 @@ fn refused_clients_get_info_unless_tls_comes_first() {
             tls,
             insists_on_tls: false,
             names_client,
+            is_leaf: false,
         })
     };
     let required = TlsOffer {

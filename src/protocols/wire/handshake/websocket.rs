@@ -1,6 +1,6 @@
 //! The request for a WebSocket, behind TLS if there is any.
 
-use super::{Established, Handshake, Next, Phase, Refusal, Step};
+use super::{Established, Greeting, Handshake, Next, Phase, Refusal, Step};
 use crate::wire::tls::Secured;
 use crate::wire::tls::stream::{Opened, Stream, WornOut};
 use crate::wire::websocket::framing::Framing;
@@ -94,10 +94,14 @@ impl Handshake {
             return self.refuse(Refusal::Upgrade("TLS keys are worn out".to_owned()));
         }
         let framing = Framing::new(Arc::clone(policy), accepted.agreement);
+        let greeting = Greeting {
+            is_leaf: accepted.introduction.is_leaf,
+            ..self.greeting(true)
+        };
         Next::Do(Step::Open(Established {
             secure: upgrade.secure,
             websocket: Some((Box::new(framing), Box::new(accepted.introduction))),
-            greeting: Some(self.greeting(true)),
+            greeting: Some(greeting),
         }))
     }
 }

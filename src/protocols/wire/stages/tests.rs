@@ -127,3 +127,34 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
     );
     assert!(stages.is_empty());
 }
+
+#[test]
+fn s2_passes_masked_frames_in_any_pieces_and_with_any_budget() {
+    use crate::wire::websocket::Policy;
+    use trunkline_configuration::base::secrets::Secrets;
+    let batches = [b"LMSG a 1\r\nx\r\n".repeat(9000), b"PING\r\n".to_vec()];
+    for (piece, budget) in [(1, 70_000), (7, 1000), (1 << 20, 5), (1 << 20, 1 << 20)] {
+        let policy = Policy {
+            options: Default::default(),
+            payload_max: 0,
+            takes_leafs: true,
+        };
+        let (mut leaf, mut hub) = (Stages::default(), Stages::default());
+        leaf.frame(Framing::dialled(Some(Secrets::from_seed(7))));
+        hub.frame(Framing::new(Arc::new(policy), Default::default()));
+        leaf.compress(S2::new(true));
+        hub.compress(S2::new(true));
+        let mut sent: Vec<u8> = batches.iter().flat_map(|it| seal(&mut leaf, it)).collect();
+        let mut session = Session::default();
+        for mut bytes in sent.chunks_mut(piece) {
+            while !bytes.is_empty() {
+                session.budget = budget;
+                let mut intake = hub.open(bytes, &mut Codec::default(), &mut session);
+                assert!(intake.end.is_none() && intake.unread.len() <= 64 << 10);
+                session.read.append(&mut intake.unread);
+                bytes = &mut bytes[intake.taken..];
+            }
+        }
+        assert!(session.read == batches.concat(), "{piece} {budget}");
+    }
+}

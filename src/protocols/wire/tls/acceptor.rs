@@ -109,10 +109,7 @@ impl Acceptor {
         };
         let parts = Parts {
             provider,
-            versions: match tls.min_version {
-                TlsVersion::V1_2 => ALL_VERSIONS,
-                TlsVersion::V1_3 => TLS_1_3_ONLY,
-            },
+            versions: versions(tls),
             own: Arc::new(own),
             verifier,
             clock,
@@ -248,7 +245,14 @@ impl Parts {
     }
 }
 
-fn own_certificates(
+pub(super) fn versions(tls: &Tls) -> &'static [&'static SupportedProtocolVersion] {
+    match tls.min_version {
+        TlsVersion::V1_2 => ALL_VERSIONS,
+        TlsVersion::V1_3 => TLS_1_3_ONLY,
+    }
+}
+
+pub(super) fn own_certificates(
     tls: &Tls,
     world: &dyn World,
     provider: &CryptoProvider,

@@ -15,6 +15,7 @@ use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;
 use rustls::{AlertDescription, CommonState, ProtocolVersion};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Received bytes that may wait before the handshake is finished. A long chain of certificates is
@@ -30,7 +31,7 @@ const SSL2: u8 = 0x80;
 
 /// A handshake under way.
 pub struct TlsHandshake {
-    acceptor: Arc<Acceptor>,
+    block: Block,
     connection: Side,
     witness: Option<Arc<Witness>>,
     has_begun: bool,
@@ -38,6 +39,12 @@ pub struct TlsHandshake {
     has_answered: bool,
     /// How many of the waiting bytes rustls has seen.
     shown: usize,
+}
+
+/// The `tls` block of a handshake.
+enum Block {
+    Accepts(Arc<Acceptor>),
+    Dials(Arc<Connector>),
 }
 
 /// How far it has come.
@@ -58,7 +65,11 @@ impl TlsHandshake {
         let (config, witness) = acceptor.begin().map_err(broken)?;
         let connection = UnbufferedServerConnection::new(config).map_err(broken)?;
         let connection = Side::Server(Box::new(connection));
-        Ok(TlsHandshake::begun(acceptor, connection, witness))
+        Ok(TlsHandshake::begun(
+            Block::Accepts(Arc::clone(acceptor)),
+            connection,
+            witness,
+        ))
     }
 
     /// A handshake with the server that was dialled as `host`. Appends its first message to
@@ -67,7 +78,7 @@ impl TlsHandshake {
     /// # Errors
     /// When `host` is neither a name nor an address.
     pub fn dial(
-        connector: &Connector,
+        connector: &Arc<Connector>,
         host: &str,
         outgoing: &mut Vec<u8>,
     ) -> Result<TlsHandshake, Failure> {
@@ -76,18 +87,15 @@ impl TlsHandshake {
         let connection = UnbufferedClientConnection::new(Arc::clone(&connector.config), name)
             .map_err(|error| Failure::of(&error, &[]))?;
         let connection = Side::Client(Box::new(connection));
-        let mut handshake = TlsHandshake::begun(&connector.acceptor, connection, None);
+        let mut handshake =
+            TlsHandshake::begun(Block::Dials(Arc::clone(connector)), connection, None);
         handshake.step(&mut Vec::new(), outgoing)?;
         Ok(handshake)
     }
 
-    fn begun(
-        acceptor: &Arc<Acceptor>,
-        connection: Side,
-        witness: Option<Arc<Witness>>,
-    ) -> TlsHandshake {
+    fn begun(block: Block, connection: Side, witness: Option<Arc<Witness>>) -> TlsHandshake {
         TlsHandshake {
-            acceptor: Arc::clone(acceptor),
+            block,
             connection,
             witness,
             has_begun: false,
@@ -205,7 +213,11 @@ impl TlsHandshake {
             .map_err(|error| Failure::of(&error, &[]))?;
         let mut stream = Stream::new(secrets, keys)
             .ok_or_else(|| Failure::new("tls: keys of an unknown cipher suite"))?;
-        if let Err(failure) = examine(&self.acceptor, &secured.peer) {
+        let verdict = match &self.block {
+            Block::Accepts(acceptor) => examine(acceptor, &secured.peer),
+            Block::Dials(connector) => check_pins(connector.pinned.as_ref(), secured.peer.first()),
+        };
+        if let Err(failure) = verdict {
             stream.close(AlertDescription::BadCertificate, outgoing);
             return Err(failure);
         }
@@ -246,7 +258,14 @@ fn examine(acceptor: &Acceptor, peer: &[PeerCertificate]) -> Result<(), Failure>
     if acceptor.verifies() && leaf.is_none() {
         return Err(Failure::new("tls: client didn't provide a certificate"));
     }
-    let Some(pinned) = acceptor.pinned() else {
+    check_pins(acceptor.pinned(), leaf)
+}
+
+fn check_pins(
+    pinned: Option<&BTreeSet<[u8; 32]>>,
+    leaf: Option<&PeerCertificate>,
+) -> Result<(), Failure> {
+    let Some(pinned) = pinned else {
         return Ok(());
     };
     let note = match leaf {

@@ -3,7 +3,7 @@
 //! | file | what |
 //! |---|---|
 //! | [`acceptor`] | a `tls` block of the configuration file, ready for handshakes |
-//! | [`connector`] | the same block, for the routes that the server dials |
+//! | [`connector`] | such a block, for the servers that this one dials |
 //! | `own` | the server's certificates, and which of them a client gets |
 //! | `algorithms` | cipher suites and curves by nats-server's names |
 //! | `curve_p521` | a curve that rustls does not have |

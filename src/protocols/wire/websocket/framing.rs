@@ -18,6 +18,8 @@ use super::head::{CONTROL_BYTES_MAX, Head, Opcode, PartialHead, Violation, unmas
 use crate::wire::stages::{Intake, Reader, StreamEnd};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::secrets::Secrets;
+use trunkline_configuration::config::Websocket;
 
 /// Batches up to this size are not worth the compression (nats-server).
 const COMPRESSED_MIN: usize = 64;
@@ -59,6 +61,8 @@ pub struct Framing {
     /// The payload of a ping that has not been answered.
     ping: Option<Vec<u8>>,
     farewell: Farewell,
+    /// Makes the masks of a connection that this server has dialled.
+    masks: Option<Box<Secrets>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -115,6 +119,24 @@ impl Framing {
             control: Vec::new(),
             ping: None,
             farewell: Farewell::Unknown,
+            masks: None,
+        }
+    }
+
+    /// For a connection that this server has dialled. Without `masks`, its frames have none.
+    pub fn dialled(masks: Option<Secrets>) -> Framing {
+        let policy = Policy {
+            options: Websocket::default(),
+            payload_max: 0,
+            takes_leafs: false,
+        };
+        let agreement = Agreement {
+            without_masks: true,
+            ..Agreement::default()
+        };
+        Framing {
+            masks: masks.map(Box::new),
+            ..Framing::new(Arc::new(policy), agreement)
         }
     }
 
@@ -290,7 +312,7 @@ impl Framing {
             Farewell::Settled(payload) => payload,
             Farewell::Said => return,
         };
-        write_frame(Opcode::Close, &payload, into);
+        self.write_frame(Opcode::Close, &payload, into);
     }
 
     /// Whether a ping waits for its answer.
@@ -301,7 +323,7 @@ impl Framing {
     /// Appends the answer to a ping to `into`, if one is owed.
     pub fn answer_ping(&mut self, into: &mut Vec<u8>) {
         if let Some(payload) = self.ping.take() {
-            write_frame(Opcode::Pong, &payload, into);
+            self.write_frame(Opcode::Pong, &payload, into);
         }
     }
 
@@ -318,7 +340,7 @@ impl Framing {
         self.answer_ping(into);
         let is_split = self.agreement.browser.is_some() && len > BROWSER_FRAME_MAX;
         let is_deflated = self.deflates(codec) && len > COMPRESSED_MIN;
-        let is_plain = !is_split && !is_deflated;
+        let is_plain = !is_split && !is_deflated && self.masks.is_none();
         if is_plain {
             Head::of(Opcode::Binary, len).write(into);
         }
@@ -327,7 +349,7 @@ impl Framing {
 
     /// Appends a batch that does not leave as it is.
     pub fn wrap<'a>(
-        &self,
+        &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
         codec: &mut Codec,
         into: &mut Vec<u8>,
@@ -335,8 +357,12 @@ impl Framing {
         let mut whole = Vec::new();
         if !self.deflates(codec) {
             slices.for_each(|slice| whole.extend_from_slice(slice));
-            for part in whole.chunks(BROWSER_FRAME_MAX) {
-                write_frame(Opcode::Binary, part, into);
+            let frame_max = self
+                .masks
+                .as_ref()
+                .map_or(BROWSER_FRAME_MAX, |_| usize::MAX);
+            for part in whole.chunks(frame_max) {
+                self.write_frame(Opcode::Binary, part, into);
             }
             return;
         }
@@ -361,6 +387,20 @@ impl Framing {
             into.extend_from_slice(part);
         }
     }
+
+    fn write_frame(&mut self, opcode: Opcode, payload: &[u8], into: &mut Vec<u8>) {
+        let mask = self.masks.as_mut().map(|masks| {
+            let [a, b, c, d, ..] = masks.next_u64().to_le_bytes();
+            [a, b, c, d]
+        });
+        let plain = Head::of(opcode, payload.len());
+        Head { mask, ..plain }.write(into);
+        let payload_at = into.len();
+        into.extend_from_slice(payload);
+        if let Some(mask) = mask {
+            unmask(&mut into[payload_at..], mask, 0);
+        }
+    }
 }
 
 /// The most bytes that a compressed message may inflate to.
@@ -379,11 +419,6 @@ fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
         false => 0,
     };
     unread.extend_from_slice(&piece[taken..]);
-}
-
-fn write_frame(opcode: Opcode, payload: &[u8], into: &mut Vec<u8>) {
-    Head::of(opcode, payload.len()).write(into);
-    into.extend_from_slice(payload);
 }
 
 /// The payload of a close frame. A long text is cut.

@@ -5,6 +5,7 @@
 //! | file | what |
 //! |---|---|
 //! | [`upgrade`] | the HTTP request that a connection begins with, and the answer |
+//! | [`dial`] | the requests of a leaf node that dials |
 //! | [`head`] | the head of a frame, to be read and written |
 //! | [`framing`] | the stage: frames of one connection |
 //! | [`codec`] | compression, one for all connections of a shard |
@@ -12,6 +13,7 @@
 //! The order of the checks and their texts are nats-server's (`websocket.go`).
 
 pub mod codec;
+pub mod dial;
 pub mod framing;
 pub mod head;
 pub mod upgrade;
@@ -25,6 +27,8 @@ pub struct Policy {
     pub options: Websocket,
     /// Bytes that a compressed message may have when it is inflated.
     pub payload_max: usize,
+    /// A path that ends with `/leafnode` is for leaf nodes.
+    pub takes_leafs: bool,
 }
 
 impl Policy {

@@ -29,6 +29,8 @@ pub struct Introduction {
     /// The address behind a proxy. It is for the log only, because any client can write it.
     pub forwarded_for: Option<IpAddr>,
     pub cookies: CookieCredentials,
+    /// The request has the path for leaf nodes.
+    pub is_leaf: bool,
 }
 
 /// A request that was accepted.
@@ -105,7 +107,8 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     let path = request.path.unwrap_or_default();
     let path = path.split('?').next().unwrap_or_default().to_owned();
     let headers = Headers(request.headers);
-    check(is_get, &path, &headers)?;
+    let is_leaf = policy.takes_leafs && path.ends_with("/leafnode");
+    check(is_get, if is_leaf { "" } else { &path }, &headers)?;
     check_origin(&headers, is_secure, policy)?;
     if len < bytes.len() {
         return Err(refused(
@@ -121,7 +124,8 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         name.trim().eq_ignore_ascii_case(COMPRESSION)
     };
     let agreement = Agreement {
-        compresses: policy.options.compression && extensions.any(is_compression),
+        // Leaf nodes use S2, which is much faster.
+        compresses: policy.options.compression && !is_leaf && extensions.any(is_compression),
         without_masks: headers
             .first("Nats-No-Masking")
             .eq_ignore_ascii_case("true"),
@@ -133,6 +137,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         introduction: Introduction {
             forwarded_for: headers.first("X-Forwarded-For").parse().ok(),
             cookies: credentials(&headers, &policy.options.cookies),
+            is_leaf,
         },
     }))
 }
@@ -232,17 +237,22 @@ fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
     (own.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
 }
 
-/// The response that turns the connection into a WebSocket.
-fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
+/// What a server answers to the key of a request.
+pub(super) fn proof_of(key: &str) -> String {
     let hash = digest(
         &SHA1_FOR_LEGACY_USE_ONLY,
         format!("{key}{KEY_SUFFIX}").as_bytes(),
     );
+    BASE64.encode(hash.as_ref())
+}
+
+/// The response that turns the connection into a WebSocket.
+fn accept(key: &str, agreement: Agreement, policy: &Policy) -> Vec<u8> {
     let mut lines = vec![
         "HTTP/1.1 101 Switching Protocols".to_owned(),
         "Upgrade: websocket".to_owned(),
         "Connection: Upgrade".to_owned(),
-        format!("Sec-WebSocket-Accept: {}", BASE64.encode(hash.as_ref())),
+        format!("Sec-WebSocket-Accept: {}", proof_of(key)),
     ];
     let own = agreed_headers(agreement, policy);
     lines.extend(own.map(|(name, value)| format!("{name}: {value}")));
@@ -300,6 +310,7 @@ mod tests {
         Policy {
             options,
             payload_max: 1 << 20,
+            takes_leafs: false,
         }
     }
 

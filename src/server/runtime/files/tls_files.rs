@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::base::go_text::go_error;
 use trunkline_configuration::config::Tls;
-use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::language::as_utf8;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::Connector;
@@ -38,17 +37,18 @@ pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
     Ok((Arc::new(acceptor), warnings))
 }
 
-/// Makes the `tls` block of a cluster ready for dials, too.
+/// Makes a `tls` block ready for dials. `hosts` are those of the configured URLs.
 ///
 /// # Errors
 /// The first fault, with the name of its file.
-pub fn connector(
+pub fn connector<'h>(
     tls: &Tls,
-    acceptor: Arc<Acceptor>,
-    routes: &[RouteUrl],
-) -> Result<Connector, String> {
-    let hosts = routes.iter().map(|url| url.host.as_str());
-    Connector::new(tls, acceptor, hosts, &ThisMachine).map_err(|error| format!("tls: {error}"))
+    hosts: impl Iterator<Item = &'h str>,
+) -> Result<Arc<Connector>, String> {
+    let connector = Connector::new(tls, hosts, &ThisMachine);
+    Ok(Arc::new(
+        connector.map_err(|error| format!("tls: {error}"))?,
+    ))
 }
 
 fn is_open_to_all(path: &Path) -> bool {

@@ -202,6 +202,7 @@ impl ShardIo {
                 id,
                 Greeting {
                     tls: policy.tls_offer(),
+                    is_leaf: facts.introduction.as_ref().is_some_and(|it| it.is_leaf),
                     ..Greeting::PLAIN
                 },
             );

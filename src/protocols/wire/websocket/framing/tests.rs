@@ -49,6 +49,7 @@ fn framing(agreement: Agreement) -> Framing {
     let policy = Policy {
         options: Websocket::default(),
         payload_max: 100_000,
+        takes_leafs: false,
     };
     Framing::new(Arc::new(policy), agreement)
 }

@@ -1,0 +1,542 @@
+//! The other clusters and the links with them: dials, gossip and admission. *Control path.*
+//!
+//! The rules on the wire are nats-server's (`gateway.go`). Each server dials one server of every
+//! other cluster. It learns of further clusters from their dials, from the servers that it has
+//! dialled, and over its routes.
+//!
+//! Invariants
+//! - Another cluster has one dial or one dialled link at a time.
+//! - A configured cluster is dialled for ever. Another one is forgotten when its dials fail and it
+//!   has no link to this server.
+
+use super::dials::between;
+use super::link::{Dismissal, EDGE_SHARD, EdgeFacts, FIRST_GATEWAY_NUMBER, Link, LinkFacts};
+use super::link::{LinkNews, LinkOrder};
+use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
+use super::retries::{DialStatus, Phase, Retries};
+use super::{LinkKind, shuffle};
+use crate::auth::ServerCredentials;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_configuration::base::log::Record;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::config::cluster::RouteUrl;
+use trunkline_configuration::config::gateway::{GATEWAY_PORT, Gateway};
+use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
+
+/// Other clusters, and the links that they have dialled.
+const CLUSTERS_MAX: usize = 1024;
+const INBOUND_MAX: usize = 16 * 1024;
+const NAME_BYTES_MAX: usize = 256;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const JITTER: Duration = Duration::from_millis(100);
+
+/// What the configuration says.
+#[derive(Clone, Debug)]
+pub struct GatewaySetup {
+    /// What this server says of itself, without `gateway_urls`.
+    pub own: RouteInfo,
+    pub options: Gateway,
+}
+
+/// The other servers of this cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Neighbours {
+    pub names: BTreeSet<String>,
+    /// Their gateway ports, as `host:port`.
+    pub gateway_urls: BTreeSet<String>,
+}
+
+/// A link to make, by the first URL that leads to the cluster.
+#[derive(Clone, Debug)]
+pub struct GatewayDial {
+    id: u64,
+    pub name: String,
+    /// Each with its login.
+    pub urls: Vec<RouteUrl>,
+}
+
+/// The other clusters, as one server knows them.
+#[derive(Debug)]
+pub struct Gateways {
+    setup: GatewaySetup,
+    neighbours: Neighbours,
+    /// By name.
+    clusters: BTreeMap<String, OtherCluster>,
+    inbound: Vec<Inbound>,
+    is_lame_duck: bool,
+    /// Numbers dials and links.
+    last_number: u64,
+    rng: Rng,
+    effects: Vec<Effect>,
+    /// Lines for the other servers of this cluster.
+    gossip: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct OtherCluster {
+    /// Empty if the cluster is not configured.
+    configured: Vec<RouteUrl>,
+    learnt: Vec<RouteUrl>,
+    retries: Retries,
+    /// Of the dialled server.
+    credentials: ServerCredentials,
+}
+
+#[derive(Debug)]
+struct Inbound {
+    link: Link,
+    cluster: String,
+    server_id: String,
+    credentials: ServerCredentials,
+}
+
+impl Gateways {
+    /// `seed` decides the order of URLs and the pauses between dials.
+    pub fn new(setup: GatewaySetup, seed: u64, now: Now) -> Gateways {
+        let mut gateways = Gateways {
+            setup,
+            neighbours: Neighbours::default(),
+            clusters: BTreeMap::new(),
+            inbound: Vec::new(),
+            is_lame_duck: false,
+            last_number: FIRST_GATEWAY_NUMBER,
+            rng: Rng::from_seed(seed),
+            effects: Vec::new(),
+            gossip: Vec::new(),
+        };
+        gateways.follow_options(now);
+        gateways
+    }
+
+    pub fn options(&self) -> &Gateway {
+        &self.setup.options
+    }
+
+    /// What this server says of itself, and where its cluster can be dialled.
+    pub fn own_info(&self) -> RouteInfo {
+        let own = &self.setup.own;
+        let others = self.neighbours.gateway_urls.iter();
+        let urls =
+            std::iter::once(&own.gateway_url).chain(others.filter(|url| **url != own.gateway_url));
+        RouteInfo {
+            gateway_urls: urls.take(URLS_MAX).cloned().collect(),
+            ..own.clone()
+        }
+    }
+
+    /// Takes over a new configuration.
+    pub fn reload(&mut self, setup: GatewaySetup, now: Now) {
+        let has_moved = setup.own.gateway_url != self.setup.own.gateway_url;
+        self.setup = setup;
+        self.follow_options(now);
+        if has_moved {
+            self.tell_inbound();
+        }
+    }
+
+    /// The servers of this cluster have changed, perhaps.
+    pub fn follow_neighbours(&mut self, neighbours: Neighbours) {
+        let has_other_urls = neighbours.gateway_urls != self.neighbours.gateway_urls;
+        self.neighbours = neighbours;
+        if has_other_urls {
+            self.tell_inbound();
+        }
+    }
+
+    /// The links stay, and no new one is dialled.
+    pub fn enter_lame_duck(&mut self) {
+        self.is_lame_duck = true;
+    }
+
+    /// The driver must hand a new link to its shard before it takes the effects.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Lines for each other server of this cluster.
+    pub fn take_gossip(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.gossip)
+    }
+
+    /// The lines that tell a new server of this cluster of the clusters with a link.
+    pub fn gossip_for_newcomer(&self) -> Vec<u8> {
+        let all = self.clusters.iter();
+        let linked = all.filter(|(_, cluster)| cluster.retries.link().is_some());
+        let lines = linked.flat_map(|(name, cluster)| self.gossip_line("GW", name, cluster));
+        lines.collect()
+    }
+
+    /// When [`Gateways::next_dial`] has one.
+    pub fn deadline(&self) -> Option<Now> {
+        let all = self.clusters.values().filter(|_| !self.is_lame_duck);
+        all.filter_map(|cluster| cluster.retries.due_at()).min()
+    }
+
+    /// A link to make now. [`Gateways::dialled`] or [`Gateways::dial_failed`] follows.
+    pub fn next_dial(&mut self, now: Now) -> Option<GatewayDial> {
+        let at = self.deadline().filter(|at| *at <= now)?;
+        let mut all = self.clusters.iter_mut();
+        let (name, cluster) = all.find(|(_, one)| one.retries.due_at() == Some(at))?;
+        self.last_number += 1;
+        cluster.retries.phase = Phase::Dialling(self.last_number);
+        // A hash is no password.
+        let of_block = self.setup.options.login.iter();
+        let of_block = of_block.filter(|login| !login.password.looks_like_bcrypt());
+        let of_urls = cluster.configured.iter().flat_map(|url| &url.login);
+        let usual = of_urls.chain(of_block).next();
+        let with_login = |url: &RouteUrl| RouteUrl {
+            login: url.login.as_ref().or(usual).cloned(),
+            ..url.clone()
+        };
+        let mut urls: Vec<RouteUrl> = cluster.urls().map(with_login).collect();
+        shuffle(&mut urls, &mut self.rng);
+        Some(GatewayDial {
+            id: self.last_number,
+            name: name.clone(),
+            urls,
+        })
+    }
+
+    /// Judges the first `INFO` of a dialled server.
+    ///
+    /// # Errors
+    /// Why this server does not log in there.
+    pub fn greeted(&self, dial: &GatewayDial, info: &RouteInfo) -> Result<(), String> {
+        let (own, wanted, found) = (&self.setup.options.name, &dial.name, &info.gateway);
+        if found.is_empty() {
+            let port = info.port_kind();
+            return Err(format!(
+                "Attempt to connect to gateway {wanted:?} using wrong port: this is {port}"
+            ));
+        }
+        if found != wanted {
+            return Err(format!(
+                "Connection from {own:?} rejected, wanted to connect to {wanted:?}, this is {found:?}"
+            ));
+        }
+        self.check(info)
+    }
+
+    /// The dialled server has let this one in. `None` if the dial is outdated.
+    pub fn dialled(
+        &mut self,
+        dial: &GatewayDial,
+        met: Introduction,
+        now: Now,
+    ) -> Option<LinkFacts> {
+        let cluster = dialling(&mut self.clusters, dial)?;
+        let link = link(dial.id);
+        cluster.retries.mark_up(link, now);
+        cluster.credentials = met.credentials.clone();
+        let is_configured = cluster.is_configured();
+        self.renew_urls(&met.info);
+        let edge = EdgeFacts::new(LinkKind::GatewayOut, dial.name.clone());
+        Some(LinkFacts {
+            is_dialled: true,
+            is_configured,
+            ..met.into_edge(link, edge)
+        })
+    }
+
+    /// No URL has led to a link.
+    pub fn dial_failed(&mut self, dial: &GatewayDial, why: &str, now: Now) {
+        let Some(cluster) = dialling(&mut self.clusters, dial) else {
+            return;
+        };
+        let (level, why) = cluster.retries.mark_failed(why, Duration::ZERO, now);
+        let (name, attempts, options) = (&dial.name, cluster.retries.attempts, &self.setup.options);
+        cluster.plan(options.connect_backoff, &mut self.rng, now);
+        let is_configured = cluster.is_configured();
+        let kind = if is_configured {
+            "explicit"
+        } else {
+            "implicit"
+        };
+        let text =
+            format!("Error connecting to {kind} gateway {name:?} (attempt {attempts}): {why}");
+        self.effects.push(Effect::Log(Record::new(level, text)));
+        let has_inbound = self.inbound.iter().any(|one| one.cluster == *name);
+        if !is_configured && attempts > options.connect_retries && !has_inbound {
+            self.clusters.remove(name);
+        }
+    }
+
+    /// A server that has logged in asks for a link.
+    ///
+    /// # Errors
+    /// Why it gets none. The text is for that server, too.
+    pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, String> {
+        let (info, own) = (&met.info, &self.setup.options.name);
+        if !self.may_link(&info.gateway) || self.inbound.len() >= INBOUND_MAX {
+            let name = &info.gateway;
+            return Err(format!(
+                "Connection to gateway {own:?} rejected for {name:.64?}"
+            ));
+        }
+        self.check(info)?;
+        // The server has lost its last link, although this one has not noticed.
+        self.close_inbound(Dismissal::Replaced, |old| old.server_id == info.server_id);
+        self.last_number += 1;
+        let link = link(self.last_number);
+        self.inbound.push(Inbound {
+            link,
+            cluster: info.gateway.clone(),
+            server_id: info.server_id.clone(),
+            credentials: met.credentials.clone(),
+        });
+        self.learn(info, now);
+        let cluster = self.clusters.get_mut(&info.gateway);
+        let is_configured = cluster.as_ref().is_some_and(|one| one.is_configured());
+        // The cluster is alive.
+        if let Some(cluster) = cluster.filter(|one| one.retries.attempts > 0) {
+            cluster.retries.hasten(now);
+        }
+        let others = self.clusters.iter();
+        let others = others.filter(|(name, _)| **name != info.gateway);
+        let lines = others.flat_map(|(name, cluster)| self.gossip_line("", name, cluster));
+        let order = LinkOrder::Send(lines.collect());
+        self.effects.push(Effect::Order(link, order));
+        let edge = EdgeFacts::new(LinkKind::GatewayIn, info.gateway.clone());
+        Ok(LinkFacts {
+            is_configured,
+            ..met.into_edge(link, edge)
+        })
+    }
+
+    /// Notes where a cluster is. A new one is dialled at once.
+    pub fn learn(&mut self, info: &RouteInfo, now: Now) {
+        let (name, urls) = (&info.gateway, urls_in(info));
+        let has_room = self.clusters.len() < CLUSTERS_MAX || self.clusters.contains_key(name);
+        if has_room && self.may_link(name) && !urls.is_empty() {
+            let cluster = self.clusters.entry(name.clone());
+            let cluster = cluster.or_insert_with(|| OtherCluster::new(now));
+            cluster.add_urls(urls);
+        }
+    }
+
+    /// Takes in what the shard reports of a link.
+    pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
+        let mut all = self.clusters.iter_mut();
+        let Some((name, cluster)) = all.find(|(_, one)| one.retries.has_link(number)) else {
+            if matches!(news, LinkNews::Ended { .. }) {
+                self.inbound.retain(|one| one.link.number != number);
+            }
+            return;
+        };
+        match news {
+            LinkNews::Info(info) if info.gateway_cmd == GATEWAY_GOSSIP => self.learn(info, now),
+            LinkNews::Info(info) if info.gateway_cmd == 0 && info.gateway == *name => {
+                self.renew_urls(info);
+            }
+            LinkNews::Info(_) | LinkNews::Synced => {}
+            LinkNews::Refused { why, wait } => cluster.retries.mark_refused(why, *wait, now),
+            LinkNews::Ended { was_silent } => {
+                cluster.retries.mark_ended(*was_silent, now);
+                cluster.plan(self.setup.options.connect_backoff, &mut self.rng, now);
+            }
+        }
+    }
+
+    /// What the other servers have shown for their links, without repetitions.
+    pub fn credentials(&self) -> Vec<ServerCredentials> {
+        let dialled = self.clusters.values();
+        let dialled = dialled.filter(|one| one.retries.link().is_some());
+        let accepted = self.inbound.iter().map(|one| &one.credentials);
+        let mut all = Vec::new();
+        for one in dialled.map(|one| &one.credentials).chain(accepted) {
+            if !all.contains(one) {
+                all.push(one.clone());
+            }
+        }
+        all
+    }
+
+    /// Closes the links that were made with these credentials.
+    pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal) {
+        self.close_inbound(why, |one| one.credentials == *credentials);
+        let all = self.clusters.values();
+        let judged = all.filter(|one| one.credentials == *credentials);
+        let links = judged.filter_map(|one| one.retries.link());
+        let orders = links.map(|link| Effect::Order(link, LinkOrder::Close(why)));
+        self.effects.extend(orders);
+    }
+
+    /// In the order of the names.
+    pub fn status(&self) -> Vec<DialStatus> {
+        let status = |(name, cluster): (&String, &OtherCluster)| DialStatus {
+            name: name.clone(),
+            urls: cluster.urls().map(RouteUrl::to_string).collect(),
+            is_configured: cluster.is_configured(),
+            inbound: (self.inbound.iter())
+                .filter(|one| one.cluster == *name)
+                .count(),
+            ..cluster.retries.status()
+        };
+        self.clusters.iter().map(status).collect()
+    }
+
+    /// Dials the configured clusters. A cluster that has left the list counts as one that was
+    /// learnt, unless such clusters are rejected.
+    fn follow_options(&mut self, now: Now) {
+        let options = &self.setup.options;
+        for cluster in self.clusters.values_mut() {
+            let before = std::mem::take(&mut cluster.configured);
+            cluster.learnt = Some(std::mem::take(&mut cluster.learnt))
+                .filter(|learnt| !learnt.is_empty())
+                .unwrap_or(before);
+        }
+        for remote in options
+            .gateways
+            .iter()
+            .filter(|one| one.name != options.name)
+        {
+            let cluster = self.clusters.entry(remote.name.clone());
+            let cluster = cluster.or_insert_with(|| OtherCluster::new(now));
+            cluster.configured.clone_from(&remote.urls);
+            if cluster.retries.link().is_none() {
+                cluster.learnt.clear();
+            }
+            cluster.retries.hasten(now);
+        }
+        if !options.rejects_unknown {
+            return;
+        }
+        let unknown = self.clusters.extract_if(.., |_, one| !one.is_configured());
+        let links = unknown.filter_map(|(_, cluster)| cluster.retries.link());
+        let orders = links.map(|link| Effect::Order(link, LinkOrder::Close(Dismissal::Removed)));
+        self.effects.extend(orders);
+        let known: BTreeSet<String> = self.clusters.keys().cloned().collect();
+        self.close_inbound(Dismissal::Removed, |one| !known.contains(&one.cluster));
+    }
+
+    fn may_link(&self, name: &str) -> bool {
+        let options = &self.setup.options;
+        let is_blank = |letter: char| letter.is_whitespace() || letter.is_control();
+        let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(is_blank);
+        let is_known = || options.gateways.iter().any(|one| one.name == name);
+        is_name && name != options.name && (!options.rejects_unknown || is_known())
+    }
+
+    /// What holds for every link, whichever server has dialled.
+    fn check(&self, info: &RouteInfo) -> Result<(), String> {
+        let (name, version) = (&info.server_name, &info.version);
+        if !info.gateway_iom {
+            Err(format!(
+                "Remote server has version {version:.32?}: gateways need nats-server 2.9 or later"
+            ))
+        } else if *name == self.setup.own.server_name || self.neighbours.names.contains(name) {
+            Err(format!("Remote server has a duplicate name: {name:?}"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A dialled server has said where its cluster is. The servers of this cluster hear it too.
+    fn renew_urls(&mut self, info: &RouteInfo) {
+        let (name, urls) = (&info.gateway, urls_in(info));
+        if let Some(cluster) = self.clusters.get_mut(name).filter(|_| !urls.is_empty()) {
+            cluster.learnt = urls;
+            let line = self.gossip_line("GW", name, &self.clusters[name]);
+            self.gossip.extend(line);
+        }
+    }
+
+    /// On a route, the id has a prefix, so that it is not that of a server to dial.
+    fn gossip_line(&self, prefix: &str, name: &str, cluster: &OtherCluster) -> Vec<u8> {
+        let info = RouteInfo {
+            server_id: format!("{prefix}{}", self.setup.own.server_id),
+            gateway: name.to_owned(),
+            gateway_urls: cluster.urls().map(RouteUrl::to_string).collect(),
+            gateway_cmd: GATEWAY_GOSSIP,
+            ..RouteInfo::default()
+        };
+        info.line()
+    }
+
+    fn tell_inbound(&mut self) {
+        let line = self.own_info().line();
+        let order = |one: &Inbound| Effect::Order(one.link, LinkOrder::Send(line.clone()));
+        self.effects.extend(self.inbound.iter().map(order));
+    }
+
+    fn close_inbound(&mut self, why: Dismissal, is_meant: impl Fn(&Inbound) -> bool) {
+        let closed = self.inbound.extract_if(.., |one| is_meant(one));
+        let orders = closed.map(|one| Effect::Order(one.link, LinkOrder::Close(why)));
+        self.effects.extend(orders);
+    }
+}
+
+impl OtherCluster {
+    fn new(now: Now) -> OtherCluster {
+        OtherCluster {
+            configured: Vec::new(),
+            learnt: Vec::new(),
+            retries: Retries::new(Phase::Due(now)),
+            credentials: ServerCredentials::default(),
+        }
+    }
+
+    fn is_configured(&self) -> bool {
+        !self.configured.is_empty()
+    }
+
+    /// Each address once, the configured ones first.
+    fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
+        let is_new = |url: &&RouteUrl| {
+            let is_it = |known: &RouteUrl| (&known.host, known.port) == (&url.host, url.port);
+            !self.configured.iter().any(is_it)
+        };
+        let learnt = self.learnt.iter().filter(is_new);
+        self.configured.iter().chain(learnt)
+    }
+
+    /// The oldest URLs make room.
+    fn add_urls(&mut self, urls: Vec<RouteUrl>) {
+        self.learnt.retain(|known| !urls.contains(known));
+        self.learnt.extend(urls);
+        let excess = self.learnt.len().saturating_sub(URLS_MAX);
+        self.learnt.drain(..excess);
+    }
+
+    /// After a stable link, another server of the cluster is dialled at once.
+    fn plan(&mut self, grows: bool, rng: &mut Rng, now: Now) {
+        let retries = &mut self.retries;
+        let pause = retries
+            .pause
+            .max(PAUSE_MIN * u32::from(retries.attempts > 0));
+        retries.pause = match grows {
+            true => (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX),
+            false => PAUSE_MIN,
+        };
+        retries.plan(between(rng, pause, pause + JITTER), now);
+    }
+}
+
+fn link(number: u64) -> Link {
+    Link {
+        number: ClientNumber(number),
+        shard: EDGE_SHARD,
+    }
+}
+
+fn urls_in(info: &RouteInfo) -> Vec<RouteUrl> {
+    let told = info.gateway_urls.iter().take(URLS_MAX);
+    let told = told.filter(|url| url.len() <= URL_BYTES_MAX);
+    let parse = |url| RouteUrl::parse_with(&format!("nats://{url}"), GATEWAY_PORT).ok();
+    told.filter_map(parse).collect()
+}
+
+fn dialling<'a>(
+    clusters: &'a mut BTreeMap<String, OtherCluster>,
+    dial: &GatewayDial,
+) -> Option<&'a mut OtherCluster> {
+    let cluster = clusters.get_mut(&dial.name);
+    cluster.filter(|one| one.retries.phase == Phase::Dialling(dial.id))
+}
+
+#[cfg(test)]
+mod tests;

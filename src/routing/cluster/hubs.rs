@@ -1,0 +1,431 @@
+//! The remotes that this server dials as a leaf node: which URL comes next, and when. *Control
+//! path.*
+//!
+//! Invariants
+//! - A remote has one dial or one link at a time.
+//! - The pause between dials grows with each round over the URLs, by chance, so that leaf nodes
+//!   which have lost their hub together do not come back together.
+
+use super::dials::between;
+use super::link::{Dismissal, EDGE_SHARD, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
+use super::link::{LinkNews, LinkOrder, Share};
+use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
+use super::retries::{DialStatus, Phase, Retries};
+use super::{LinkKind, shuffle};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_configuration::base::log::Record;
+use trunkline_configuration::base::rng::Rng;
+use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes};
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
+
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The longest pause is so many times the shortest, if that is less than [`PAUSE_MAX`].
+const GROWTH_MAX: u32 = 30;
+/// Refusals that a hub will repeat until an operator acts, each with the time to wait.
+const LASTING_REFUSALS: [(&str, Duration); 3] = [
+    ("Loop detected", PAUSE_MAX),
+    ("same cluster name", PAUSE_MAX),
+    ("minimum version", Duration::from_secs(5)),
+];
+
+/// A connection to open.
+#[derive(Clone, Debug)]
+pub struct HubDial {
+    id: u64,
+    /// The place of the remote in the options.
+    pub index: usize,
+    pub remote: Arc<LeafRemote>,
+    pub url: LeafUrl,
+    /// The name of this server's cluster.
+    pub cluster: String,
+}
+
+/// All remotes of the block `leafnodes`.
+#[derive(Debug)]
+pub struct Hubs {
+    /// In the order of the options.
+    remotes: Vec<Remote>,
+    pause_min: Duration,
+    cluster: String,
+    is_lame_duck: bool,
+    dials_begun: u64,
+    rng: Rng,
+    effects: Vec<Effect>,
+}
+
+#[derive(Debug)]
+struct Remote {
+    options: Arc<LeafRemote>,
+    /// The configured and the discovered ones. The first one is dialled next.
+    urls: Vec<LeafUrl>,
+    retries: Retries,
+}
+
+impl Hubs {
+    /// Without remotes, until [`Hubs::configure`]. `seed` decides the pauses between dials.
+    pub fn new(cluster: String, seed: u64) -> Hubs {
+        Hubs {
+            remotes: Vec::new(),
+            pause_min: Duration::ZERO,
+            cluster,
+            is_lame_duck: false,
+            dials_begun: 0,
+            rng: Rng::from_seed(seed),
+            effects: Vec::new(),
+        }
+    }
+
+    /// Takes over the options, at the start and after a reload. A link stays if its terms do.
+    pub fn configure(&mut self, options: &Leafnodes, now: Now) {
+        self.pause_min = options.reconnect;
+        let mut before = std::mem::take(&mut self.remotes);
+        for written in &options.remotes {
+            let new = Arc::new(LeafRemote {
+                isolates: written.isolates || options.isolates,
+                ..written.clone()
+            });
+            let kept = before.iter().position(|old| is_alike(&old.options, &new));
+            let mut remote = match kept {
+                Some(place) => before.swap_remove(place),
+                None => Remote::new(Arc::clone(&new), &mut self.rng, now),
+            };
+            remote.options = new;
+            remote.retries.hasten(now);
+            self.remotes.push(remote);
+        }
+        for link in before.iter().filter_map(|old| old.retries.link()) {
+            let order = LinkOrder::Close(Dismissal::Removed);
+            self.effects.push(Effect::Order(link, order));
+        }
+    }
+
+    /// The hubs know this server by the name of its cluster. With a new name it dials again.
+    pub fn follow_cluster(&mut self, name: &str, now: Now) {
+        if self.cluster == name {
+            return;
+        }
+        name.clone_into(&mut self.cluster);
+        for remote in &mut self.remotes {
+            if let Some(link) = remote.retries.link() {
+                let order = LinkOrder::Close(Dismissal::Renamed);
+                self.effects.push(Effect::Order(link, order));
+            }
+            if !remote.options.is_disabled {
+                remote.retries = Retries::new(Phase::Due(now));
+            }
+        }
+    }
+
+    /// The links stay, and no new one is dialled.
+    pub fn enter_lame_duck(&mut self) {
+        self.is_lame_duck = true;
+    }
+
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// When [`Hubs::next_dial`] has one.
+    pub fn deadline(&self) -> Option<Now> {
+        let all = self.remotes.iter().filter(|_| !self.is_lame_duck);
+        all.filter_map(|remote| remote.retries.due_at()).min()
+    }
+
+    /// A connection to open now. [`Hubs::dialled`] or [`Hubs::dial_failed`] follows.
+    pub fn next_dial(&mut self, now: Now) -> Option<HubDial> {
+        let at = self.deadline().filter(|at| *at <= now)?;
+        let mut all = self.remotes.iter_mut().enumerate();
+        let (index, remote) = all.find(|(_, one)| one.retries.due_at() == Some(at))?;
+        self.dials_begun += 1;
+        remote.retries.phase = Phase::Dialling(self.dials_begun);
+        let mut url = remote.urls[0].clone();
+        remote.urls.rotate_left(1);
+        // The login and the scheme of one configured URL hold for all others.
+        let configured = &remote.options.urls;
+        url.is_secure |= configured.iter().any(|url| url.is_secure);
+        let login = || configured.iter().find_map(|url| url.login.clone());
+        url.login = url.login.or_else(login);
+        Some(HubDial {
+            id: self.dials_begun,
+            index,
+            remote: Arc::clone(&remote.options),
+            url,
+            cluster: self.cluster.clone(),
+        })
+    }
+
+    /// The hub has let this server in with the `INFO` in `met`. `None` if the dial is outdated.
+    pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkFacts> {
+        let remote = dialling(&mut self.remotes, dial)?;
+        let link = Link {
+            number: ClientNumber(FIRST_HUB_NUMBER + dial.id),
+            shard: EDGE_SHARD,
+        };
+        remote.retries.mark_up(link, now);
+        remote.discover(&met.info, &mut self.rng);
+        let (options, info) = (&remote.options, &met.info);
+        let kind = match options.is_hub {
+            true => LinkKind::Spoke,
+            false => LinkKind::Hub,
+        };
+        let edge = EdgeFacts {
+            remote_account: info.remote_account.clone(),
+            domain: info.domain.clone(),
+            is_isolated: options.isolates,
+            is_websocket: dial.url.is_websocket,
+            deny_imports: options.deny_imports.clone(),
+            deny_exports: options.deny_exports.clone(),
+            ..EdgeFacts::new(kind, info.cluster.clone())
+        };
+        let (import, export) = (info.import.clone(), info.export.clone());
+        Some(LinkFacts {
+            share: Share::only(options.account.clone()),
+            is_dialled: true,
+            is_configured: true,
+            import,
+            export,
+            ..met.into_edge(link, edge)
+        })
+    }
+
+    pub fn dial_failed(&mut self, dial: &HubDial, why: &str, now: Now) {
+        let Some(remote) = dialling(&mut self.remotes, dial) else {
+            return;
+        };
+        let lasting = LASTING_REFUSALS.iter().find(|(text, _)| why.contains(text));
+        let wait = lasting.map_or(Duration::ZERO, |(_, wait)| *wait);
+        let (level, why) = remote.retries.mark_failed(why, wait, now);
+        remote.plan(self.pause_min, &mut self.rng, now);
+        let (url, attempts) = (&dial.url, remote.retries.attempts);
+        let pause = remote.retries.due_at().unwrap_or(now).since(now);
+        let text = format!(
+            "Error trying to connect as leafnode to remote server \"{url}\" (attempt {attempts}): \
+             {why}; next attempt in {:.1}s",
+            pause.as_secs_f64()
+        );
+        self.effects.push(Effect::Log(Record::new(level, text)));
+    }
+
+    /// Takes in what the shard reports of a link.
+    pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
+        let mut all = self.remotes.iter_mut();
+        let Some(remote) = all.find(|one| one.retries.has_link(number)) else {
+            return;
+        };
+        match news {
+            LinkNews::Info(info) => remote.discover(info, &mut self.rng),
+            LinkNews::Synced => {}
+            LinkNews::Refused { why, wait } => remote.retries.mark_refused(why, *wait, now),
+            LinkNews::Ended { was_silent } => {
+                remote.retries.mark_ended(*was_silent, now);
+                remote.plan(self.pause_min, &mut self.rng, now);
+            }
+        }
+    }
+
+    /// In the order of the options.
+    pub fn status(&self) -> Vec<DialStatus> {
+        let status = |remote: &Remote| {
+            let configured = &remote.options.urls;
+            let others = remote.urls.iter().filter(|url| !configured.contains(url));
+            let mut others: Vec<String> = others.map(LeafUrl::to_string).collect();
+            others.sort();
+            let urls = configured.iter().map(LeafUrl::to_string);
+            DialStatus {
+                name: remote.options.account.clone(),
+                urls: urls.chain(others).collect(),
+                is_configured: true,
+                is_disabled: remote.options.is_disabled,
+                ..remote.retries.status()
+            }
+        };
+        self.remotes.iter().map(status).collect()
+    }
+}
+
+impl Remote {
+    fn new(options: Arc<LeafRemote>, rng: &mut Rng, now: Now) -> Remote {
+        let mut urls = options.urls.clone();
+        if !options.no_randomize {
+            shuffle(&mut urls, rng);
+        }
+        let phase = match options.is_disabled {
+            true => Phase::Idle,
+            false => Phase::Due(now),
+        };
+        Remote {
+            options,
+            urls,
+            retries: Retries::new(phase),
+        }
+    }
+
+    /// Replaces the discovered URLs by those of an `INFO`, if it has any.
+    fn discover(&mut self, info: &RouteInfo, rng: &mut Rng) {
+        let (scheme, told) = match self.options.urls[0].is_websocket {
+            true => ("ws", &info.ws_connect_urls),
+            false => ("nats-leaf", &info.leafnode_urls),
+        };
+        if told.is_empty() || self.options.ignores_discovered {
+            return;
+        }
+        let told = told.iter().filter(|url| url.len() <= URL_BYTES_MAX);
+        let told = told.filter_map(|url| LeafUrl::parse(&format!("{scheme}://{url}")).ok());
+        let mut told: Vec<LeafUrl> = told.take(URLS_MAX).collect();
+        shuffle(&mut told, rng);
+        let configured = &self.options.urls;
+        self.urls
+            .retain(|url| configured.contains(url) || told.contains(url));
+        // The last URL is that of the link. Its server is tried last when the link ends.
+        let current = self.urls.pop();
+        for url in told {
+            let is_it = |known: &LeafUrl| (&known.host, known.port) == (&url.host, url.port);
+            if !self.urls.iter().chain(&current).any(is_it) {
+                self.urls.push(url);
+            }
+        }
+        self.urls.extend(current);
+    }
+
+    fn plan(&mut self, min: Duration, rng: &mut Rng, now: Now) {
+        let retries = &mut self.retries;
+        let max = min.saturating_mul(GROWTH_MAX).min(PAUSE_MAX).max(min);
+        let begins_round = (retries.attempts as usize).is_multiple_of(self.urls.len());
+        let pause = if begins_round {
+            let most = retries.pause.saturating_mul(3).max(min.saturating_mul(2));
+            retries.pause = between(rng, min, most.min(max));
+            retries.pause
+        } else {
+            between(rng, min, min.saturating_mul(2))
+        };
+        retries.plan(pause, now);
+    }
+}
+
+/// Whether a link that was made for `old` is right for `new`.
+fn is_alike(old: &LeafRemote, new: &LeafRemote) -> bool {
+    let pinned = |one: &LeafRemote| one.tls.as_ref().map(|tls| tls.pinned_certs.clone());
+    let with_old_dials = LeafRemote {
+        tls: old.tls.clone(),
+        dial_timeout: old.dial_timeout,
+        first_info_timeout: old.first_info_timeout,
+        ..new.clone()
+    };
+    with_old_dials == *old && pinned(old) == pinned(new)
+}
+
+fn dialling<'a>(remotes: &'a mut [Remote], dial: &HubDial) -> Option<&'a mut Remote> {
+    let mut all = remotes.iter_mut();
+    all.find(|remote| remote.retries.phase == Phase::Dialling(dial.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::tests::met;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const ENDED: LinkNews = LinkNews::Ended { was_silent: false };
+
+    fn block(urls: &[&str], change: impl FnOnce(&mut LeafRemote)) -> Leafnodes {
+        let mut remote = LeafRemote {
+            urls: urls.iter().flat_map(|url| LeafUrl::parse(url)).collect(),
+            no_randomize: true,
+            ..LeafRemote::default()
+        };
+        change(&mut remote);
+        Leafnodes {
+            remotes: vec![remote],
+            ..Leafnodes::default()
+        }
+    }
+
+    fn hubs(urls: &[&str]) -> Hubs {
+        let mut hubs = Hubs::new("shop".to_owned(), 7);
+        hubs.configure(&block(urls, |_| {}), Now::ZERO);
+        hubs
+    }
+
+    /// The next dial, at its time.
+    fn next(hubs: &mut Hubs) -> (HubDial, Now) {
+        let at = hubs.deadline().expect("a planned dial");
+        (hubs.next_dial(at).expect("a dial"), at)
+    }
+
+    fn link(hubs: &mut Hubs, info: RouteInfo) -> (ClientNumber, Now) {
+        let (dial, at) = next(hubs);
+        let facts = hubs.dialled(&dial, met(info), at).expect("a link");
+        (facts.link.number, at)
+    }
+
+    #[test]
+    fn pauses_grow_by_chance_within_their_limits() {
+        let mut hubs = hubs(&["nats://a"]);
+        let mut pauses = Vec::new();
+        for _ in 0..200 {
+            let (dial, at) = next(&mut hubs);
+            hubs.dial_failed(&dial, "connection refused", at);
+            pauses.push(hubs.deadline().unwrap().since(at));
+        }
+        assert!(pauses[0] <= 2 * SECOND && pauses.iter().any(|pause| *pause > 20 * SECOND));
+        assert!(pauses.iter().all(|one| (SECOND..=PAUSE_MAX).contains(one)));
+        let status = &hubs.status()[0];
+        assert_eq!((status.attempts, status.link), (200, None));
+        assert_eq!(status.last_error.as_deref(), Some("connection refused"));
+    }
+
+    #[test]
+    fn discovered_servers_are_dialled_with_the_configured_login() {
+        let mut hubs = hubs(&["tls://ann:secret@a"]);
+        let info = RouteInfo {
+            leafnode_urls: vec!["a:7422".to_owned(), "b:1".to_owned()],
+            ..RouteInfo::default()
+        };
+        let (number, at) = link(&mut hubs, info);
+        assert_eq!(hubs.status()[0].urls, ["a:7422", "b:1"]);
+        assert_eq!(hubs.deadline(), None);
+        hubs.hear(number, &ENDED, at);
+        let (dial, at) = next(&mut hubs);
+        assert!(dial.url.host == "b" && dial.url.is_secure && dial.url.login.is_some());
+        hubs.dial_failed(&dial, "i/o timeout", at);
+        assert_eq!(next(&mut hubs).0.url.host, "a");
+    }
+
+    #[test]
+    fn a_lasting_refusal_delays_the_next_dial() {
+        let mut hubs = hubs(&["nats://a"]);
+        let (dial, at) = next(&mut hubs);
+        hubs.dial_failed(&dial, "remote leafnode has same cluster name", at);
+        assert_eq!(hubs.deadline(), Some(at.after(30 * SECOND)));
+        let (number, at) = link(&mut hubs, RouteInfo::default());
+        let (why, wait) = ("a loop".to_owned(), 40 * SECOND);
+        hubs.hear(number, &LinkNews::Refused { why, wait }, at);
+        hubs.hear(number, &ENDED, at);
+        assert_eq!(hubs.deadline(), Some(at.after(wait)));
+        assert_eq!(hubs.status()[0].last_error.as_deref(), Some("a loop"));
+    }
+
+    #[test]
+    fn a_reload_closes_a_link_only_for_other_terms() {
+        let mut hubs = hubs(&["nats://a"]);
+        let (_, at) = link(&mut hubs, RouteInfo::default());
+        hubs.configure(&block(&["nats://a"], |one| one.dial_timeout *= 2), at);
+        assert!(hubs.take_effects().is_empty() && hubs.deadline().is_none());
+        hubs.configure(&block(&["nats://a"], |one| one.is_hub = true), at);
+        assert_eq!(hubs.take_effects().len(), 1);
+        let (dial, at) = next(&mut hubs);
+        hubs.configure(&block(&["nats://a"], |one| one.is_disabled = true), at);
+        assert!(hubs.dialled(&dial, met(RouteInfo::default()), at).is_none());
+        assert_eq!(hubs.deadline(), None);
+    }
+
+    #[test]
+    fn a_lame_duck_dials_no_more() {
+        let mut hubs = hubs(&["nats://a"]);
+        hubs.enter_lame_duck();
+        assert!(hubs.next_dial(Now::ZERO).is_none());
+    }
+}

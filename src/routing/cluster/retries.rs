@@ -1,0 +1,148 @@
+//! How far the dials of a hub or of another cluster have come. *Control path.*
+
+use super::link::Link;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_configuration::base::log::Level;
+
+/// The log repeats a failure so seldom.
+const LOGGED_EVERY: Duration = Duration::from_secs(60);
+/// A link that ends sooner counts as a dial that has failed.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Another server may have written the text of a failure.
+const ERROR_CHARS_MAX: usize = 400;
+
+/// A remote of a leaf node, or another cluster, as the monitor shows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DialStatus {
+    /// The local account of a remote, or the name of the cluster.
+    pub name: String,
+    /// As `host:port`, the configured ones first.
+    pub urls: Vec<String>,
+    /// Otherwise another server has told of it.
+    pub is_configured: bool,
+    pub is_disabled: bool,
+    /// The number of the dialled link, while it is up.
+    pub link: Option<ClientNumber>,
+    /// Links that the other cluster has dialled.
+    pub inbound: usize,
+    /// Dials that have failed since the last link.
+    pub attempts: u32,
+    /// Why the last dial has failed, or the last link has ended. `None` while the link is up.
+    pub last_error: Option<String>,
+    /// `None` while the link is up, during a dial, and if no dial is planned.
+    pub next_try: Option<Now>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Idle,
+    Due(Now),
+    /// With the number of the dial.
+    Dialling(u64),
+    Up {
+        link: Link,
+        since: Now,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct Retries {
+    pub(super) phase: Phase,
+    pub(super) attempts: u32,
+    /// The last pause between two dials. Zero after a stable link.
+    pub(super) pause: Duration,
+    not_before: Now,
+    last_error: Option<String>,
+    logged_at: Option<Now>,
+}
+
+impl Retries {
+    pub(super) fn new(phase: Phase) -> Retries {
+        Retries {
+            phase,
+            attempts: 0,
+            pause: Duration::ZERO,
+            not_before: Now::ZERO,
+            last_error: None,
+            logged_at: None,
+        }
+    }
+
+    pub(super) fn due_at(&self) -> Option<Now> {
+        match self.phase {
+            Phase::Due(at) => Some(at),
+            _ => None,
+        }
+    }
+
+    pub(super) fn link(&self) -> Option<Link> {
+        match self.phase {
+            Phase::Up { link, .. } => Some(link),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has_link(&self, number: ClientNumber) -> bool {
+        self.link().is_some_and(|link| link.number == number)
+    }
+
+    pub(super) fn mark_up(&mut self, link: Link, now: Now) {
+        self.phase = Phase::Up { link, since: now };
+        (self.attempts, self.last_error, self.logged_at) = (0, None, None);
+    }
+
+    /// Notes why there is no link. No dial follows within `wait`.
+    pub(super) fn mark_refused(&mut self, why: &str, wait: Duration, now: Now) {
+        let visible = why.chars().filter(|letter| !letter.is_control());
+        self.last_error = Some(visible.take(ERROR_CHARS_MAX).collect());
+        self.not_before = now.after(wait);
+    }
+
+    /// Counts a failed dial. Returns the level and the reason for the log.
+    pub(super) fn mark_failed(&mut self, why: &str, wait: Duration, now: Now) -> (Level, String) {
+        self.mark_refused(why, wait, now);
+        self.attempts = self.attempts.saturating_add(1);
+        let why = self.last_error.clone().unwrap_or_default();
+        let is_news = |at| now.since(at) >= LOGGED_EVERY || !wait.is_zero();
+        if !self.logged_at.is_none_or(is_news) {
+            return (Level::Debug, why);
+        }
+        self.logged_at = Some(now);
+        (Level::Error, why)
+    }
+
+    /// The link has ended. [`Retries::plan`] follows.
+    pub(super) fn mark_ended(&mut self, was_silent: bool, now: Now) {
+        if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
+            self.pause = Duration::ZERO;
+        }
+        let why = match was_silent {
+            true => "the other server has stopped answering",
+            false => "the connection was closed",
+        };
+        self.last_error.get_or_insert_with(|| why.to_owned());
+    }
+
+    pub(super) fn plan(&mut self, pause: Duration, now: Now) {
+        self.phase = Phase::Due(now.after(pause).max(self.not_before));
+    }
+
+    /// Something has changed that may let the next dial succeed.
+    pub(super) fn hasten(&mut self, now: Now) {
+        if self.due_at().is_some() {
+            (self.phase, self.logged_at) = (Phase::Due(now), None);
+        }
+    }
+
+    pub(super) fn status(&self) -> DialStatus {
+        DialStatus {
+            link: self.link().map(|link| link.number),
+            attempts: self.attempts,
+            last_error: self.last_error.clone(),
+            next_try: self.due_at(),
+            ..DialStatus::default()
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Which servers are let in on the ports for routes and gateways. *Control path.*
+//!
+//! A password may be a bcrypt hash, so other threads compare them.
+
+use super::Shared;
+use super::connection::Broken;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::task::{spawn_blocking, spawn_local};
+use trunkline_configuration::config::Cluster;
+use trunkline_routing::auth::{ServerCredentials, judges_servers_alike};
+use trunkline_routing::cluster::{Dismissal, Family};
+
+/// The rules of each port that the server has.
+pub(super) type Rules = Vec<(Family, Cluster)>;
+
+impl Shared {
+    pub(super) async fn admits(&self, credentials: ServerCredentials, rules: Cluster) -> bool {
+        let turn = Arc::clone(&self.passwords).acquire_owned().await;
+        let is_admitted = spawn_blocking(move || {
+            let _turn = turn;
+            credentials.is_admitted(&rules)
+        });
+        is_admitted.await.unwrap_or(false)
+    }
+
+    /// Ends a handshake that has begun under other rules. The server that has dialled tries again.
+    pub(super) fn check_rules(&self, rules_number: u64) -> Result<(), Broken> {
+        let text = "the configuration was reloaded during the handshake";
+        match self.rules_number.get() == rules_number {
+            true => Ok(()),
+            false => Err(Broken::Failed(text.to_owned())),
+        }
+    }
+
+    pub(super) fn rules(&self) -> Rules {
+        let routes = self.membership.iter();
+        let routes = routes.map(|all| (Family::Routes, all.borrow().setup().options.clone()));
+        let gateways = self.gateways.iter();
+        let gateways = gateways.map(|all| (Family::Gateways, all.borrow().options().admission()));
+        routes.chain(gateways).collect()
+    }
+
+    pub(super) fn judge_links_if_changed(self: &Rc<Self>, before: &Rules) {
+        let rules = self.rules();
+        let mut pairs = before.iter().zip(&rules);
+        if pairs.all(|((_, old), (_, new))| judges_servers_alike(old, new)) {
+            return;
+        }
+        self.rules_number.set(self.rules_number.get() + 1);
+        for (family, rules) in rules {
+            let rules_number = self.rules_number.get();
+            spawn_local(Rc::clone(self).judge_links(family, Arc::new(rules), rules_number));
+        }
+    }
+
+    /// Closes the links whose credentials do not hold any more. Ends when the rules change again,
+    /// because another task takes over then.
+    async fn judge_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, rules_number: u64) {
+        let all = match family {
+            Family::Routes => self.membership().borrow().credentials(),
+            _ => self.gateways().borrow().credentials(),
+        };
+        for credentials in all {
+            let why = if credentials.is_pinned(&rules) {
+                // Not behind `passwords`: the guesses of strangers must not delay this.
+                let (judged, rules) = (credentials.clone(), Arc::clone(&rules));
+                let is_admitted = spawn_blocking(move || judged.is_admitted(&rules)).await;
+                (!is_admitted.unwrap_or(false)).then_some(Dismissal::Unauthorized)
+            } else {
+                Some(Dismissal::Unpinned)
+            };
+            if self.rules_number.get() != rules_number {
+                return;
+            }
+            let Some(why) = why else { continue };
+            match family {
+                Family::Routes => self.change(|all, now| all.lock_out(&credentials, why, now)),
+                _ => self.gateways().borrow_mut().lock_out(&credentials, why),
+            }
+            self.settle();
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! What is said on a new connection between clusters, as nats-server says it. *Control path.*
+//!
+//! ```text
+//! dialled server                     server that dials
+//!   TLS, if both have it
+//!   INFO ────────────────────────►
+//!        ◄──────────────────────── CONNECT, INFO
+//!   other clusters, RS+ … ───────►
+//! ```
+
+use super::Shared;
+use super::connection::{Broken, Connection};
+use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, NOT_AUTHORIZED};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::cluster::{Compression, Login, RouteUrl};
+use trunkline_configuration::model::Secret;
+use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
+use trunkline_routing::auth::ServerCredentials;
+use trunkline_routing::cluster::{GatewayDial, Introduction, LinkFacts};
+
+const WHAT: &str = "gateway";
+
+/// Speaks with a server of another cluster that has dialled this one.
+pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
+    let mut connection = Connection::new(socket, address);
+    let address = connection.address;
+    match welcome(&shared, &mut connection).await {
+        Ok(facts) => shared.hand_over(connection, facts),
+        Err(Broken::Closed) => {
+            let text = format!("{address} - Gateway connection closed before it was needed");
+            shared.log(Level::Debug, text);
+        }
+        Err(broken) => {
+            shared.log_of_stranger(format!("{address} - Gateway refused: {broken}"));
+            if matches!(broken, Broken::Unwanted(_) | Broken::Unexpected) {
+                // A peer that reads nothing does not get the text.
+                let _ = timeout(CONNECT_WITHIN, connection.refuse(&broken.to_string())).await;
+            }
+        }
+    }
+}
+
+async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Broken> {
+    let rules_number = shared.rules_number.get();
+    let rules = shared.gateways().borrow().options().admission();
+    let tls = shared.tls.borrow().gateways.clone();
+    let certificate = match tls {
+        Some(tls) => connection.accept_tls(&tls.acceptor, WHAT).await?,
+        None => None,
+    };
+    let (greeting, began) = (shared.gateways().borrow().own_info(), shared.clock.now());
+    let login = async {
+        connection.send(&greeting.line()).await?;
+        connection.expect_connect().await
+    };
+    let late = |_| Broken::Unwanted("Authentication Timeout".to_owned());
+    let connect = timeout(rules.auth_timeout(), login).await.map_err(late)??;
+    let round_trip = shared.clock.now().since(began);
+    if connect.gateway.is_empty() {
+        let text = "attempted to connect to gateway port";
+        return Err(Broken::Unwanted(text.to_owned()));
+    }
+    let login = Some(Login {
+        user: connect.user,
+        password: Secret::new(connect.pass),
+    });
+    let credentials = ServerCredentials { login, certificate };
+    let rest = async {
+        match shared.admits(credentials.clone(), rules).await {
+            true => connection.expect_info().await,
+            false => Err(Broken::Unwanted(NOT_AUTHORIZED.to_owned())),
+        }
+    };
+    let info = timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)??;
+    if info.gateway != connect.gateway {
+        return Err(Broken::Unexpected);
+    }
+    shared.check_rules(rules_number)?;
+    let met = introduction(&greeting, info, connection, round_trip, credentials);
+    let mut gateways = shared.gateways().borrow_mut();
+    let facts = gateways.accepted(met, shared.clock.now());
+    facts.map_err(Broken::Unwanted)
+}
+
+/// Makes the link to another cluster.
+pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
+    // A server that has answered says more than one that is down.
+    let (mut failure, mut has_answer) = (String::new(), false);
+    for url in &dial.urls {
+        let text = format!("Connecting to gateway {:?} at {url}", dial.name);
+        shared.log(Level::Debug, text);
+        let connected = shared.connect(&url.host, url.port, CONNECT_WITHIN).await;
+        let is_answer = connected.is_ok();
+        let joined = match connected {
+            Ok(connected) => join(&shared, &dial, url, connected).await,
+            Err(broken) => Err(broken),
+        };
+        match joined {
+            Ok(()) => return,
+            Err(_) if has_answer && !is_answer => {}
+            Err(broken) => (failure, has_answer) = (format!("{url}: {broken}"), is_answer),
+        }
+    }
+    let now = shared.clock.now();
+    (shared.gateways().borrow_mut()).dial_failed(&dial, &failure, now);
+    shared.settle();
+}
+
+async fn join(
+    shared: &Shared,
+    dial: &GatewayDial,
+    url: &RouteUrl,
+    (mut connection, round_trip): (Connection, Duration),
+) -> Result<(), Broken> {
+    let rules_number = shared.rules_number.get();
+    let connector = {
+        let tls = shared.tls.borrow();
+        let usual = tls.gateways.as_ref().map(|both| &both.connector);
+        tls.of_clusters.get(&dial.name).or(usual).map(Arc::clone)
+    };
+    let certificate = match &connector {
+        Some(connector) => connection.dial_tls(connector, &url.host, WHAT).await?,
+        None => None,
+    };
+    let own = shared.gateways().borrow().own_info();
+    let greetings = async {
+        let info = connection.expect_info().await?;
+        let verdict = shared.gateways().borrow().greeted(dial, &info);
+        if let Err(why) = verdict {
+            connection.refuse(&why).await;
+            return Err(Broken::Unwanted(why));
+        }
+        let login = url.login.clone().unwrap_or_default();
+        let connect = RouteConnect {
+            user: login.user,
+            pass: login.password.expose().to_owned(),
+            tls_required: connector.is_some(),
+            headers: own.headers,
+            name: own.server_id.clone(),
+            gateway: own.gateway.clone(),
+            ..RouteConnect::default()
+        };
+        let lines = [connect.line(), own.line()].concat();
+        connection.send(&lines).await?;
+        connection.expect_consent().await?;
+        Ok(info)
+    };
+    let late = |_| Broken::silent(connector.is_some(), "tls");
+    let info = timeout(HANDSHAKE_WITHIN, greetings).await.map_err(late)??;
+    shared.check_rules(rules_number)?;
+    let credentials = ServerCredentials {
+        login: None,
+        certificate,
+    };
+    let met = introduction(&own, info, &connection, round_trip, credentials);
+    let now = shared.clock.now();
+    let facts = shared.gateways().borrow_mut().dialled(dial, met, now);
+    if let Some(facts) = facts {
+        shared.hand_over(connection, facts);
+    }
+    Ok(())
+}
+
+fn introduction(
+    own: &RouteInfo,
+    mut info: RouteInfo,
+    connection: &Connection,
+    round_trip: Duration,
+    credentials: ServerCredentials,
+) -> Introduction {
+    info.headers &= own.headers;
+    Introduction {
+        info,
+        address: connection.address,
+        compression: Compression::Off,
+        round_trip,
+        credentials,
+    }
+}

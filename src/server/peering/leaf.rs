@@ -1,0 +1,277 @@
+//! What a leaf node says when it dials, as nats-server says it. *Control path.*
+//!
+//! ```text
+//! hub                                leaf node
+//!   a proxy's tunnel; TLS and the request for a WebSocket, or TLS first
+//!   INFO with a nonce ───────────►
+//!   TLS, unless it has come first
+//!        ◄──────────────────────── INFO    } only if they agree on compression;
+//!   INFO ════════════════════════►         } from here on, S2
+//!        ◄════════════════════════ CONNECT
+//!   INFO with permissions ═══════►
+//! ```
+
+use super::certificates::OfRemote;
+use super::connection::{Broken, Connection};
+use super::handshakes::{HANDSHAKE_WITHIN, stage_for};
+use super::{Shared, tunnel};
+use crate::runtime::files::tls_files::{self, ThisMachine};
+use data_encoding::BASE64URL_NOPAD;
+use nkeys::KeyPair;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::claims::{seed_in, token_in};
+use trunkline_configuration::config::Tls;
+use trunkline_configuration::config::cluster::Compression;
+use trunkline_configuration::config::leafnodes::LeafProof;
+use trunkline_configuration::config::tls::HandshakeFirst;
+use trunkline_protocols::protocol::route::greeting::{LeafConnect, PortKind, RouteInfo};
+use trunkline_protocols::wire::tls::Connector;
+use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::websocket::dial::UpgradeRequest;
+use trunkline_protocols::wire::websocket::framing::Framing;
+use trunkline_routing::auth::ServerCredentials;
+use trunkline_routing::cluster::{HubDial, Introduction};
+
+/// Makes the link of a remote.
+pub(super) fn dial(shared: Rc<Shared>, dial: HubDial) -> impl Future<Output = ()> {
+    // A reload may give the place to another remote before the task runs.
+    let tls = shared.tls.borrow().of_remotes.get(dial.index).cloned();
+    async move {
+        let url = &dial.url;
+        let text = format!("Trying to connect as leafnode to remote server on \"{url}\"");
+        shared.log(Level::Debug, text);
+        let joined = join(&shared, &dial, tls.unwrap_or_default()).await;
+        let now = shared.clock.now();
+        match joined {
+            Ok((connection, met)) => {
+                let facts = shared.hubs.borrow_mut().dialled(&dial, met, now);
+                if let Some(facts) = facts {
+                    shared.hand_over(connection, facts);
+                }
+            }
+            Err(broken) => {
+                let why = broken.to_string();
+                shared.hubs.borrow_mut().dial_failed(&dial, &why, now);
+                shared.settle();
+            }
+        }
+    }
+}
+
+async fn join(
+    shared: &Shared,
+    dial: &HubDial,
+    tls: OfRemote,
+) -> Result<(Connection, Introduction), Broken> {
+    let (remote, url) = (&dial.remote, &dial.url);
+    let signer = Signer::load(remote.proof.clone()).await?;
+    let (mut connection, round_trip) = match &remote.proxy {
+        Some(proxy) => tunnel::open(shared, proxy, tls.proxy, dial).await?,
+        None => (shared.connect(&url.host, url.port, remote.dial_timeout)).await?,
+    };
+    let greeting = greet(shared, dial, tls.hub, &mut connection).await?;
+    let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
+    let late = |_| Broken::Failed("the login has got no answer in time".to_owned());
+    let met = timeout(HANDSHAKE_WITHIN, login).await.map_err(late)??;
+    Ok((connection, met))
+}
+
+/// Sets up TLS and WebSocket. Returns the first `INFO`.
+async fn greet(
+    shared: &Shared,
+    dial: &HubDial,
+    connector: Option<Arc<Connector>>,
+    connection: &mut Connection,
+) -> Result<RouteInfo, Broken> {
+    let (remote, url) = (&dial.remote, &dial.url);
+    let wants_tls = url.is_secure || connector.is_some();
+    let is_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
+    let has_tls = wants_tls && (url.is_websocket || remote.tls.as_ref().is_some_and(is_first));
+    if has_tls {
+        secure(dial, connector.clone(), connection).await?;
+    }
+    let first = async {
+        if url.is_websocket {
+            upgrade(shared, dial, connection).await?;
+        }
+        connection.expect_info().await
+    };
+    let late = |_| Broken::silent(has_tls || url.is_websocket, "tls { handshake_first: true }");
+    let within = remote.first_info_timeout;
+    let info = timeout(within, first).await.map_err(late)??;
+    let port = info.port_kind();
+    if port != PortKind::Leaf {
+        let text = format!("attempted to connect to wrong port: this is {port}");
+        return Err(Broken::Unwanted(text));
+    }
+    match (wants_tls, info.tls_required) {
+        _ if has_tls || url.is_websocket => {}
+        (_, true) => secure(dial, connector, connection).await?,
+        (true, false) => {
+            let text = "this remote is configured for TLS, and the other server has none";
+            return Err(Broken::Unwanted(text.to_owned()));
+        }
+        (false, false) => {}
+    }
+    Ok(info)
+}
+
+/// Without a `tls` block, the authorities of the system count.
+async fn secure(
+    dial: &HubDial,
+    connector: Option<Arc<Connector>>,
+    connection: &mut Connection,
+) -> Result<(), Broken> {
+    let remote = Arc::clone(&dial.remote);
+    let of_system = move || {
+        let hosts = remote.urls.iter().map(|url| url.host.as_str());
+        tls_files::connector(&Tls::default(), hosts)
+    };
+    let connector = match connector {
+        Some(connector) => connector,
+        None => with_files(of_system).await?,
+    };
+    let secured = connection.dial_tls(&connector, &dial.url.host, "leafnode");
+    secured.await.map(drop)
+}
+
+async fn upgrade(
+    shared: &Shared,
+    dial: &HubDial,
+    connection: &mut Connection,
+) -> Result<(), Broken> {
+    let mut secrets = shared.secrets.borrow_mut().child();
+    let random = u128::from(secrets.next_u64()) << 64 | u128::from(secrets.next_u64());
+    let request = UpgradeRequest::new(random.to_le_bytes(), dial.remote.ws_no_masking);
+    connection.send(request.head(&dial.url).as_bytes()).await?;
+    let response = connection.expect_head().await?;
+    let needs_masks = request.check(&response).map_err(Broken::Failed)?;
+    connection.frame(Framing::dialled(needs_masks.then_some(secrets)))
+}
+
+async fn log_in(
+    shared: &Shared,
+    dial: &HubDial,
+    signer: Option<Signer>,
+    connection: &mut Connection,
+    mut info: RouteInfo,
+    round_trip: Duration,
+) -> Result<Introduction, Broken> {
+    let (own, remote) = (shared.own.borrow().clone(), &dial.remote);
+    let unknown = || Broken::Unwanted("unsupported leafnode compression mode".to_owned());
+    let theirs = Compression::named(&info.compression).ok_or_else(unknown)?;
+    let compression = remote.compression.agreed(theirs, round_trip);
+    if let Some(s2) = stage_for(compression) {
+        let shown = match remote.compression {
+            auto @ Compression::Auto(_) => auto,
+            _ => compression,
+        };
+        let offer = RouteInfo {
+            compression: shown.name().to_owned(),
+            ..own.clone()
+        };
+        connection.send(&offer.line()).await?;
+        connection.expect_consent().await?;
+        connection.compress(s2)?;
+        info = connection.expect_info().await?;
+    }
+    let mut connect = login(&own, dial, compression);
+    if let Some(signer) = signer {
+        signer.sign(&info.nonce, &mut connect)?;
+    }
+    connection.send(&connect.line()).await?;
+    let is_answered = info.info_on_connect;
+    while is_answered && !info.connect_info {
+        info = connection.expect_info().await?;
+    }
+    // nats-server refuses an old version right behind that `INFO`.
+    connection.check_refusal().await?;
+    info.headers &= own.headers;
+    Ok(Introduction {
+        info,
+        address: connection.address,
+        compression,
+        round_trip,
+        credentials: ServerCredentials::default(),
+    })
+}
+
+fn login(own: &RouteInfo, dial: &HubDial, compression: Compression) -> LeafConnect {
+    let (remote, login) = (&dial.remote, dial.url.login.clone().unwrap_or_default());
+    // A name without a password may be a token.
+    let token = Some(login.user.clone()).filter(|_| login.password.is_empty());
+    LeafConnect {
+        version: own.version.clone(),
+        trunkline: own.trunkline.clone(),
+        user: login.user,
+        pass: login.password.expose().to_owned(),
+        auth_token: token.unwrap_or_default(),
+        server_id: own.server_id.clone(),
+        domain: own.domain.clone(),
+        name: own.server_name.clone(),
+        is_hub: remote.is_hub,
+        cluster: dial.cluster.clone(),
+        headers: own.headers,
+        jetstream: own.jetstream,
+        deny_pub: remote.deny_imports.clone(),
+        isolate: remote.requests_isolation,
+        compress_mode: compression.name().to_owned(),
+        remote_account: remote.account.clone(),
+        protocol: own.proto,
+        ..LeafConnect::default()
+    }
+}
+
+/// The key of a user, and its token if it has one.
+struct Signer {
+    key: KeyPair,
+    token: Option<String>,
+}
+
+impl Signer {
+    /// A file is read for each dial, so a new token needs no reload.
+    async fn load(proof: Option<LeafProof>) -> Result<Option<Signer>, Broken> {
+        let read = match proof {
+            None => return Ok(None),
+            Some(LeafProof::Seed(seed)) => Signer::new(seed.expose(), None),
+            Some(LeafProof::Creds(path)) => {
+                let bytes = with_files(move || ThisMachine.read(&path)).await?;
+                let text = String::from_utf8_lossy(&bytes);
+                seed_in(&text).and_then(|seed| Signer::new(seed, Some(token_in(&text))))
+            }
+        };
+        let malformed = || Broken::Failed("Credentials file malformed".to_owned());
+        read.map(Some).ok_or_else(malformed)
+    }
+
+    fn new(seed: &str, token: Option<&str>) -> Option<Signer> {
+        let key = KeyPair::from_seed(seed).ok()?;
+        let token = token.map(str::to_owned);
+        Some(Signer { key, token })
+    }
+
+    fn sign(self, nonce: &str, connect: &mut LeafConnect) -> Result<(), Broken> {
+        let signature = self.key.sign(nonce.as_bytes());
+        let signature = signature.map_err(|error| Broken::Failed(error.to_string()))?;
+        connect.sig = BASE64URL_NOPAD.encode(&signature);
+        match self.token {
+            Some(token) => connect.jwt = token,
+            None => connect.nkey = self.key.public_key(),
+        }
+        Ok(())
+    }
+}
+
+/// Runs work that reads files on another thread.
+async fn with_files<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, Broken> {
+    let done = spawn_blocking(work).await;
+    let done = done.unwrap_or_else(|error| Err(error.to_string()));
+    done.map_err(Broken::Failed)
+}

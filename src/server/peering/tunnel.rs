@@ -1,0 +1,79 @@
+//! The way of a leaf node through an HTTP proxy. *Control path.*
+//!
+//! A connection has one stage for TLS, which is for its hub. So this thread keeps the TLS of an
+//! `https://` proxy, and passes the bytes on through a pair of sockets.
+
+use super::Shared;
+use super::connection::{Broken, Connection};
+use futures_lite::future::or;
+use rustls::pki_types::ServerName;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{copy, split};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use trunkline_configuration::config::leafnodes::HttpProxy;
+use trunkline_protocols::wire::tls::Connector;
+use trunkline_protocols::wire::websocket::dial::{check_tunnel, tunnel_request};
+use trunkline_routing::cluster::HubDial;
+
+/// A connection to the URL of the dial, and the time that the proxy took to make it.
+pub(super) async fn open(
+    shared: &Shared,
+    proxy: &HttpProxy,
+    tls: Option<Arc<Connector>>,
+    dial: &HubDial,
+) -> Result<(Connection, Duration), Broken> {
+    let within = proxy.timeout.unwrap_or(dial.remote.dial_timeout);
+    let connected = shared.connect(&proxy.host, proxy.port, within).await;
+    let failed = |why| Broken::Failed(format!("failed to connect to proxy: {why}"));
+    let (mut connection, _) = connected.map_err(failed)?;
+    if let Some(connector) = tls {
+        let secured = timeout(
+            connector.timeout,
+            relay(connection, &connector, &proxy.host),
+        )
+        .await;
+        let secured = secured.unwrap_or_else(|_| Err(Broken::late()));
+        let failed = |why| Broken::Failed(format!("proxy TLS handshake failed: {why}"));
+        connection = secured.map_err(failed)?;
+    }
+    let (request, began) = (
+        tunnel_request(&dial.url, proxy.login.as_ref()),
+        shared.clock.now(),
+    );
+    let exchange = async {
+        connection.send(request.as_bytes()).await?;
+        connection.expect_head().await
+    };
+    let response = timeout(within, exchange).await;
+    let response = response.unwrap_or_else(|_| Err(Broken::late()));
+    let failed = |why| Broken::Failed(format!("failed to read proxy response: {why}"));
+    check_tunnel(&response.map_err(failed)?).map_err(Broken::Failed)?;
+    Ok((connection, shared.clock.now().since(began)))
+}
+
+/// Speaks TLS with the proxy. Returns a connection for the plain bytes.
+async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<Connection, Broken> {
+    let name = ServerName::try_from(host.to_owned());
+    let name = name.map_err(|error| Broken::Failed(error.to_string()))?;
+    let (address, client) = (outer.address, Arc::clone(&connector.config));
+    let secured = TlsConnector::from(client).connect(name, outer.into_socket());
+    let (mut from_proxy, mut to_proxy) = split(secured.await?);
+    let (mut ours, theirs) = UnixStream::pair()?;
+    spawn_local(async move {
+        let (mut from_link, mut to_link) = ours.split();
+        let (inwards, outwards) = (
+            copy(&mut from_proxy, &mut to_link),
+            copy(&mut from_link, &mut to_proxy),
+        );
+        // The link notices the end of its socket, and logs it.
+        let _ = or(inwards, outwards).await;
+    });
+    // A connection only reads and writes, which is the same for both kinds of sockets.
+    let socket = TcpStream::from_std(OwnedFd::from(theirs.into_std()?).into())?;
+    Ok(Connection::new(socket, address))
+}

@@ -1,0 +1,172 @@
+//! What this server tells other servers of itself. *At start and on reload.*
+
+use super::process_files::addresses;
+use crate::peering::{Certificates, Setup};
+use std::net::SocketAddr;
+use trunkline_configuration::config::{Cluster, Gateway, HostPort, Leafnodes, Options, Placement};
+use trunkline_configuration::config::{host_port, listening_host};
+use trunkline_protocols::protocol::info::Topology;
+use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo, Rules};
+use trunkline_routing::cluster::{self, GatewaySetup};
+use trunkline_shards::session::settings::Settings;
+
+/// The addresses of the open ports.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ports {
+    pub(super) clients: Option<SocketAddr>,
+    pub(super) websocket: Option<SocketAddr>,
+    pub(super) routes: Option<SocketAddr>,
+    pub(super) gateways: Option<SocketAddr>,
+    pub(super) leafs: Option<SocketAddr>,
+}
+
+/// The setup of the thread that makes links.
+pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Certificates) -> Setup {
+    let (options, own) = (&settings.options, own_info(settings));
+    let gateway = options.gateway.as_ref().zip(ports.gateways);
+    let gateway = gateway.map(|(options, address)| GatewaySetup {
+        own: gateway_info(&own, options, address),
+        options: options.clone(),
+    });
+    let cluster = options.cluster.as_ref().zip(ports.routes);
+    let cluster = cluster.map(|(cluster, address)| {
+        let system = settings.system.map(|id| settings.accounts.name(id));
+        let system = system.map(str::to_owned);
+        let system = system.filter(|name| !cluster.accounts.contains(name));
+        let gateway_url = gateway.as_ref().map(|it| it.own.gateway_url.clone());
+        cluster::Setup {
+            own: RouteInfo {
+                gateway_url: gateway_url.unwrap_or_default(),
+                ..route_info(settings, cluster, address, ports)
+            },
+            pinned: system.into_iter().chain(cluster.accounts.clone()).collect(),
+            // Under light load all clients are on the first shard, and no other one is woken. With
+            // leaf nodes or gateways, all links must be there.
+            shards: match options.placement {
+                Placement::Spread if !options.has_edges() => u8::try_from(shards).unwrap_or(1),
+                Placement::Spread | Placement::Pack => 1,
+            },
+            options: cluster.clone(),
+        }
+    });
+    Setup {
+        own: RouteInfo {
+            jetstream: settings.info.jetstream,
+            domain: settings.info.domain.clone(),
+            ..own
+        },
+        cluster,
+        gateway,
+        leafnodes: options.leafnodes.clone().unwrap_or_default(),
+        topology: Topology {
+            leafnode_urls: leaf_urls(options, ports),
+            ..Topology::clone(&settings.info.topology)
+        },
+        tls,
+    }
+}
+
+/// The address at which leaf nodes reach this server, unless they are not to learn it.
+pub(super) fn leaf_urls(options: &Options, ports: &Ports) -> Vec<String> {
+    let leaf = options.leaf_port().filter(|leaf| !leaf.no_advertise);
+    let reached = |(leaf, address): (&Leafnodes, _)| {
+        let (host, port) = reachable(leaf.advertise.as_ref(), &leaf.host, address);
+        host_port(&host, port)
+    };
+    leaf.zip(ports.leafs).map(reached).into_iter().collect()
+}
+
+/// What the `INFO` of every kind of link says.
+fn own_info(settings: &Settings) -> RouteInfo {
+    let info = &settings.info;
+    RouteInfo {
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
+        version: info.version.clone(),
+        trunkline: info.trunkline.clone(),
+        proto: ROUTE_PROTOCOL,
+        go: info.go.clone(),
+        headers: info.headers,
+        max_payload: i64::from(settings.options.max_payload),
+        ..RouteInfo::default()
+    }
+}
+
+fn gateway_info(own: &RouteInfo, gateway: &Gateway, address: SocketAddr) -> RouteInfo {
+    let (host, port) = reachable(gateway.advertise.as_ref(), &gateway.host, address);
+    RouteInfo {
+        gateway_url: host_port(&host, port),
+        host,
+        port,
+        auth_required: gateway.login.is_some(),
+        tls_required: gateway.tls.is_some(),
+        tls_verify: gateway.tls.is_some(),
+        gateway: gateway.name.clone(),
+        gateway_nrp: true,
+        gateway_iom: true,
+        ..own.clone()
+    }
+}
+
+fn route_info(
+    settings: &Settings,
+    cluster: &Cluster,
+    address: SocketAddr,
+    ports: &Ports,
+) -> RouteInfo {
+    let (topology, options) = (&settings.info.topology, &settings.options);
+    let advertised = cluster.advertise.as_ref();
+    let host = advertised.map_or_else(|| listening_host(&cluster.host), |at| &at.host);
+    let port = advertised.and_then(|at| at.port);
+    let port = port.unwrap_or_else(|| address.port());
+    let url = advertised.map(|_| format!("nats-route://{}/", host_port(host, port)));
+    let websocket = options.websocket.as_ref();
+    let websocket = websocket.and_then(|websocket| websocket.advertise.as_ref());
+    let permissions = cluster.permissions.as_ref();
+    RouteInfo {
+        host: host.to_owned(),
+        port,
+        auth_required: cluster.login.is_some(),
+        tls_required: cluster.tls.is_some(),
+        tls_verify: cluster.tls.is_some(),
+        ip: url.unwrap_or_default(),
+        cluster: topology.cluster.clone(),
+        cluster_dynamic: topology.is_dynamic,
+        connect_urls: urls(options.client_advertise.as_ref(), ports.clients),
+        ws_connect_urls: urls(websocket, ports.websocket),
+        leafnode_urls: leaf_urls(options, ports),
+        compression: cluster.compression.name().to_owned(),
+        import: permissions.and_then(|both| Rules::of(&both.publish)),
+        export: permissions.and_then(|both| Rules::of(&both.subscribe)),
+        lnoc: true,
+        lnocu: true,
+        route_pool_size: i64::from(cluster.pool_size),
+        ..own_info(settings)
+    }
+}
+
+/// Where clients reach a listener, as `host:port`. Clients on other machines cannot use a loopback
+/// address, so a listener on all addresses leaves these out.
+fn urls(advertised: Option<&HostPort>, listening: Option<SocketAddr>) -> Vec<String> {
+    let Some(listening) = listening else {
+        return Vec::new();
+    };
+    if let Some(HostPort { host, port }) = advertised {
+        return vec![host_port(host, port.unwrap_or(listening.port()))];
+    }
+    let is_useful = |one: &SocketAddr| !listening.ip().is_unspecified() || !one.ip().is_loopback();
+    let useful = addresses(listening).filter(is_useful);
+    useful.map(|address| address.to_string()).collect()
+}
+
+/// The one host and port at which other servers reach a listener. For a listener on all addresses
+/// that is the first one, and a loopback address only if there is no other.
+fn reachable(advertised: Option<&HostPort>, host: &str, listening: SocketAddr) -> (String, u16) {
+    if let Some(HostPort { host, port }) = advertised {
+        return (host.clone(), port.unwrap_or(listening.port()));
+    }
+    let all = addresses(listening).filter(|_| listening.ip().is_unspecified());
+    let best = all.min_by_key(|address| address.ip().is_loopback());
+    let host = best.map_or_else(|| listening_host(host).to_owned(), |it| it.ip().to_string());
+    (host, listening.port())
+}
