@@ -41,6 +41,20 @@ pub struct EventServer<'a> {
     pub time: &'a str,
 }
 
+/// The event of a server with a gateway about an account that has a leaf node there.
+#[derive(Debug, Serialize)]
+pub struct LeafConnected<'a> {
+    pub server: EventServer<'a>,
+    #[serde(rename = "acc")]
+    pub account: &'a str,
+}
+
+impl LeafConnected<'_> {
+    pub fn subject(account: &str) -> String {
+        format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
+    }
+}
+
 impl<'a> EventServer<'a> {
     /// The server that sends `info` to its clients. `time` is RFC 3339.
     pub fn new(info: &'a ServerInfo, sequence: u64, time: &'a str) -> EventServer<'a> {

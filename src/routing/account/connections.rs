@@ -9,6 +9,8 @@ use trunkline_configuration::base::ids::AccountId;
 pub struct Change {
     pub account: AccountId,
     pub has_joined: bool,
+    /// It is a leaf node, and does not count among the clients.
+    pub is_leaf: bool,
     /// There is a subscription to the events about the number of clients.
     pub is_wanted: bool,
 }

@@ -256,6 +256,17 @@ impl Account {
         max.map_or(0, |max| self.connections().saturating_sub(max))
     }
 
+    /// How many leaf nodes of this server are above the limit.
+    pub fn leaf_surplus(&self) -> u32 {
+        let max = self.leafnodes.share_of(self.limits.leafnodes_max);
+        max.map_or(0, |max| self.leafnodes().saturating_sub(max))
+    }
+
+    /// Whether it has clients or leaf nodes on this server.
+    pub fn is_in_use(&self) -> bool {
+        self.connections() > 0 || self.leafnodes() > 0
+    }
+
     fn connections_max(&self) -> Option<u32> {
         self.connections.share_of(self.limits.connections_max)
     }

@@ -151,11 +151,6 @@ impl Links {
         }
     }
 
-    /// What has passed routes.
-    pub fn traffic_of(&self, account: AccountId) -> LinkTraffic {
-        self.traffic_by(account, Family::Routes)
-    }
-
     pub fn traffic_by(&self, account: AccountId, family: Family) -> LinkTraffic {
         self.traffic
             .get(account)

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ShardId};
 use trunkline_jetstream::home::Purging;
+use trunkline_routing::cluster::EDGE_SHARD;
 use trunkline_shards::session::moving::Immovable;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::WantedSubscriptions;
@@ -195,8 +196,8 @@ impl MonitorContext {
         self.surveyor.purge_some(account).await.map_err(text_of)
     }
 
-    /// Closes the newest clients of an account that is above its limit, `max` at most. Returns how
-    /// many were chosen.
+    /// Closes the newest clients and leaf nodes of an account that is above its limits, `max` of
+    /// each at most. Returns how many were chosen.
     ///
     /// # Errors
     /// When a shard does not answer.
@@ -216,7 +217,25 @@ impl MonitorContext {
             let outcome = self.surveyor.run(*shard, Command::KeepToLimits(*id));
             outcome.await.map_err(text_of)?;
         }
-        Ok(newest.len())
+        Ok(newest.len() + self.close_surplus_leafs(account, max).await?)
+    }
+
+    async fn close_surplus_leafs(&self, account: AccountId, max: u32) -> Result<usize, String> {
+        let of = self.server_state.accounts.get(account);
+        let count = of.map_or(0, |account| account.leaf_surplus().min(max)) as usize;
+        if count == 0 {
+            return Ok(0);
+        }
+        let command = Command::CloseSurplusLeafs(account, count);
+        match self
+            .surveyor
+            .run(EDGE_SHARD, command)
+            .await
+            .map_err(text_of)?
+        {
+            Outcome::Clients(closed) => Ok(closed.len()),
+            _ => Ok(0),
+        }
     }
 
     /// Waits until the other servers have all subscriptions that this one has now.

@@ -15,7 +15,9 @@ use trunkline_configuration::base::clock::{Now, WallClock};
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::model::Account;
 use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_routing::cluster::Family;
 use trunkline_shards::session::route::RouteRecord;
+use trunkline_shards::shard::survey::WantedEdges;
 
 /// Everything that a page may ask. When the server reads its configuration again, a page that is
 /// being made keeps the state that it began with.
@@ -30,6 +32,7 @@ pub struct MonitorContext {
     wall: WallClock,
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
+    distant_servers: Rc<Cell<usize>>,
 }
 
 /// The processor time of the process when a page last showed it.
@@ -66,6 +69,7 @@ impl MonitorContext {
             wall: server_state.clock.wall(),
             load: Rc::default(),
             watchers: Rc::default(),
+            distant_servers: Rc::default(),
             server_state,
             newest,
         }
@@ -98,12 +102,55 @@ impl MonitorContext {
         self.time_of_day(self.server_state.clock.now())
     }
 
-    /// The links to other servers. Outside a cluster no shard is asked.
+    /// The routes to other servers. Outside a cluster no shard is asked.
     pub(super) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
         match self.server_state.route_address {
             Some(_) => self.surveyor.links().await,
             None => Ok(Vec::new()),
         }
+    }
+
+    /// The links of all leaf nodes, the oldest first. Without any, no shard is asked.
+    pub(super) async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        if self.server_state.options.leafnodes.is_none() {
+            return Ok(Vec::new());
+        }
+        let scan = self.surveyor.scan().await?;
+        let edges = scan.edges(WantedEdges::all(Family::Leafs)).await?;
+        Ok(edges.into_iter().map(|edge| edge.link).collect())
+    }
+
+    /// The same for gateways. They are few, so this does not wait for other pages.
+    pub(super) async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        if self.server_state.options.gateway.is_none() {
+            return Ok(Vec::new());
+        }
+        let wanted = WantedEdges::all(Family::Gateways);
+        let edges = self.surveyor.edges(wanted, |_| Ok(())).await?;
+        Ok(edges.into_iter().map(|edge| edge.link).collect())
+    }
+
+    /// The number of leaf nodes in all accounts.
+    pub(super) fn leaf_count(&self) -> u64 {
+        let state = &self.server_state;
+        let accounts = state
+            .options
+            .leafnodes
+            .iter()
+            .flat_map(|_| state.accounts.iter());
+        accounts
+            .map(|(_, account)| u64::from(account.leafnodes()))
+            .sum()
+    }
+
+    /// Notes how many servers without a route to this one share its system account.
+    pub fn set_distant_servers(&self, count: usize) {
+        self.distant_servers.set(count);
+    }
+
+    /// This server, and all others that it knows of.
+    pub(super) fn active_servers(&self) -> usize {
+        1 + self.server_state.mesh.server_ids.len() + self.distant_servers.get()
     }
 
     /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.

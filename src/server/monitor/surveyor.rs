@@ -222,8 +222,8 @@ pub(super) struct InAccount {
     pub(super) subscriptions: usize,
     /// Sums over its closed connections.
     pub(super) ended: Ended,
-    /// To and from other servers.
-    pub(super) routed: LinkTraffic,
+    /// To and from other servers, by the `Family` of the links.
+    pub(super) routed: [LinkTraffic; 3],
 }
 
 impl PerAccount {
@@ -238,7 +238,7 @@ impl PerAccount {
             together.sums.add(&account.sums);
             together.subscriptions += account.subscriptions;
             together.ended.add(&account.ended);
-            together.routed.add(&account.routed);
+            together.add_routed(&account.routed);
         }
         together
     }
@@ -252,7 +252,13 @@ impl InAccount {
     fn add(&mut self, counts: &AccountCounts) {
         self.subscriptions += counts.subscriptions;
         self.ended.add(&counts.ended);
-        self.routed.add(&counts.routed);
+        self.add_routed(&counts.routed);
+    }
+
+    fn add_routed(&mut self, routed: &[LinkTraffic; 3]) {
+        for (sum, more) in self.routed.iter_mut().zip(routed) {
+            sum.add(more);
+        }
     }
 
     /// All messages that its clients have published.
@@ -295,7 +301,7 @@ impl EndedDuringScan {
         let is_counted = self.counted.get(piece).is_none_or(|next| number < *next);
         let piece = connection.id.slot.0 / SURVEYED_CONNECTIONS;
         let was_gone = self.scanned.get(piece as usize);
-        !is_counted && was_gone.is_none_or(|next| number < *next)
+        !is_counted && !connection.is_leaf && was_gone.is_none_or(|next| number < *next)
     }
 }
 

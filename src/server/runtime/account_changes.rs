@@ -77,8 +77,12 @@ impl AccountChanges {
 impl Noted {
     fn note(&mut self, change: Change) {
         let before = self.clients.remove(change.account).unwrap_or_default();
-        debug_assert!(change.has_joined || before > 0, "only who came goes");
+        debug_assert!(
+            change.has_joined || change.is_leaf || before > 0,
+            "only who came goes"
+        );
         let clients = match change.has_joined {
+            _ if change.is_leaf => before,
             true => before + 1,
             false => before.saturating_sub(1),
         };
@@ -126,6 +130,7 @@ mod tests {
         Change {
             account: AccountId(account),
             has_joined,
+            is_leaf: false,
             is_wanted: true,
         }
     }
@@ -154,6 +159,18 @@ mod tests {
         assert_eq!(taken(&changes), []);
         changes.note(change(2, true));
         assert_eq!(taken(&changes), [(2, 3)]);
+    }
+
+    #[test]
+    fn a_leaf_node_is_a_change_but_no_client() {
+        let changes = AccountChanges::default();
+        for (is_leaf, has_joined) in [(true, true), (false, true), (true, false)] {
+            changes.note(Change {
+                is_leaf,
+                ..change(2, has_joined)
+            });
+        }
+        assert_eq!(taken(&changes), [(2, 0), (2, 1), (2, 1)]);
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl Service {
     }
 }
 
-/// What another server of the cluster says.
+/// What another server says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerEvent {
     /// Its statistics, or the number of an account's clients.

@@ -1,13 +1,13 @@
-//! What the system services of a cluster tell each other. Subjects and JSON are nats-server's
-//! (`events.go`).
+//! What the system services of all servers with one system account tell each other, over routes,
+//! gateways and leaf nodes. Subjects and JSON are nats-server's (`events.go`).
 //!
 //! Invariant: a message of another server only changes state. The work that follows is done once
 //! for many messages, so a flood of them causes no larger flood.
 
 use super::catalogue::PeerEvent;
-use super::envelope::json;
+use super::envelope::{EnvelopeWriter, json};
 use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
-use super::peers::Peers;
+use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, publish};
 use crate::monitor::MonitorContext;
@@ -17,7 +17,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
-use trunkline_routing::account::Accounts;
+use trunkline_configuration::config::Options;
+use trunkline_protocols::events::LeafConnected;
+use trunkline_routing::account::{Account, Accounts};
 
 /// The least time between two greetings of new servers.
 const GREETINGS_APART: Duration = Duration::from_millis(250);
@@ -41,7 +43,7 @@ pub(super) struct Cluster {
     to_tell: BTreeSet<AccountId>,
     /// Accounts whose number of clients this server wants.
     to_ask: BTreeSet<AccountId>,
-    /// Accounts with more clients than their limit allows.
+    /// Accounts with more clients or leaf nodes than their limits allow.
     crowded: BTreeSet<AccountId>,
 }
 
@@ -61,6 +63,8 @@ struct Update {
     acc: String,
     #[serde(default)]
     conns: u32,
+    #[serde(default)]
+    leafnodes: u32,
 }
 
 #[derive(Deserialize)]
@@ -80,7 +84,7 @@ impl Cluster {
         let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
         match event {
             PeerEvent::Update => self.hear_update(&message.body, context),
-            PeerEvent::Departure => self.peers.forget_clients(token(2)),
+            PeerEvent::Departure => self.peers.depart(token(2)),
             PeerEvent::SubscriptionCount => {
                 let count = String::from_utf8_lossy(&message.body).parse().unwrap_or(0);
                 let number = token(3).parse().unwrap_or(0);
@@ -99,7 +103,7 @@ impl Cluster {
         context: &MonitorContext,
     ) -> bool {
         let state = context.server_state();
-        let is_taken = state.options.cluster.is_some() && message.reply.starts_with(COUNTS_INBOX);
+        let is_taken = has_peers(&state.options) && message.reply.starts_with(COUNTS_INBOX);
         let name = account_in(&message.subject).filter(|_| is_taken);
         let account = name.and_then(|name| state.accounts.named(name.as_bytes()));
         self.to_tell.extend(account);
@@ -112,7 +116,7 @@ impl Cluster {
         if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
             self.find_crowded(old, &state.accounts);
         }
-        if state.options.cluster.is_none() {
+        if !has_peers(&state.options) {
             return;
         }
         self.peers.link(&state.mesh.server_ids, context.clock());
@@ -130,7 +134,7 @@ impl Cluster {
 
     /// Notes the accounts whose new tokens allow fewer clients than they have.
     fn find_crowded(&mut self, old: &Accounts, accounts: &Accounts) {
-        let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(|one| one.surplus() > 0);
+        let is_crowded = |id: &AccountId| accounts.get(*id).is_some_and(is_over_limit);
         if accounts.succeeds(old) {
             let changed = accounts.changed_since(old);
             self.crowded
@@ -209,7 +213,11 @@ impl Cluster {
             (self.has_newcomer, self.greets_from) = (false, now.after(GREETINGS_APART));
             for (id, account) in state.accounts.iter() {
                 self.to_tell.insert(id);
-                if account.limits.connections_max.is_some() {
+                if state.options.gateway.is_some() && account.leafnodes() > 0 {
+                    tell_of_leafs(&account.name, handler, conversation);
+                }
+                let limits = &account.limits;
+                if limits.connections_max.is_some() || limits.leafnodes_max.is_some() {
                     self.to_ask.insert(id);
                 }
             }
@@ -226,7 +234,7 @@ impl Cluster {
         }
         let has_clients = |id: &AccountId| {
             let account = state.accounts.get(*id).filter(|_| *id != AccountId::GLOBAL);
-            account.is_some_and(|account| account.connections() > 0)
+            account.is_some_and(Account::is_in_use)
         };
         let to_tell = std::mem::take(&mut self.to_tell).into_iter();
         DueEvents {
@@ -243,16 +251,22 @@ impl Cluster {
         };
         self.has_newcomer |= self.peers.hear(&update.server.id, context.clock());
         if let Some(account) = state.accounts.named(update.acc.as_bytes()) {
-            self.peers.count(&update.server.id, account, update.conns);
+            let counts = Counts {
+                clients: update.conns,
+                leafs: update.leafnodes,
+            };
+            self.peers.count(&update.server.id, account, counts);
         }
     }
 
-    /// Tells the accounts how many clients they have on other servers.
+    /// Tells the accounts how many clients and leaf nodes they have on other servers.
     fn apply_counts(&mut self, context: &MonitorContext) {
-        for (id, clients) in self.peers.take_changed() {
+        context.set_distant_servers(self.peers.distant_count());
+        for (id, counts) in self.peers.take_changed() {
             if let Some(account) = context.server_state().accounts.get(id) {
-                account.set_remote_connections(clients);
-                if account.surplus() > 0 {
+                account.set_remote_connections(counts.clients);
+                account.set_remote_leafnodes(counts.leafs);
+                if is_over_limit(account) {
                     self.crowded.insert(id);
                 }
             }
@@ -260,9 +274,32 @@ impl Cluster {
     }
 }
 
+/// Whether the server may have links to others.
+pub(super) fn has_peers(options: &Options) -> bool {
+    options.cluster.is_some() || options.has_edges()
+}
+
+fn is_over_limit(account: &Account) -> bool {
+    account.surplus() > 0 || account.leaf_surplus() > 0
+}
+
+/// A name with white space cannot be part of a subject.
+fn fits_subject(account: &str) -> bool {
+    !account.is_empty() && !account.contains(char::is_whitespace)
+}
+
+/// Repeats the event about a leaf node for a server that has missed it.
+fn tell_of_leafs(account: &str, handler: &RequestHandler, conversation: &mut Conversation) {
+    if fits_subject(account) {
+        let time = EnvelopeWriter::time(&handler.context);
+        let server = handler.envelope.stamp(&handler.context, &time);
+        let event = json(&LeafConnected { server, account });
+        conversation.publish_later(&LeafConnected::subject(account), b"", &event);
+    }
+}
+
 fn ask_for_counts(account: &str, context: &MonitorContext, conversation: &mut Conversation) {
-    // A name with white space cannot be part of a subject.
-    if !account.is_empty() && !account.contains(char::is_whitespace) {
+    if fits_subject(account) {
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
         let reply = format!("{COUNTS_INBOX}{}", context.server_state().info.server_id);
         conversation.request_later(&subject, &reply, b"", b"");

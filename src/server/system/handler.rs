@@ -4,6 +4,7 @@
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
+use super::cluster::has_peers;
 use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
@@ -119,6 +120,18 @@ impl RequestHandler {
             context,
             ..self.clone()
         }
+    }
+
+    /// Adds the services for other servers if a reload has brought the first remote. Returns their
+    /// subjects.
+    pub(super) fn add_services(&mut self, before: &MonitorContext) -> Vec<String> {
+        let may_link = |context: &MonitorContext| has_peers(&context.server_state().options);
+        if may_link(before) || !may_link(&self.context) {
+            return Vec::new();
+        }
+        let (subjects, services): (Vec<_>, Vec<_>) = services(&self.context).into_iter().unzip();
+        let known = std::mem::replace(&mut self.services, services.into()).len();
+        subjects.into_iter().skip(known).collect()
     }
 
     /// The subjects to subscribe to.
@@ -434,7 +447,7 @@ impl RequestHandler {
         };
         let account = self.account_named(options.text("acc"))?;
         let server_state = self.context.server_state();
-        let has_clients = server_state.accounts.get(account)?.connections() > 0;
+        let has_clients = server_state.accounts.get(account)?.is_in_use();
         if !has_clients {
             return None;
         }
@@ -582,7 +595,8 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
         let service = Service::Tokens(*service);
         ((*subject).to_owned(), service)
     }));
-    if state.options.cluster.is_some() {
+    // These come last, because a reload may add them with the first remote.
+    if has_peers(&state.options) {
         let info = &state.info;
         all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
         all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));

@@ -53,7 +53,7 @@ use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::{OfAccount, Service};
 pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
-use cluster::Cluster;
+use cluster::{Cluster, has_peers};
 use envelope::EnvelopeWriter;
 use futures_lite::future::{or, yield_now};
 use handler::{Publication, RequestHandler};
@@ -294,7 +294,7 @@ impl SystemService {
                     // In a cluster every login is an event. A storm of them must not keep the
                     // service from its requests.
                     let options = &self.handler.context.server_state().options;
-                    if options.cluster.is_some() {
+                    if has_peers(options) {
                         self.events_before_changes = EVENTS_AT_ONCE;
                     }
                     let changes = self.account_changes.take();
@@ -353,7 +353,7 @@ impl SystemService {
             let context = &self.handler.context;
             let options = &context.server_state().options;
             // New links and new tokens bring work of their own.
-            let is_followed = options.cluster.is_some() || options.trust().is_some();
+            let is_followed = has_peers(options) || options.trust().is_some();
             if self.is_busy[Asker::Operator as usize] || !is_followed {
                 std::future::pending::<()>().await;
             }
@@ -377,8 +377,13 @@ impl SystemService {
         if Rc::ptr_eq(&newest, &self.handler.context) {
             return Ok(());
         }
-        let with_newest = Rc::new(self.handler.with(newest));
-        let before = std::mem::replace(&mut self.handler, with_newest);
+        let mut with_newest = self.handler.with(newest);
+        let added = with_newest.add_services(&self.handler.context);
+        let before = std::mem::replace(&mut self.handler, Rc::new(with_newest));
+        if !added.is_empty() {
+            conversation.subscribe(&added).await?;
+            self.token_sync.ask_soon();
+        }
         self.cluster.refresh(&before.context, &self.handler.context);
         if before.context.server_state().info.labels
             == self.handler.context.server_state().info.labels
@@ -583,7 +588,7 @@ impl SystemService {
             return Ok(());
         }
         let accounts = self.handler.context.server_state().accounts.iter();
-        let in_use = accounts.filter(|(_, account)| account.connections() > 0);
+        let in_use = accounts.filter(|(_, account)| account.is_in_use());
         let in_use: Vec<AccountId> = in_use.map(|(id, _)| id).collect();
         for accounts in self.heartbeat.due(now, in_use).chunks(ACCOUNTS_AT_ONCE) {
             self.publish_accounts(accounts, conversation).await?;

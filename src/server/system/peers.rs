@@ -1,5 +1,5 @@
-//! The other servers, as their events describe them: which there are, and how many clients each has
-//! in each account (nats-server `updateRemoteServer`).
+//! The other servers, as their events describe them: which there are, and how many clients and leaf
+//! nodes each has in each account (nats-server `updateRemoteServer`).
 //!
 //! Invariants
 //! - The counts of a server end when it says that it stops, when its last link ends, or when it has
@@ -14,8 +14,8 @@ use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
 
-/// Servers without a link that are remembered.
-const SERVERS_MAX: usize = 1024;
+/// Servers without a route that are remembered. Each leaf node may share the system account.
+const SERVERS_MAX: usize = 1 << 15;
 const SERVER_ID_BYTES_MAX: usize = 128;
 /// Pairs of an account and a server with clients in it. Further ones are ignored.
 const COUNTS_MAX: usize = 1 << 18;
@@ -27,11 +27,20 @@ pub(super) struct Peers {
     /// By server id.
     servers: BTreeMap<Rc<str>, Peer>,
     linked: BTreeSet<String>,
-    /// No count is 0.
-    counts: BTreeMap<AccountId, BTreeMap<Rc<str>, u32>>,
+    /// Those that are heard without a route: in other clusters, or beyond leaf nodes.
+    distant: BTreeSet<Rc<str>>,
+    /// Servers without clients and leaf nodes in an account are not here.
+    counts: BTreeMap<AccountId, BTreeMap<Rc<str>, Counts>>,
     counts_len: usize,
     /// Accounts whose counts have changed.
     changed: BTreeSet<AccountId>,
+}
+
+/// What an account has on other servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) clients: u32,
+    pub(super) leafs: u32,
 }
 
 #[derive(Debug)]
@@ -58,15 +67,15 @@ impl Peers {
     }
 
     /// Notes how many clients a server has in an account. [`Peers::hear`] comes first.
-    pub(super) fn count(&mut self, server: &str, account: AccountId, clients: u32) {
+    pub(super) fn count(&mut self, server: &str, account: AccountId, count: Counts) {
         let known = self.servers.get_key_value(server);
         let Some((server, _)) = known.filter(|(_, peer)| !peer.has_left) else {
             return;
         };
         let counts = self.counts.entry(account).or_default();
         self.counts_len -= usize::from(counts.remove(server).is_some());
-        if clients > 0 && self.counts_len < COUNTS_MAX {
-            counts.insert(Rc::clone(server), clients);
+        if count != Counts::default() && self.counts_len < COUNTS_MAX {
+            counts.insert(Rc::clone(server), count);
             self.counts_len += 1;
         }
         if counts.is_empty() {
@@ -75,8 +84,19 @@ impl Peers {
         self.changed.insert(account);
     }
 
-    /// Forgets the clients of a server.
-    pub(super) fn forget_clients(&mut self, server: &str) {
+    /// A server says that it stops. Only the end of its route tells that of a server with one.
+    pub(super) fn depart(&mut self, server: &str) {
+        self.forget_clients(server);
+        if self.distant.remove(server) {
+            self.servers.remove(server);
+        }
+    }
+
+    pub(super) fn distant_count(&self) -> usize {
+        self.distant.len()
+    }
+
+    fn forget_clients(&mut self, server: &str) {
         if !self.servers.contains_key(server) {
             return;
         }
@@ -106,8 +126,12 @@ impl Peers {
                 self.add(server, now, true);
             }
         }
-        self.servers
-            .retain(|server, peer| !peer.has_left || !linked.contains(&**server));
+        for server in linked.iter().map(String::as_str) {
+            self.distant.remove(server);
+            if self.servers.get(server).is_some_and(|peer| peer.has_left) {
+                self.servers.remove(server);
+            }
+        }
     }
 
     /// Forgets the servers that have been silent for too long.
@@ -117,6 +141,7 @@ impl Peers {
         for server in silent.map(|(id, _)| Rc::clone(id)).collect::<Vec<_>>() {
             self.forget_clients(&server);
             self.servers.remove(&server);
+            self.distant.remove(&server);
         }
     }
 
@@ -125,12 +150,15 @@ impl Peers {
         self.counts.get(&account).map_or(0, BTreeMap::len)
     }
 
-    /// The accounts whose counts have changed, each with its clients on all other servers.
-    pub(super) fn take_changed(&mut self) -> Vec<(AccountId, u32)> {
+    /// The accounts whose counts have changed, each with its sum over all other servers.
+    pub(super) fn take_changed(&mut self) -> Vec<(AccountId, Counts)> {
         let changed = std::mem::take(&mut self.changed);
         let sum = |account| {
             let counts = self.counts.get(&account).into_iter().flatten();
-            let sum = counts.fold(0, |sum: u32, (_, count)| sum.saturating_add(*count));
+            let sum = counts.fold(Counts::default(), |sum, (_, count)| Counts {
+                clients: sum.clients.saturating_add(count.clients),
+                leafs: sum.leafs.saturating_add(count.leafs),
+            });
             (account, sum)
         };
         changed.into_iter().map(sum).collect()
@@ -138,7 +166,11 @@ impl Peers {
 
     fn add(&mut self, server: &str, heard_at: Now, has_left: bool) {
         let peer = Peer { heard_at, has_left };
-        self.servers.insert(server.into(), peer);
+        let server: Rc<str> = server.into();
+        if !has_left && !self.linked.contains(&*server) {
+            self.distant.insert(Rc::clone(&server));
+        }
+        self.servers.insert(server, peer);
     }
 }
 
@@ -148,11 +180,15 @@ mod tests {
 
     const A: AccountId = AccountId(2);
 
+    fn of(clients: u32) -> Counts {
+        Counts { clients, leafs: 0 }
+    }
+
     fn with_counts(counts: &[(&str, u32)]) -> Peers {
         let mut peers = Peers::default();
         for (server, clients) in counts {
             peers.hear(server, Now::ZERO);
-            peers.count(server, A, *clients);
+            peers.count(server, A, of(*clients));
         }
         peers
     }
@@ -164,10 +200,10 @@ mod tests {
     #[test]
     fn the_last_counts_are_summed() {
         let mut peers = with_counts(&[("x", 5), ("y", 1), ("x", 2), ("z", 4), ("z", 0)]);
-        assert_eq!(peers.take_changed(), [(A, 3)]);
+        assert_eq!(peers.take_changed(), [(A, of(3))]);
         assert_eq!(peers.servers_in(A), 2);
-        peers.count("z", A, u32::MAX);
-        assert_eq!(peers.take_changed(), [(A, u32::MAX)]);
+        peers.count("z", A, of(u32::MAX));
+        assert_eq!(peers.take_changed(), [(A, of(u32::MAX))]);
     }
 
     #[test]
@@ -175,7 +211,7 @@ mod tests {
         let mut peers = with_counts(&[("x", 2), ("y", 1)]);
         assert!(!peers.hear("y", Now::ZERO.after(Duration::from_secs(1))));
         peers.sweep(Now::ZERO.after(SILENCE_MAX));
-        assert_eq!(peers.take_changed(), [(A, 1)]);
+        assert_eq!(peers.take_changed(), [(A, of(1))]);
         assert!(peers.hear("x", Now::ZERO.after(SILENCE_MAX)));
     }
 
@@ -185,10 +221,32 @@ mod tests {
         peers.link(&only("x"), Now::ZERO);
         peers.link(&BTreeSet::new(), Now::ZERO);
         assert!(!peers.hear("x", Now::ZERO));
-        peers.count("x", A, 1);
-        assert_eq!(peers.take_changed(), [(A, 0)]);
+        peers.count("x", A, of(1));
+        assert_eq!(peers.take_changed(), [(A, of(0))]);
         peers.link(&only("x"), Now::ZERO);
         assert!(peers.hear("x", Now::ZERO));
+    }
+
+    #[test]
+    fn leaf_nodes_count_without_clients() {
+        let (mut peers, leafs) = (with_counts(&[("x", 2), ("y", 0)]), 3);
+        peers.count("y", A, Counts { clients: 0, leafs });
+        assert_eq!(peers.take_changed(), [(A, Counts { clients: 2, leafs })]);
+        peers.depart("y");
+        assert_eq!(peers.take_changed(), [(A, of(2))]);
+    }
+
+    #[test]
+    fn a_server_is_distant_until_it_has_a_route_or_is_gone() {
+        let mut peers = with_counts(&[("x", 0), ("y", 0), ("z", 0)]);
+        assert_eq!(peers.distant_count(), 3);
+        peers.link(&only("x"), Now::ZERO);
+        peers.depart("y");
+        peers.link(&BTreeSet::new(), Now::ZERO);
+        peers.hear("x", Now::ZERO);
+        assert_eq!(peers.distant_count(), 1);
+        peers.sweep(Now::ZERO.after(SILENCE_MAX));
+        assert_eq!(peers.distant_count(), 0);
     }
 
     #[test]
@@ -205,12 +263,12 @@ mod tests {
     fn counts_are_limited() {
         let mut peers = with_counts(&[("y", 0)]);
         let max = u32::try_from(COUNTS_MAX).expect("a small number");
-        (0..max).for_each(|account| peers.count("y", AccountId(account), 1));
+        (0..max).for_each(|account| peers.count("y", AccountId(account), of(1)));
         peers.hear("x", Now::ZERO);
-        peers.count("x", A, 1);
+        peers.count("x", A, of(1));
         assert_eq!(peers.servers_in(A), 1);
         peers.forget_account(AccountId(7));
-        peers.count("x", A, 1);
+        peers.count("x", A, of(1));
         assert_eq!(peers.servers_in(A), 2);
     }
 }

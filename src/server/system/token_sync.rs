@@ -1,4 +1,4 @@
-//! The full resolvers of a cluster exchange their tokens, so a server that has missed a push
+//! The full resolvers of a system exchange their tokens, so a server that has missed a push
 //! catches up. The exchange is nats-server's (`DirAccResolver`).
 //!
 //! A server sends the hash of its directory when it meets a new server, and after each `interval`.
@@ -9,6 +9,7 @@
 //! - The tokens that wait are limited in bytes. Further ones come again in the next round.
 
 use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
+use super::cluster::has_peers;
 use super::handler::{Publication, RequestHandler};
 use crate::runtime::files::token_files;
 use nkeys::KeyPairType;
@@ -77,7 +78,7 @@ impl TokenSync {
         }
         let offered = std::mem::take(&mut self.offered);
         self.offered_bytes = 0;
-        let trust = options.trust().filter(|_| options.cluster.is_some());
+        let trust = options.trust().filter(|_| has_peers(options));
         let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
             self.asks_at = Now::NEVER;
             return None;

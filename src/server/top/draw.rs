@@ -94,6 +94,7 @@ fn foot_line(state: &State, input: &Input) -> (String, Style) {
             } else {
                 let direction = if options.is_reversed { " reversed" } else { "" };
                 let order = match options.with_streams {
+                    _ if options.with_edges => "e connections".to_owned(),
                     true => "v connections".to_owned(),
                     false => format!("o sort [{}{direction}]", options.sort.name()),
                 };
@@ -121,6 +122,7 @@ o NAME Enter     sort connections by NAME (flag -sort):
 n NUMBER Enter   show the first NUMBER lines (flag -n)
 r                reverse the order
 v                show streams and consumers, or connections (flag -streams)
+e                show leaf nodes and gateways, or connections (flag -edges)
 s                show or hide subscriptions (flag -u)
 b                show bytes with units, or all digits (flag -b)
 d                show addresses, or host names (flag -lookup)

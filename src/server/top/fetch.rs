@@ -4,6 +4,7 @@
 //! - An answer has limits ([`ANSWER_MAX`], [`PAGE_MAX`]): another program may listen at the
 //!   address.
 
+use super::edges::Edges;
 use super::request::Source;
 use super::sample::{Connections, Sample};
 use super::state::Options;
@@ -127,12 +128,16 @@ impl Reader {
             limit,
             with_subscriptions,
             with_streams,
+            with_edges,
             ..
         } = options;
         let sort = sort.of_server();
         let subscriptions = u8::from(*with_subscriptions);
         let (mut connections, mut streams) = (Connections::default(), Streams::default());
-        if *with_streams {
+        let mut edges = Edges::default();
+        if *with_edges {
+            edges = Edges::new(self.page("/leafz")?, self.page("/gatewayz")?);
+        } else if *with_streams {
             streams = self.page("/jsz?accounts=1&streams=1&consumers=1")?;
         } else {
             connections = self.page(&format!(
@@ -145,6 +150,7 @@ impl Reader {
             server,
             connections,
             streams,
+            edges,
         })
     }
 

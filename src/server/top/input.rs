@@ -99,7 +99,12 @@ impl Input {
                 return Outcome::Ask;
             }
             KeyCode::Char('v') => {
-                options.with_streams = !options.with_streams;
+                (options.with_streams, options.with_edges) = (!options.with_streams, false);
+                self.scroll = 0;
+                return Outcome::Ask;
+            }
+            KeyCode::Char('e') => {
+                (options.with_streams, options.with_edges) = (false, !options.with_edges);
                 self.scroll = 0;
                 return Outcome::Ask;
             }
@@ -304,6 +309,8 @@ mod tests {
         } = keyboard.options;
         assert!(raw_bytes && with_subscriptions && with_streams && is_reversed);
         assert!(with_names && as_rates && recent_only);
+        assert_eq!(keyboard.write("e"), Outcome::Ask);
+        assert!(keyboard.options.with_edges && !keyboard.options.with_streams);
         keyboard.write("?");
         assert_eq!(keyboard.input.mode, Mode::Help);
         assert_eq!(

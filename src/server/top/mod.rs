@@ -12,12 +12,14 @@
 //! | `names` | the threads that look up host names |
 //! | `state` | rates, rows and their order |
 //! | `streams`, `replicas` | the list of streams and consumers; leaders and replicas |
+//! | `edges` | the list of leaf nodes and gateways |
 //! | `history` | the traffic of the session, as sparklines |
 //! | `summary`, `table`, `figure` | lines, cells and numbers as text |
 //! | `snapshot` | the text that `-o` writes |
 //! | `input`, `draw`, `screen` | keys, the screen, and the loop between them |
 
 mod draw;
+mod edges;
 mod fetch;
 mod figure;
 mod history;

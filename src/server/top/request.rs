@@ -81,6 +81,7 @@ pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
         raw_counts: is_for_programs,
         with_subscriptions: matches.get_flag("u"),
         with_streams: matches.get_flag("streams"),
+        with_edges: matches.get_flag("edges"),
         with_names: matches.get_flag("lookup"),
         as_rates: false,
         recent_only: false,
@@ -185,6 +186,13 @@ fn command() -> Command {
                 .long("streams")
                 .help("Show streams and consumers instead of connections")
                 .action(ArgAction::SetTrue),
+        )
+        .arg(
+            Arg::new("edges")
+                .long("edges")
+                .help("Show leaf nodes and gateways instead of connections")
+                .action(ArgAction::SetTrue)
+                .conflicts_with("streams"),
         )
         .arg(
             Arg::new("lookup")

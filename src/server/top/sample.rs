@@ -1,14 +1,15 @@
-//! One reading of `/varz`, and of `/connz` or `/jsz`: the fields that are shown. Pure.
+//! One reading of `/varz`, and of the pages of one list: the fields that are shown. Pure.
 //!
 //! - Every field may be missing, because old servers have fewer.
 //! - Clients choose their names, languages and versions. Such text is made printable here, so that
 //!   a client cannot send commands to the operator's terminal.
 
+use super::edges::Edges;
 use super::streams::Streams;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
-/// The pages, and when they were read. One of the two lists is empty.
+/// The pages, and when they were read. Only one of the lists is filled.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Sample {
     /// The time since `top` started.
@@ -16,6 +17,7 @@ pub(super) struct Sample {
     pub(super) server: Server,
     pub(super) connections: Connections,
     pub(super) streams: Streams,
+    pub(super) edges: Edges,
 }
 
 /// From `/varz`.
@@ -109,7 +111,7 @@ pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String,
     Ok(printable(text.unwrap_or_default()))
 }
 
-fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let texts: Vec<String> = list(deserializer)?;
     Ok(texts.into_iter().map(printable).collect())
 }

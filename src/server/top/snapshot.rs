@@ -110,6 +110,7 @@ pub(super) mod tests {
             server,
             connections,
             streams: crate::top::streams::tests::page(sum + 10),
+            edges: crate::top::edges::Edges::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! The server sorts the connections before it cuts the list, so that the first of many thousands
 //! are seen. Servers do not know rates: connections are sorted by rate here.
 
+use super::edges::{EdgeRow, Edges};
 use super::figure::as_float;
 use super::history::History;
 use super::sample::{Connection, Sample, Server, Traffic};
@@ -26,6 +27,8 @@ pub(super) struct Options {
     pub(super) with_subscriptions: bool,
     /// Streams and consumers instead of connections.
     pub(super) with_streams: bool,
+    /// Leaf nodes and gateways instead of connections.
+    pub(super) with_edges: bool,
     /// Host names instead of addresses, where there is one.
     pub(super) with_names: bool,
     /// Traffic per second instead of the sum since the connection began.
@@ -169,6 +172,7 @@ pub(super) struct State {
     /// Without its lines, which are in `stream_rows`.
     stream_totals: Streams,
     stream_rows: Vec<StreamRow>,
+    edges: Edges,
     host_names: HashMap<IpAddr, Rc<str>>,
     /// Why the last request failed.
     fault: Option<String>,
@@ -189,6 +193,7 @@ impl State {
             rows: Vec::new(),
             stream_totals: Streams::default(),
             stream_rows: Vec::new(),
+            edges: Edges::default(),
             host_names: HashMap::new(),
             fault: None,
         }
@@ -201,6 +206,7 @@ impl State {
             server,
             connections,
             mut streams,
+            mut edges,
         } = sample;
         // A key asks for a sample at once. It may come right after the last one: then rates are
         // still the differences to the sample before that.
@@ -233,6 +239,18 @@ impl State {
             }
         }
         self.stream_totals = streams;
+        if self.options.is_reversed {
+            edges.rows.reverse();
+        }
+        edges.rows.truncate(self.options.limit as usize);
+        for row in &mut edges.rows {
+            row.rates = before
+                .zip(row.traffic())
+                .and_then(|(before, (id, traffic))| {
+                    Rates::between(*before.connections.get(&id)?, traffic, passed)
+                });
+        }
+        self.edges = edges;
         if self.options.sort == SortKey::Rate {
             let rate = |row: &Row| row.rates.map_or(-1.0, Rates::msgs);
             self.rows
@@ -253,11 +271,13 @@ impl State {
     fn counts(&self) -> Option<Counts> {
         let server = self.server.as_ref()?;
         let identified = |row: &Row| (row.connection.cid, row.connection.traffic);
+        // Links have their numbers from the same sequence.
+        let links = self.edges.rows.iter().filter_map(EdgeRow::traffic);
         Some(Counts {
             at: self.at,
             server_id: server.server_id.clone(),
             server: server.traffic,
-            connections: self.rows.iter().map(identified).collect(),
+            connections: self.rows.iter().map(identified).chain(links).collect(),
             streams: self.stream_rows.iter().map(StreamRow::moved).collect(),
         })
     }
@@ -300,9 +320,14 @@ impl State {
         &self.stream_rows
     }
 
+    pub(super) fn edges(&self) -> &Edges {
+        &self.edges
+    }
+
     /// The number of lines in the table.
     pub(super) fn line_count(&self) -> usize {
         match self.options.with_streams {
+            _ if self.options.with_edges => self.edges.rows.len(),
             true => self.stream_rows.len(),
             false => self.rows.len(),
         }
@@ -338,6 +363,7 @@ pub(super) mod tests {
             raw_counts: false,
             with_subscriptions: false,
             with_streams: false,
+            with_edges: false,
             with_names: false,
             as_rates: false,
             recent_only: false,
@@ -376,6 +402,7 @@ pub(super) mod tests {
                 list: connections.iter().map(connection).collect(),
             },
             streams: Streams::default(),
+            edges: Edges::default(),
         }
     }
 

@@ -59,9 +59,18 @@ pub(super) fn server(state: &State) -> Vec<String> {
 /// What the table lists.
 pub(super) fn list(state: &State) -> String {
     match state.options.with_streams {
+        _ if state.options.with_edges => edges(state),
         true => streams(state),
         false => connections(state),
     }
+}
+
+fn edges(state: &State) -> String {
+    let edges = state.edges();
+    format!(
+        "Leaf nodes: {}  Gateway links: {}  Down: {}",
+        edges.leafs, edges.gateways, edges.down
+    )
 }
 
 fn streams(state: &State) -> String {

@@ -3,8 +3,8 @@
 //! A column is as wide as its widest cell, up to a limit. A narrow screen shows fewer columns, but
 //! all digits of those: half a number would be a wrong number.
 
-use super::figure;
 use super::state::{Options, Rates, Row, State};
+use super::{edges, figure};
 use unicode_width::UnicodeWidthStr;
 
 /// A column for lines of the type `R`, and what makes the text of a cell.
@@ -147,9 +147,15 @@ fn byte_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
 fn host(row: &Row, options: &Options) -> String {
     let (ip, port) = (&row.connection.ip, row.connection.port);
     match &row.host_name {
+        Some(name) if options.with_names && port != 0 => format!("{name}:{port}"),
+        _ => address(ip, port),
+    }
+}
+
+pub(super) fn address(ip: &str, port: u32) -> String {
+    match port {
         // A client on a Unix socket has no port.
-        _ if port == 0 => ip.clone(),
-        Some(name) if options.with_names => format!("{name}:{port}"),
+        0 => ip.to_owned(),
         _ if ip.contains(':') => format!("[{ip}]:{port}"),
         _ => format!("{ip}:{port}"),
     }
@@ -176,6 +182,7 @@ impl Table {
     pub(super) fn of(state: &State) -> Table {
         let options = &state.options;
         match options.with_streams {
+            _ if options.with_edges => Table::with(edges::COLUMNS, &state.edges().rows, options),
             true => Table::with(&state.stream_totals().columns(), state.streams(), options),
             false => Table::new(state.rows(), options),
         }

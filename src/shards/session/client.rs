@@ -102,11 +102,12 @@ impl Client {
         context.log.debug(|| self.user.endpoint.line(text));
     }
 
-    fn description(&self) -> Description<'_> {
+    pub(super) fn description(&self) -> Description<'_> {
         Description {
             user: &self.user,
             intake: &self.intake,
             active_at: &self.active_at,
+            link: None,
         }
     }
 

@@ -102,14 +102,14 @@ impl ConnectedUser {
             self.member.rules.keep_to(user);
         }
         if self.member.is_counted {
-            events::report_account_change(account, true, context);
+            events::report_account_change(self, true, context);
         }
         Ok(())
     }
 
     fn leave_account(&mut self, context: &mut Context<'_>) {
         if self.member.leave(context.settings) {
-            events::report_account_change(self.account(), false, context);
+            events::report_account_change(self, false, context);
         }
     }
 
@@ -121,8 +121,7 @@ impl ConnectedUser {
             && context.settings.options.trust().is_some()
             && !self.member.is_leaf;
         if !is_chosen_elsewhere && self.member.give_way(context.settings) {
-            let account = self.account();
-            events::report_account_change(account, false, context);
+            events::report_account_change(self, false, context);
             return Err(self.refuse_for_account(context));
         }
         let subscriptions = self.member.subscriptions.len();

@@ -3,6 +3,7 @@
 use super::connected_user::ConnectedUser;
 use super::intake::Intake;
 use super::record::ConnectionRecord;
+use super::route::Route;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -21,6 +22,8 @@ pub struct Description<'a> {
     pub(super) intake: &'a Intake,
     /// When the client last published, subscribed, or sent `CONNECT`.
     pub(super) active_at: &'a Now,
+    /// For a leaf node: its link, which counts in place of its user.
+    pub(super) link: Option<&'a Route>,
 }
 
 impl<'a> Description<'a> {
@@ -74,12 +77,14 @@ impl<'a> Description<'a> {
 
     /// Zero while it is not known.
     pub fn round_trip(self) -> Duration {
-        self.user.endpoint.round_trip
+        self.link
+            .map_or(self.user.endpoint.round_trip, Route::round_trip)
     }
 
     /// Messages that the client has published.
     pub fn received(self) -> Traffic {
-        self.user.member.published
+        self.link
+            .map_or(self.user.member.published, Route::received)
     }
 
     /// How often a consumer of its messages has paused it.
@@ -88,7 +93,8 @@ impl<'a> Description<'a> {
     }
 
     pub fn subscription_count(self) -> usize {
-        self.user.member.subscriptions.len()
+        let own = self.user.member.subscriptions.len();
+        self.link.map_or(own, Route::subscription_count)
     }
 
     /// In no order.
@@ -118,6 +124,7 @@ impl<'a> Description<'a> {
             id: self.id(),
             number: self.number(),
             origin: self.address().clone(),
+            is_leaf: self.user.endpoint.kind.is_leaf(),
             protocol: self.user.endpoint.protocol(),
             account: self.account(),
             user: self.user().into(),

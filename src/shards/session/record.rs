@@ -19,6 +19,7 @@ pub struct ConnectionRecord {
     pub id: ConnectionId,
     pub number: ClientNumber,
     pub origin: PeerAddress,
+    pub is_leaf: bool,
     /// `nats` or `websocket`.
     pub protocol: &'static str,
     pub account: AccountId,

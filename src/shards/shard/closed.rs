@@ -19,6 +19,7 @@ use trunkline_configuration::base::limits::{
     CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX,
 };
 use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::router::Traffic;
 
 /// Closed connections of one shard, oldest first.
 #[derive(Debug)]
@@ -135,7 +136,7 @@ impl Sessions {
             if self.router.links.get(id.slot).is_none() {
                 history.delivered_to_others.add(sent);
             }
-            return;
+            return self.remember_link(id, reason);
         };
         history.tally.ended += 1;
         history.tally.stale += u64::from(reason == CloseReason::StaleConnection);
@@ -156,6 +157,30 @@ impl Sessions {
         };
         self.history.closed.add(connection);
         self.router.charge(work);
+    }
+
+    /// The messages of links are counted by account as they pass, so none are added here.
+    fn remember_link(&mut self, id: ConnectionId, reason: CloseReason) {
+        let Some(link) = self.router.links.get(id.slot) else {
+            return;
+        };
+        let (history, family) = (&mut self.history, link.kind.family() as usize);
+        let is_slow = reason.is_slowness();
+        history.tally.slow_links[family] += u64::from(is_slow);
+        history.tally.stale_links[family] += u64::from(reason == CloseReason::StaleConnection);
+        let Some(leaf) = self.slots.listed_in(id.slot) else {
+            return;
+        };
+        let nothing = Traffic::default();
+        history.ended.add(leaf.account(), nothing, nothing, is_slow);
+        if history.closed.has_room() {
+            history.closed.add(ClosedConnection {
+                record: leaf.record(&self.router.outboxes),
+                stopped_at: self.now,
+                reason,
+                subscriptions: Vec::new(),
+            });
+        }
     }
 
     /// The subscriptions that are remembered with a client: as many as there is room for.
@@ -184,7 +209,6 @@ mod tests {
     use std::time::Duration;
     use trunkline_configuration::base::clock::Now;
     use trunkline_configuration::base::ids::{AccountId, ClientNumber, Slot};
-    use trunkline_routing::router::Traffic;
 
     fn ended(number: u64, subscriptions: usize) -> ClosedConnection {
         let subscription = SubscriptionRecord {
@@ -205,6 +229,7 @@ mod tests {
                 },
                 number: ClientNumber(number),
                 origin: SocketAddr::from(([127, 0, 0, 1], 1)).into(),
+                is_leaf: false,
                 protocol: "nats",
                 account: AccountId::GLOBAL,
                 user: "".into(),

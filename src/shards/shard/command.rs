@@ -16,7 +16,7 @@ use trunkline_routing::auth::{Explanation, Operation, explain};
 /// Something to do or to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Close this client.
+    /// Close this client or leaf node.
     Kick(ClientNumber),
     /// Tell this client that the server is about to go.
     Warn(ClientNumber),
@@ -30,7 +30,9 @@ pub enum Command {
     Newest(AccountId, usize),
     /// Close this client if its account has too many.
     KeepToLimits(ConnectionId),
-    /// The links of the shard.
+    /// Close the newest leaf nodes of an account that has too many, so many at most.
+    CloseSurplusLeafs(AccountId, usize),
+    /// The routes of the shard.
     Routes,
     /// Begins a flush of each of them.
     FlushRoutes,
@@ -66,7 +68,8 @@ pub enum Outcome {
 impl Sessions {
     pub(super) fn run(&mut self, command: &Command) -> Outcome {
         let outcome = match command {
-            Command::Kick(number) => match self.numbered(*number).map(|client| client.id()) {
+            Command::Kick(number) => match self.numbered_or_leaf(*number).map(|client| client.id())
+            {
                 Some(id) => {
                     self.close(id, CloseReason::Kicked);
                     Outcome::Done
@@ -77,7 +80,7 @@ impl Sessions {
                 Some(id) => self.warn(id),
                 None => Outcome::NoSuchClient,
             },
-            Command::Permissions(number) => match self.numbered(*number) {
+            Command::Permissions(number) => match self.numbered_or_leaf(*number) {
                 Some(client) => Outcome::Permissions {
                     allowed: client.permissions().cloned(),
                     until: client.identity().ends_at(),
@@ -94,6 +97,9 @@ impl Sessions {
             Command::KeepToLimits(id) => {
                 self.close_if_surplus(*id);
                 Outcome::Done
+            }
+            Command::CloseSurplusLeafs(account, max) => {
+                Outcome::Clients(self.close_surplus_leafs(*account, *max))
             }
             Command::FlushRoutes => Outcome::Flushing(self.flush_routes()),
             Command::Routes => Outcome::Routes(self.route_records()),
@@ -146,6 +152,10 @@ impl Sessions {
             self.log.debug(|| client.line(text));
         }
         Outcome::Done
+    }
+
+    fn numbered_or_leaf(&self, number: ClientNumber) -> Option<Description<'_>> {
+        self.numbered(number).or_else(|| self.numbered_leaf(number))
     }
 
     pub(super) fn numbered(&self, number: ClientNumber) -> Option<Description<'_>> {

@@ -22,6 +22,9 @@ pub struct Tally {
     pub slow_consumers_pending: u64,
     pub slow_consumers_deadline: u64,
     pub stale: u64,
+    /// Links that were closed as slow, and as stale, by their `Family`.
+    pub slow_links: [u64; 3],
+    pub stale_links: [u64; 3],
     pub pauses: u64,
     /// Connections whose session is over.
     pub ended: u64,

@@ -3,6 +3,7 @@
 use super::Shard;
 use super::sessions::Sessions;
 use crate::session::Session;
+use crate::session::description::Description;
 use crate::session::role::{Context, Handled};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
 use crate::session::settings::Settings;
@@ -12,7 +13,7 @@ use trunkline_configuration::base::ids::Slot;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_routing::cluster::EDGE_SHARD;
 use trunkline_routing::cluster::{LinkFacts, LinkOrder};
-use trunkline_routing::router::Router;
+use trunkline_routing::router::{Edge, Router};
 
 /// Patterns that one page of a link's subscriptions looks at.
 const PATTERNS_AT_ONCE: u32 = 512;
@@ -99,13 +100,38 @@ impl Sessions {
         page.unwrap_or_default()
     }
 
+    pub(super) fn numbered_leaf(&self, number: ClientNumber) -> Option<Description<'_>> {
+        self.route(self.numbered_link(number)?)?.describe_leaf()
+    }
+
+    /// Closes the newest leaf nodes of an account that is above its limit, `max` at most. Returns
+    /// those that were chosen.
+    pub(super) fn close_surplus_leafs(
+        &mut self,
+        account: AccountId,
+        max: usize,
+    ) -> Vec<(ClientNumber, ConnectionId)> {
+        let is_of = |edge: &Edge| edge.account == Some(account);
+        let edges = self.router.links.edges_from(Slot(0));
+        let leafs = edges.filter(|link| link.edge.as_ref().is_some_and(is_of));
+        let mut newest: Vec<_> = leafs.map(|link| (link.number, link.id)).collect();
+        newest.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
+        newest.truncate(max);
+        for (_, id) in &newest {
+            self.step(*id, |session, context| {
+                session.keep_to_limits(context).map(|_| ())
+            });
+        }
+        newest
+    }
+
     fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
         let edges = self.router.links.edges_from(Slot(0));
         let mut links = self.router.links.iter().chain(edges);
         Some(links.find(|link| link.number == number)?.id)
     }
 
-    fn route(&self, id: ConnectionId) -> Option<&Route> {
+    pub(super) fn route(&self, id: ConnectionId) -> Option<&Route> {
         self.slots.get(id)?.as_route()
     }
 

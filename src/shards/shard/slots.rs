@@ -114,6 +114,13 @@ impl Slots {
         self.get(id)?.describe()
     }
 
+    /// The client or the leaf node in a slot. `/connz` lists both.
+    pub(super) fn listed_in(&self, slot: Slot) -> Option<Description<'_>> {
+        let session = self.in_slot(slot)?;
+        let leaf = || session.as_route()?.describe_leaf();
+        session.describe().or_else(leaf)
+    }
+
     /// All clients. That takes long when there are many.
     pub(super) fn clients(&self) -> impl Iterator<Item = Description<'_>> {
         (0..self.bound()).filter_map(|slot| self.client_in(Slot(slot)))

@@ -9,16 +9,19 @@
 //!   exactly one page.
 //! - No message costs anything for the monitor's sake.
 
+mod edges;
 mod replicas;
 mod streams;
 mod subjects;
 
 use super::ended::Ended;
 use super::sessions::Sessions;
+use super::slots::Slots;
 use super::{Shard, Snapshot};
 use crate::session::description::Description;
 use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
 use crate::session::slow_consumer::SlowConsumer;
+pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor};
@@ -34,6 +37,7 @@ use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
+use trunkline_routing::cluster::Family;
 use trunkline_routing::interest::{Interest, Listed, SubscriptionId};
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
@@ -67,6 +71,11 @@ pub enum SurveyQuery {
     Subjects {
         from: SubscriptionId,
         below: Arc<Below>,
+    },
+    /// Leaf nodes or gateways.
+    Edges {
+        from: EdgeCursor,
+        wanted: Arc<WantedEdges>,
     },
     /// The consumers that were too slow lately.
     SlowConsumers,
@@ -126,6 +135,11 @@ pub enum SurveyPage {
         ending_here: usize,
         next: Option<SubscriptionId>,
     },
+    /// A link with many subscriptions is on several pages in a row.
+    Edges {
+        edges: Vec<EdgeRecord>,
+        next: Option<EdgeCursor>,
+    },
     /// The last one at the end.
     SlowConsumers(Vec<SlowConsumer>),
     StreamTotals {
@@ -173,7 +187,8 @@ pub struct AccountCounts {
     pub account: AccountId,
     pub subscriptions: usize,
     pub ended: Ended,
-    pub routed: LinkTraffic,
+    /// By [`Family`].
+    pub routed: [LinkTraffic; 3],
 }
 
 /// Sums over connections.
@@ -294,7 +309,9 @@ impl<'a> Survey<'a> {
             SurveyQuery::Connections { from, wanted } => self.ranked(*from, wanted),
             SurveyQuery::Records { of } => {
                 let ids = of.iter().take(SURVEYED_RECORDS);
-                let clients = ids.filter_map(|id| self.sessions.slots.client(*id));
+                let slots = &self.sessions.slots;
+                let open = ids.filter(|id| slots.is_current(**id));
+                let clients = open.filter_map(|id| slots.listed_in(id.slot));
                 let records = clients.map(|client| client.record(&self.sessions.router.outboxes));
                 SurveyPage::Records(records.collect())
             }
@@ -318,6 +335,7 @@ impl<'a> Survey<'a> {
                 take,
             } => self.subscriptions(*from, wanted, *skip, *take),
             SurveyQuery::Subjects { from, below } => self.subjects(*from, below),
+            SurveyQuery::Edges { from, wanted } => self.edges(from, wanted),
             SurveyQuery::SlowConsumers => {
                 SurveyPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
             }
@@ -352,7 +370,7 @@ impl<'a> Survey<'a> {
 
     fn sums(&self, from: u32) -> SurveyPage {
         let mut by_account: BTreeMap<AccountId, Sums> = BTreeMap::new();
-        let (clients, next) = self.clients_from(from);
+        let (clients, next) = self.clients_from(from, Slots::client_in);
         for client in clients {
             let slot = client.id().slot;
             let pending = self.sessions.router.outboxes.pending(slot);
@@ -379,7 +397,8 @@ impl<'a> Survey<'a> {
             account,
             subscriptions: self.sessions.subscriptions_of(account),
             ended: self.sessions.history.ended.of(account),
-            routed: self.sessions.router.links.traffic_of(account),
+            routed: [Family::Routes, Family::Leafs, Family::Gateways]
+                .map(|family| self.sessions.router.links.traffic_by(account, family)),
         });
         let counts: Vec<AccountCounts> = counts.collect();
         let is_full = counts.len() == SURVEYED_ACCOUNTS;
@@ -395,7 +414,7 @@ impl<'a> Survey<'a> {
     fn ranked(&self, from: u32, wanted: &WantedConnections) -> SurveyPage {
         let mut of_account = 0;
         let mut ranked = Vec::new();
-        let (clients, next) = self.clients_from(from);
+        let (clients, next) = self.clients_from(from, Slots::listed_in);
         for client in clients {
             if wanted
                 .account
@@ -445,13 +464,17 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The clients in the next slots, and the slot to go on with.
-    fn clients_from(&self, from: u32) -> (impl Iterator<Item = Description<'a>>, Option<u32>) {
+    /// What `find` finds in the next slots, and the slot to go on with.
+    fn clients_from(
+        &self,
+        from: u32,
+        find: fn(&'a Slots, Slot) -> Option<Description<'a>>,
+    ) -> (impl Iterator<Item = Description<'a>>, Option<u32>) {
         let end = from.saturating_add(SURVEYED_CONNECTIONS);
         let sessions = self.sessions;
         let slots = &sessions.slots;
         let bound = slots.bound();
-        let clients = (from..end.min(bound)).filter_map(|slot| slots.client_in(Slot(slot)));
+        let clients = (from..end.min(bound)).filter_map(move |slot| find(slots, Slot(slot)));
         (clients, (end < bound).then_some(end))
     }
 

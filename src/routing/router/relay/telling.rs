@@ -55,6 +55,13 @@ impl Relayed {
         all.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
     }
 
+    /// What it has from `first` on, by account and name.
+    pub fn iter_from(&self, first: Entry<'_>) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        let name = book::name_of(first.pattern, first.queue);
+        let rest = self.weights.range((first.account, name, Box::default())..);
+        rest.map(|((account, name, _), _)| entry_of(*account, name))
+    }
+
     fn source_of(&self, tag: &[u8]) -> (Source, Option<Arc<[u8]>>) {
         match self.kind {
             LinkKind::Route if tag.is_empty() => (Source::Route, None),

@@ -14,6 +14,7 @@ use crate::monitor::surveyor::{InAccount, PerAccount};
 use detail::AccountDetail;
 use serde::Serialize;
 use trunkline_configuration::base::ids::AccountId;
+use trunkline_routing::cluster::Family;
 use trunkline_routing::router::Traffic;
 
 pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -74,12 +75,7 @@ pub(in crate::monitor) async fn figures<'a>(
 ) -> Result<Vec<(AccountId, AccountStat<'a>)>, Refusal> {
     let figures = context.surveyor.scan().await?.accounts().await?;
     let accounts = context.accounts().filter(|(id, _)| wanted.contains(id));
-    let stats = accounts.map(|(id, account)| {
-        (
-            id,
-            AccountStat::new(&account.name, account.tag(), &figures.of(id)),
-        )
-    });
+    let stats = accounts.map(|(id, _)| (id, AccountStat::of(context, id, &figures)));
     Ok(stats.collect())
 }
 
@@ -143,11 +139,13 @@ impl<'a> Accstatz<'a> {
     ) -> Accstatz<'a> {
         let stats = context
             .accounts()
-            .map(|(id, account)| AccountStat::new(&account.name, account.tag(), &figures.of(id)));
+            .map(|(id, _)| AccountStat::of(context, id, figures));
         Accstatz {
             server_id: &context.server_state.info.server_id,
             now: Time(context.now()),
-            account_statz: stats.filter(|stat| with_unused || stat.conns > 0).collect(),
+            account_statz: stats
+                .filter(|stat| with_unused || stat.total_conns > 0)
+                .collect(),
         }
     }
 }
@@ -161,19 +159,32 @@ impl<'a> AccountStat<'a> {
     /// Replaces the number of clients by that of a past moment.
     pub fn count(&mut self, connections: u64) {
         self.conns = connections;
-        self.total_conns = connections;
+        self.total_conns = connections + self.leafnodes;
     }
 
-    pub(super) fn new(acc: &'a str, name: &'a str, figures: &InAccount) -> AccountStat<'a> {
+    fn of(context: &'a MonitorContext, id: AccountId, figures: &PerAccount) -> AccountStat<'a> {
+        let (name, tag) = (context.account_name(id), context.account_tag(id));
+        AccountStat::new(name, tag, &figures.of(id), leaf_count(context, id))
+    }
+
+    pub(super) fn new(
+        acc: &'a str,
+        name: &'a str,
+        figures: &InAccount,
+        leafnodes: u64,
+    ) -> AccountStat<'a> {
         AccountStat {
             acc,
             name,
             conns: figures.sums.connections,
-            leafnodes: 0,
-            total_conns: figures.sums.connections,
+            leafnodes,
+            total_conns: figures.sums.connections + leafnodes,
             num_subscriptions: figures.subscriptions as u64,
-            sent: DataStats::new(figures.sent(), figures.routed.sent),
-            received: DataStats::new(figures.received(), figures.routed.received),
+            sent: DataStats::new(figures.sent(), figures.routed.map(|links| links.sent)),
+            received: DataStats::new(
+                figures.received(),
+                figures.routed.map(|links| links.received),
+            ),
             slow_consumers: figures.ended.slow_consumers,
         }
     }
@@ -196,14 +207,19 @@ impl From<Traffic> for MsgBytes {
 }
 
 impl DataStats {
-    fn new(of_clients: Traffic, of_routes: Traffic) -> DataStats {
+    fn new(of_clients: Traffic, of_links: [Traffic; 3]) -> DataStats {
         let mut all = of_clients;
-        all.add(of_routes);
+        of_links.into_iter().for_each(|traffic| all.add(traffic));
         DataStats {
             all: all.into(),
-            gateways: MsgBytes::default(),
-            routes: of_routes.into(),
-            leafs: MsgBytes::default(),
+            gateways: of_links[Family::Gateways as usize].into(),
+            routes: of_links[Family::Routes as usize].into(),
+            leafs: of_links[Family::Leafs as usize].into(),
         }
     }
+}
+
+fn leaf_count(context: &MonitorContext, id: AccountId) -> u64 {
+    let account = context.server_state.accounts.get(id);
+    account.map_or(0, |account| u64::from(account.leafnodes()))
 }

@@ -17,7 +17,10 @@ use serde::Serialize;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ShardId, Slot};
+use trunkline_configuration::subject::intersection;
+use trunkline_routing::cluster::Family;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
+use trunkline_shards::shard::survey::{EdgeDetail, WantedEdges};
 use trunkline_shards::shard::survey::{Rank, Ranked, WantedConnections, WantedSubscriptions};
 
 /// Subscriptions that one page lists at most: some 100 MB of JSON with their details.
@@ -338,7 +341,45 @@ async fn with_overlapping_subscriptions(
         let found = scan.subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX);
         numbers.extend(found.await?.0.iter().map(|record| record.client));
     }
+    if context.server_state.options.leafnodes.is_some() {
+        let leafs = subscriptions_of_leafs(scan, account, None).await?;
+        let overlaps = |one: &&SubscriptionRecord| intersection(filter, &one.subject).is_some();
+        numbers.extend(leafs.iter().filter(overlaps).map(|one| one.client));
+    }
     Ok(numbers)
+}
+
+/// As in nats-server, the `sid` of such a subscription is its subject and its queue group.
+async fn subscriptions_of_leafs(
+    scan: &Scan<'_>,
+    account: Option<AccountId>,
+    slots: Option<HashSet<Slot>>,
+) -> Result<Vec<SubscriptionRecord>, Refusal> {
+    let wanted = WantedEdges {
+        family: Family::Leafs,
+        account,
+        slots,
+        detail: EdgeDetail::Listed,
+    };
+    let mut records = Vec::new();
+    for leaf in scan.edges(wanted).await? {
+        records.extend(leaf.subscriptions().map(|one| {
+            SubscriptionRecord {
+                client: leaf.link.facts.link.number,
+                account: one.account,
+                subject: one.pattern.clone(),
+                queue: one.queue.clone(),
+                sid: [&*one.pattern, b" ", &one.queue]
+                    .concat()
+                    .trim_ascii_end()
+                    .into(),
+                delivered: 0,
+                imported: 0,
+                limit: None,
+            }
+        }));
+    }
+    Ok(records)
 }
 
 /// All details of a page's open connections.
@@ -378,6 +419,16 @@ impl OpenDetails {
             return Err(Refusal::Unavailable(format!(
                 "these connections have {listed} subscriptions, more than one page can list: ask for fewer with limit"
             )));
+        }
+        let leafs = self.records.values().filter(|record| record.is_leaf);
+        let leafs: HashSet<Slot> = leafs.map(|record| record.id.slot).collect();
+        if !leafs.is_empty() {
+            for one in subscriptions_of_leafs(scan, None, Some(leafs)).await? {
+                self.subscriptions
+                    .entry(one.client.0)
+                    .or_default()
+                    .push(one);
+            }
         }
         for (shard, slots) in std::mem::take(&mut self.shards) {
             let wanted = Arc::new(WantedSubscriptions {

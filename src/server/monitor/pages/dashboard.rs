@@ -6,6 +6,7 @@
 //! | file | what |
 //! |---|---|
 //! | `cluster` | the other servers of a cluster |
+//! | `edges` | leaf nodes and gateways |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | subjects, accounts, slow consumers |
 //! | `replicas` | leaders and replicas of JetStream in a cluster |
@@ -13,6 +14,7 @@
 //! | `page.html`, `style.css`, `*.js` | the files of the page |
 
 mod cluster;
+mod edges;
 mod feed;
 mod lists;
 mod replicas;
@@ -23,6 +25,7 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply};
 
 pub(super) use cluster::cluster;
+pub(super) use edges::edges;
 pub(super) use feed::events;
 pub(super) use lists::{accounts, newest_slow_consumers, slow, subjects};
 pub(super) use replicas::replicas;
@@ -54,6 +57,11 @@ const FILES: &[(&str, &str, &str)] = &[
         "/dashboard/details.js",
         JAVASCRIPT,
         include_str!("dashboard/details.js"),
+    ),
+    (
+        "/dashboard/edges.js",
+        JAVASCRIPT,
+        include_str!("dashboard/edges.js"),
     ),
     (
         "/dashboard/figures.js",
@@ -107,8 +115,10 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     let has_jetstream = context.server_state.options.jetstream.is_some();
     let has_cluster = context.server_state.options.cluster.is_some();
     let has_replicas = context.server_state.options.is_replicated();
+    let has_edges = context.server_state.options.has_edges();
     let page = include_str!("dashboard/page.html")
         .replace("{cluster}", if has_cluster { "" } else { " hidden" })
+        .replace("{edges}", if has_edges { "" } else { " hidden" })
         .replace("{replicas}", if has_replicas { "" } else { " hidden" })
         .replace("{streams}", if has_jetstream { "" } else { " hidden" })
         .replace("{name}", &escaped(&heading(&context.server_state.info)))

@@ -6,10 +6,12 @@
 //!
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
 //! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
-//! [`SLOW_CONSUMERS_MAX`] slow consumers, and the first streams and their consumers
-//! ([`jetstream`], [`replicas`]). Single connections are on `/connz`.
+//! [`SLOW_CONSUMERS_MAX`] slow consumers, the first streams and their consumers ([`jetstream`],
+//! [`replicas`]), and the first leaf nodes and gateways ([`edges`]). Single connections are on
+//! `/connz`.
 
 mod cluster;
+mod edges;
 mod exporter;
 mod family;
 mod jetstream;
@@ -55,11 +57,11 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
         context.system_account(),
         &with_jetstream.map(|account| &*account.name).collect(),
     );
-    exporter.add_leafs();
     let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
     let streams = Jsz::new(context, &Wanted::everything()).await?;
     jetstream::add(&mut families, &context.server_state.info, &streams);
+    edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
     own::add(
         &mut families,

@@ -2,14 +2,16 @@
 //!
 //! A new page is a file here and a row of [`PAGES`].
 
-mod absent;
 pub(super) mod accounts;
 mod connz;
 mod dashboard;
+mod dials;
+mod gatewayz;
 mod healthz;
 mod index;
 pub(super) mod jsz;
 mod lanes;
+mod leafz;
 mod meta;
 mod metrics;
 mod process;
@@ -62,6 +64,9 @@ const PAGES: &[(&str, Page)] = &[
     ("/dashboard/cluster", |context, _| {
         Box::pin(dashboard::cluster(context))
     }),
+    ("/dashboard/edges", |context, _| {
+        Box::pin(dashboard::edges(context))
+    }),
     ("/dashboard/events", |context, _| {
         done(dashboard::events(context))
     }),
@@ -79,7 +84,7 @@ const PAGES: &[(&str, Page)] = &[
     }),
     ("/debug/vars", |context, _| Box::pin(process::vars(context))),
     ("/gatewayz", |context, query| {
-        done(absent::gatewayz(context, query))
+        Box::pin(gatewayz::page(context, query))
     }),
     (HEALTH, |context, query| {
         Box::pin(healthz::page(context, query))
@@ -89,7 +94,7 @@ const PAGES: &[(&str, Page)] = &[
     }),
     ("/jsz", |context, query| Box::pin(jsz::page(context, query))),
     ("/leafz", |context, query| {
-        done(absent::leafz(context, query))
+        Box::pin(leafz::page(context, query))
     }),
     ("/metrics", |context, _| Box::pin(metrics::page(context))),
     ("/raftz", |context, query| {

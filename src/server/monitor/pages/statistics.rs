@@ -2,9 +2,9 @@
 //! They have no HTTP page. Names, order and omissions are nats-server's (`events.go`).
 
 use super::accounts::MsgBytes;
+use super::gatewayz::{cluster_of, is_outbound};
 use super::jsz::InVarz;
-use super::totals::Totals;
-use super::varz::{ByKind, of_clients};
+use super::totals::{ByKind, Totals};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time};
 use crate::monitor::reply::Refusal;
@@ -13,6 +13,7 @@ use serde::Serialize;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_routing::account::Account;
+use trunkline_routing::router::Traffic;
 use trunkline_shards::session::route::RouteRecord;
 
 #[derive(Debug, Serialize)]
@@ -40,6 +41,8 @@ pub(in crate::monitor) struct Statistics {
     stalled_clients: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     routes: Vec<RouteStatistics>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    gateways: Vec<GatewayStatistics>,
     active_servers: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<InVarz>,
@@ -68,13 +71,46 @@ impl From<RouteRecord> for RouteStatistics {
     }
 }
 
+/// The link to another cluster, and the links that its servers have to this one.
+#[derive(Debug, Serialize)]
+struct GatewayStatistics {
+    gwid: u64,
+    name: String,
+    sent: MsgBytes,
+    received: MsgBytes,
+    inbound_connections: usize,
+}
+
+impl GatewayStatistics {
+    fn new(outbound: &RouteRecord, all: &[RouteRecord]) -> GatewayStatistics {
+        let name = cluster_of(outbound);
+        let (mut received, mut inbound_connections) = (Traffic::default(), 0);
+        for inbound in all
+            .iter()
+            .filter(|one| !is_outbound(one) && cluster_of(one) == name)
+        {
+            received.add(inbound.received);
+            inbound_connections += 1;
+        }
+        GatewayStatistics {
+            gwid: outbound.facts.link.number.0,
+            name: name.to_owned(),
+            sent: outbound.sent.into(),
+            received: received.into(),
+            inbound_connections,
+        }
+    }
+}
+
 pub(in crate::monitor) async fn statistics(
     context: &MonitorContext,
 ) -> Result<Statistics, Refusal> {
     let counts = context.surveyor.counts().await?;
     let totals = Totals::of(&counts);
-    let some = |clients: u64| (clients > 0).then(|| of_clients(clients));
+    let some = |counts: ByKind| (counts.sum() > 0).then_some(counts);
     let links = context.links().await?;
+    let gateways = context.gateways().await?;
+    let outbound = gateways.iter().filter(|link| is_outbound(link));
     Ok(Statistics {
         start: Time(context.time_of_day(Now::ZERO)),
         mem: usage::resident_bytes(),
@@ -88,13 +124,16 @@ pub(in crate::monitor) async fn statistics(
         sent_to_clients: totals.sent.into(),
         received: totals.all_received.into(),
         received_from_clients: totals.received.into(),
-        slow_consumers: totals.slow_consumers,
-        slow_consumer_stats: some(totals.slow_consumers),
-        stale_connections: totals.stale,
+        slow_consumers: totals.slow.sum(),
+        slow_consumer_stats: some(totals.slow),
+        stale_connections: totals.stale.sum(),
         stale_connection_stats: some(totals.stale),
         stalled_clients: totals.pauses,
         routes: links.into_iter().map(RouteStatistics::from).collect(),
-        active_servers: 1 + context.server_state.mesh.server_ids.len(),
+        gateways: outbound
+            .map(|link| GatewayStatistics::new(link, &gateways))
+            .collect(),
+        active_servers: context.active_servers(),
         jetstream: InVarz::new(context)
             .await?
             .for_others(&context.server_state.info.server_name),
@@ -102,9 +141,9 @@ pub(in crate::monitor) async fn statistics(
     })
 }
 
-/// The number of accounts with clients. `connections` is the number of all clients. The system
-/// account always counts, because the server itself is in it. `$G` also has the clients that have
-/// not logged in yet.
+/// The number of accounts with clients or leaf nodes. `connections` is the number of all clients.
+/// The system account always counts, because the server itself is in it. `$G` also has the clients
+/// that have not logged in yet.
 fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
     let (accounts, system) = (
         &context.server_state.accounts,
@@ -114,7 +153,7 @@ fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
     let known: u64 = accounts.iter().map(|(_, account)| counted(account)).sum();
     let is_active = |(id, account): &(AccountId, &Account)| {
         let has_others = *id == AccountId::GLOBAL && connections > known;
-        *id == system || has_others || counted(account) > 0
+        *id == system || has_others || account.is_in_use()
     };
     accounts.iter().filter(is_active).count()
 }

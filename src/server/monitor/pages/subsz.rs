@@ -153,6 +153,23 @@ impl<'a> SubscriptionDetail<'a> {
         }
     }
 
+    /// For a subscription of another cluster, which has no `sid` in nats-server.
+    pub(super) fn of_gateway(
+        link: ClientNumber,
+        one: &RemoteSubscription,
+    ) -> SubscriptionDetail<'a> {
+        SubscriptionDetail {
+            account: "",
+            account_tag: "",
+            subject: text(&one.pattern),
+            qgroup: text(&one.queue),
+            sid: String::new(),
+            msgs: 0,
+            max: None,
+            cid: link.0,
+        }
+    }
+
     /// For a closed connection. As in nats-server, the limit of the subscription is not kept.
     pub(super) fn of_closed(
         context: &'a MonitorContext,

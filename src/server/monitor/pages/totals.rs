@@ -3,6 +3,7 @@
 use crate::monitor::go_json::Float;
 use crate::monitor::surveyor::ShardCounts;
 use serde::Serialize;
+use trunkline_routing::cluster::Family;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::shard::survey::Counts;
 
@@ -19,11 +20,33 @@ pub(super) struct Totals {
     /// Of clients and other servers.
     pub(super) all_received: Traffic,
     pub(super) all_sent: Traffic,
-    pub(super) slow_consumers: u64,
-    pub(super) stale: u64,
+    pub(super) slow: ByKind,
+    pub(super) stale: ByKind,
     pub(super) pauses: u64,
     pub(super) in_lame_duck: bool,
     pub(super) index: IndexTotals,
+}
+
+/// Numbers of connections by kind.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct ByKind {
+    pub(super) clients: u64,
+    routes: u64,
+    gateways: u64,
+    leafs: u64,
+}
+
+impl ByKind {
+    fn add(&mut self, clients: u64, links: [u64; 3]) {
+        self.clients += clients;
+        self.routes += links[Family::Routes as usize];
+        self.gateways += links[Family::Gateways as usize];
+        self.leafs += links[Family::Leafs as usize];
+    }
+
+    pub(super) fn sum(self) -> u64 {
+        self.clients + self.routes + self.gateways + self.leafs
+    }
 }
 
 /// The counters of the index of subscriptions.
@@ -61,8 +84,9 @@ impl Totals {
         self.all_received.add(snapshot.routed.from_links);
         self.all_sent.add(snapshot.routed.delivered);
         self.all_sent.add(snapshot.routed.to_links);
-        self.slow_consumers += tally.slow_consumers_pending + tally.slow_consumers_deadline;
-        self.stale += tally.stale;
+        let slow_clients = tally.slow_consumers_pending + tally.slow_consumers_deadline;
+        self.slow.add(slow_clients, tally.slow_links);
+        self.stale.add(tally.stale, tally.stale_links);
         self.pauses += tally.pauses;
         self.in_lame_duck |= counts.in_lame_duck;
         let (index, usage) = (&mut self.index, &snapshot.usage);

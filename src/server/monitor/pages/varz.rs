@@ -1,14 +1,17 @@
 //! `/varz`: the state of the whole server. Names, order and omissions are nats-server's
 //! (`monitor.go`).
 
+mod edges;
+
 use super::jsz::InVarz;
-use super::totals::Totals;
+use super::totals::{ByKind, Totals};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time, nanos, pretty, uptime};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::monitor::server_state::ServerState;
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::usage;
+use edges::{Gateway, Leaf};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -32,7 +35,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
 #[derive(Debug, Serialize)]
 struct Absent {}
 
-/// The route port. All fields are missing if there is none.
+/// The route port. Without one, only a server with a gateway has a name here.
 #[derive(Debug, Default, Serialize)]
 struct Cluster<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -60,7 +63,11 @@ struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     fn new(state: &'a ServerState) -> Cluster<'a> {
         let Some(cluster) = &state.options.cluster else {
-            return Cluster::default();
+            let gateway = state.options.gateway.as_ref();
+            return Cluster {
+                name: gateway.map_or("", |gateway| &gateway.name),
+                ..Cluster::default()
+            };
         };
         let tls = cluster.tls.as_ref();
         Cluster {
@@ -147,15 +154,6 @@ impl<'a> Websocket<'a> {
     }
 }
 
-/// Numbers of connections by kind.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct ByKind {
-    clients: u64,
-    routes: u64,
-    gateways: u64,
-    leafs: u64,
-}
-
 #[derive(Debug, Default, Serialize)]
 struct DiskWaits {
     waiters: u64,
@@ -207,8 +205,8 @@ pub(super) struct Varz<'a> {
     max_payload: u32,
     max_pending: usize,
     cluster: Cluster<'a>,
-    gateway: Absent,
-    leaf: Absent,
+    gateway: Gateway<'a>,
+    leaf: Leaf<'a>,
     mqtt: Absent,
     websocket: Websocket<'a>,
     jetstream: InVarz,
@@ -299,8 +297,8 @@ impl<'a> Varz<'a> {
             max_payload: options.max_payload,
             max_pending: options.max_pending,
             cluster: Cluster::new(server_state),
-            gateway: Absent {},
-            leaf: Absent {},
+            gateway: Gateway::new(context),
+            leaf: Leaf::new(context),
             mqtt: Absent {},
             websocket: Websocket::new(options, info),
             jetstream,
@@ -317,7 +315,7 @@ impl<'a> Varz<'a> {
             total_connections: totals.connected,
             routes: server_state.mesh.links,
             remotes: server_state.mesh.server_ids.len(),
-            leafnodes: 0,
+            leafnodes: context.leaf_count(),
             in_msgs: totals.all_received.messages,
             in_bytes: totals.all_received.bytes,
             in_client_msgs: totals.received.messages,
@@ -326,8 +324,8 @@ impl<'a> Varz<'a> {
             out_bytes: totals.all_sent.bytes,
             out_client_msgs: totals.sent.messages,
             out_client_bytes: totals.sent.bytes,
-            slow_consumers: totals.slow_consumers,
-            stale_connections: totals.stale,
+            slow_consumers: totals.slow.sum(),
+            stale_connections: totals.stale.sum(),
             stalled_clients: totals.pauses,
             subscriptions: totals.subscriptions,
             http_req_stats: context.requests(),
@@ -341,18 +339,11 @@ impl<'a> Varz<'a> {
                 .iter()
                 .filter_map(|token| unverified_claims(token))
                 .collect(),
-            slow_consumer_stats: of_clients(totals.slow_consumers),
-            stale_connection_stats: of_clients(totals.stale),
+            slow_consumer_stats: totals.slow,
+            stale_connection_stats: totals.stale,
             disk_io_wait_stats: DiskWaits::default(),
             tls_cert_not_after: server_state.tls.as_deref().and_then(not_after),
         }
-    }
-}
-
-pub(super) fn of_clients(clients: u64) -> ByKind {
-    ByKind {
-        clients,
-        ..ByKind::default()
     }
 }
 

@@ -3,16 +3,20 @@
 use super::{Scan, Surveyor};
 use crate::monitor::reply::Refusal;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use trunkline_routing::cluster::Link;
+use trunkline_routing::cluster::{EDGE_SHARD, Link};
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::survey::{
+    EdgeCursor, EdgeRecord, SurveyPage, SurveyQuery, WantedEdges,
+};
 
 const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
 
 impl Surveyor {
-    /// All links, the oldest first.
+    /// All routes, the oldest first.
     pub(in crate::monitor) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
         let mut all = Vec::new();
         for shard in self.shards() {
@@ -41,7 +45,49 @@ impl Surveyor {
     }
 }
 
+impl Surveyor {
+    /// Leaf nodes or gateways, the oldest first. `check` sees each page, and may refuse it.
+    pub(in crate::monitor) async fn edges(
+        &self,
+        wanted: WantedEdges,
+        check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
+    ) -> Result<Vec<EdgeRecord>, Refusal> {
+        let (wanted, mut all) = (Arc::new(wanted), Vec::<EdgeRecord>::new());
+        let mut from = Some(EdgeCursor::default());
+        while let Some(next) = from.take() {
+            let wanted = Arc::clone(&wanted);
+            let survey_query = SurveyQuery::Edges { from: next, wanted };
+            if let SurveyPage::Edges { edges, next } = self.ask(EDGE_SHARD, survey_query).await? {
+                for edge in edges {
+                    check(&edge)?;
+                    match all.last_mut() {
+                        Some(last) if last.link.facts.link == edge.link.facts.link => {
+                            last.extend(edge)
+                        }
+                        _ => all.push(edge),
+                    }
+                }
+                from = next;
+            }
+        }
+        all.sort_by_cached_key(|edge| edge.link.facts.link.number);
+        Ok(all)
+    }
+}
+
 impl Scan<'_> {
+    /// Leaf nodes or gateways, the oldest first.
+    pub(in crate::monitor) async fn edges(
+        &self,
+        wanted: WantedEdges,
+    ) -> Result<Vec<EdgeRecord>, Refusal> {
+        let check = |edge: &EdgeRecord| {
+            let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
+            self.count_listed(bytes.sum(), "ask without subs, or for one account")
+        };
+        self.surveyor.edges(wanted, check).await
+    }
+
     /// The subscriptions behind a link, in any order. None if it has ended.
     pub(in crate::monitor) async fn remote_subscriptions(
         &self,

@@ -16,7 +16,7 @@ use crate::session::role::{Context, Ending};
 use crate::session::slow_consumer::SlowConsumer;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_protocols::events::client_info::Detail;
-use trunkline_protocols::events::{EventServer, Heading, rfc3339};
+use trunkline_protocols::events::{EventServer, Heading, LeafConnected, rfc3339};
 use trunkline_routing::account::Change;
 use trunkline_routing::router::Traffic;
 
@@ -31,6 +31,25 @@ pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) 
     let account = context.settings.accounts.name(user.account());
     let subject = format!("$SYS.ACCOUNT.{account}.CONNECT");
     report(user, &subject, None, context);
+    if user.member.is_leaf && context.settings.options.gateway.is_some() {
+        report_leaf(account, context);
+    }
+}
+
+/// Tells the other clusters that an account has a leaf node. A nats-server loads the account then.
+fn report_leaf(account: &str, context: &mut Context<'_>) {
+    let (settings, status) = (context.settings, context.status);
+    let subject = LeafConnected::subject(account);
+    let subject = subject.as_bytes();
+    let system = settings.system;
+    if let Some(system) = system.filter(|system| context.router.is_wanted(*system, subject)) {
+        let time = rfc3339(status.wall.at(context.now));
+        let server = EventServer::new(&settings.info, status.events.next_number(), &time);
+        let event = serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
+        context
+            .services
+            .say(context.router, system, subject, b"", &event);
+    }
 }
 
 /// The client has gone, or has never been let in.
@@ -71,10 +90,11 @@ pub(super) fn report_refused_in_account(
 
 /// An account has one client more or less. nats-server reports no counts of `$G`.
 pub(super) fn report_account_change(
-    account: AccountId,
+    user: &ConnectedUser,
     has_joined: bool,
     context: &mut Context<'_>,
 ) {
+    let account = user.account();
     if account == AccountId::GLOBAL {
         return;
     }
@@ -82,6 +102,7 @@ pub(super) fn report_account_change(
     context.requests.account_changes.push(Change {
         account,
         has_joined,
+        is_leaf: user.member.is_leaf,
         is_wanted,
     });
 }

@@ -7,6 +7,7 @@ use super::Route;
 use crate::session::client::Client;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
+use crate::session::description::Description;
 use crate::session::role::{Context, Ending, Handled};
 use crate::session::settings::Settings;
 use bytes::Bytes;
@@ -58,6 +59,10 @@ impl Leaf {
 
     pub(super) fn client(&mut self) -> &mut Client {
         &mut self.client
+    }
+
+    pub(super) fn description(&self) -> Description<'_> {
+        self.client.description()
     }
 
     pub(super) fn ends(&self) -> (Now, CloseReason) {

@@ -15,6 +15,7 @@ mod opening;
 mod pings;
 mod remote_interest;
 mod role;
+mod showing;
 mod traces;
 
 use super::carry::{Carry, Ingest};

@@ -103,7 +103,7 @@ impl<'a> AccountDetail<'a> {
             expired: trusted.is_some_and(|trusted| trusted.claims.base.has_expired(unix_seconds())),
             complete: account.omissions.is_empty(),
             jetstream_enabled: context.has_jetstream(account),
-            leafnode_connections: 0,
+            leafnode_connections: super::leaf_count(context, id),
             client_connections: figures.sums.connections,
             subscriptions: figures.subscriptions as u64,
             mappings: mappings.collect(),

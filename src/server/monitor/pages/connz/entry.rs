@@ -24,7 +24,7 @@ pub(super) struct Shown {
 pub(super) struct ConnectionEntry<'a> {
     cid: u64,
     kind: &'static str,
-    #[serde(rename = "type")]
+    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     protocol: &'static str,
     ip: String,
     port: u16,
@@ -151,8 +151,8 @@ impl<'a> ConnectionEntry<'a> {
         let peer = peer.unwrap_or_default();
         ConnectionEntry {
             cid: record.number.0,
-            kind: "Client",
-            protocol: record.protocol,
+            kind: if record.is_leaf { "Leafnode" } else { "Client" },
+            protocol: if record.is_leaf { "" } else { record.protocol },
             ip: record.origin.host(),
             port: record.origin.address().port(),
             start: Time(context.time_of_day(record.started_at)),

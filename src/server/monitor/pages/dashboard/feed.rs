@@ -122,7 +122,7 @@ impl<'a> Event<'a> {
             in_bytes: totals.all_received.bytes,
             out_msgs: totals.all_sent.messages,
             out_bytes: totals.all_sent.bytes,
-            slow_consumers: totals.slow_consumers,
+            slow_consumers: totals.slow.clients,
             pending_max: context.server_state.options.max_pending,
             dropped: counts.iter().map(dropped).sum(),
             shards: counts

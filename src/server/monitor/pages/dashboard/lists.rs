@@ -68,7 +68,7 @@ pub(in crate::monitor::pages) async fn accounts(
     let page = Busiest {
         now: Time(context.now()),
         total,
-        together: AccountStat::new("", "", &figures.together()),
+        together: AccountStat::new("", "", &figures.together(), context.leaf_count()),
         accounts: stats,
     };
     Ok(Reply::page(JSON, pretty(&page)))

@@ -4,6 +4,7 @@ import { accounts } from "./accounts.js";
 import { cluster } from "./cluster.js";
 import { connections, limits, slowConsumers } from "./connections.js";
 import { details } from "./details.js";
+import { edges } from "./edges.js";
 import { at } from "./figures.js";
 import { isAsked } from "./questions.js";
 import { replicas } from "./replicas.js";
@@ -79,6 +80,7 @@ document.addEventListener("visibilitychange", () => {
 
 stream.open();
 whileSeen("cluster", 2, cluster);
+whileSeen("edges", 2, edges);
 whileSeen("replicas", 2, replicas);
 whileSeen("connections", 3, connections);
 whileSeen("accounts", 2, accounts);

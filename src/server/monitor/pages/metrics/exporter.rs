@@ -165,12 +165,6 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds the number of leaf nodes, which is zero.
-    pub(super) fn add_leafs(&mut self) {
-        let name = format!("{SYSTEM}_leafz_conn_nodes_total");
-        self.gauge(&name, "nodes_total", self.labels(), 0.0);
-    }
-
     fn gauge(&mut self, name: &str, help: &str, labels: Labels, value: f64) {
         self.families.add(name, help, labels, Value::Gauge(value));
     }

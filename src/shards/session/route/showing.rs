@@ -1,0 +1,39 @@
+//! What the monitor reads of a leaf node or a gateway beside its record. *Control path.*
+
+use super::Route;
+use crate::session::description::Description;
+use std::time::Duration;
+use trunkline_routing::interest::Entry;
+use trunkline_routing::router::Traffic;
+
+impl Route {
+    /// A leaf node as a connection with a user.
+    pub fn describe_leaf(&self) -> Option<Description<'_>> {
+        Some(Description {
+            active_at: &self.active_at,
+            link: Some(self),
+            ..self.leaf.as_ref()?.description()
+        })
+    }
+
+    /// The subscriptions of a leaf node or a gateway from `first` on, by account and name. Those of
+    /// a leaf node in other accounts than its own come from stream imports.
+    pub fn subscriptions_from(
+        &self,
+        first: Entry<'_>,
+    ) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        self.remote_interest.relayed().iter_from(first)
+    }
+
+    pub(in crate::session) fn round_trip(&self) -> Duration {
+        self.facts.round_trip
+    }
+
+    pub(in crate::session) fn received(&self) -> Traffic {
+        self.received
+    }
+
+    pub(in crate::session) fn subscription_count(&self) -> usize {
+        self.remote_interest.own_count()
+    }
+}
