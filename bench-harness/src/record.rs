@@ -6,6 +6,7 @@
 //! once, and each of its deliveries once. A figure that was not measured is absent, not zero.
 
 use crate::scenario::Scenario;
+use crate::server::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -65,6 +66,8 @@ pub struct ServerIdentity {
     /// The addresses of the other servers, if the run was against a cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
+    #[serde(default, skip_serializing_if = "Topology::is_routes")]
+    pub topology: Topology,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -206,6 +209,8 @@ pub struct Trials {
     /// What was done, as a sentence.
     pub about: String,
     pub cluster_size: u16,
+    #[serde(default, skip_serializing_if = "Topology::is_routes")]
+    pub topology: Topology,
     /// The first server is compared with the others.
     pub servers: Vec<String>,
     /// The figures of each round, by the name of the server and of the figure.

@@ -7,6 +7,7 @@ use crate::latency::Histograms;
 use crate::load::{self, Address, LoadError, Measurement, Observer, Progress, Settings, Target};
 use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Verdict};
 use crate::scenario::{Exchange, JetStream, Scenario, Storage};
+use crate::server::Topology;
 use jiff::{Timestamp, Unit};
 use std::fmt;
 use std::path::Path;
@@ -225,6 +226,7 @@ impl ServerIdentity {
             address: address(target),
             command,
             others: target.others.iter().map(address).collect(),
+            topology: Topology::Routes,
         }
     }
 
@@ -232,7 +234,7 @@ impl ServerIdentity {
     pub(crate) fn cluster_note(&self) -> String {
         match self.others.len() {
             0 => String::new(),
-            others => format!(", a cluster of {}", others + 1),
+            others => format!(", {}", self.topology.words(others + 1)),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Options for the servers that a command starts, and for their programs.
 
 use super::{Failure, failure};
+use crate::scenario::Scenario;
 use crate::scenario::jetstream::REPLICAS_MAX;
 use crate::server::table::TRUNKLINES;
-use crate::server::{Server, ServerTable};
+use crate::server::{Server, ServerTable, Topology};
 use clap::builder::RangedI64ValueParser;
 use std::path::PathBuf;
 
@@ -57,6 +58,7 @@ impl Choice {
         first: &String,
         against: &[String],
         cluster_size: u16,
+        topology: Topology,
     ) -> Result<Vec<Server>, Failure> {
         let table = self.table()?;
         let mut servers: Vec<Server> = Vec::new();
@@ -67,11 +69,49 @@ impl Choice {
                      file for --servers"
                 )));
             }
-            let server = table.named(name)?;
+            let server = table.named(name)?.with_topology(topology);
             server.check(cluster_size)?;
-            servers.push(server.clone());
+            servers.push(server);
         }
         Ok(servers)
+    }
+}
+
+/// Other links than routes, in commands that have `--cluster`.
+#[derive(Debug, clap::Args)]
+#[group(id = "links", multiple = false, conflicts_with = "cluster")]
+pub(super) struct Links {
+    /// Start two servers instead of a cluster: the first one is a leaf node of the second one
+    #[arg(long, help_heading = "Starting servers")]
+    leaf: bool,
+    /// Start two servers instead of a cluster, and join them by gateways
+    #[arg(long, help_heading = "Starting servers")]
+    gateway: bool,
+}
+
+impl Links {
+    pub(super) fn topology(&self) -> Topology {
+        match (self.leaf, self.gateway) {
+            (true, _) => Topology::Leaf,
+            (_, true) => Topology::Gateway,
+            _ => Topology::Routes,
+        }
+    }
+
+    /// The number of servers that these options or `--cluster` ask for.
+    pub(super) fn size(&self, cluster: Option<u16>) -> Option<u16> {
+        cluster.or((self.leaf || self.gateway).then_some(2))
+    }
+
+    /// The two servers would have a JetStream each, and their clients would see different streams.
+    pub(super) fn check(&self, scenario: &Scenario) -> Result<(), Failure> {
+        match scenario.jetstream.is_some() && !self.topology().is_routes() {
+            true => Err(failure(format!(
+                "{}: --leaf and --gateway do not work with streams",
+                scenario.name
+            ))),
+            false => Ok(()),
+        }
     }
 }
 

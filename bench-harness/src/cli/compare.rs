@@ -1,6 +1,6 @@
 //! `compare`: several servers in turns, with a new process for each run.
 
-use super::choice::{Choice, cluster_size, replicas, servers_for};
+use super::choice::{Choice, Links, cluster_size, replicas, servers_for};
 use super::progress::ProgressLine;
 use super::run::{Generator, with_log};
 use super::{FAILED, Failure, INTERRUPTED, failure, listing, open_draft, print, publish, signals};
@@ -43,8 +43,8 @@ pub(super) struct Arguments {
     /// Servers that keep a copy of each stream. Without --cluster, so many are started
     #[arg(long, value_name = "COUNT", value_parser = replicas(1), conflicts_with = "quick")]
     replicas: Option<u16>,
-    /// Only these scenarios or groups, such as everyday [default: all; with --cluster, routed;
-    /// with --replicas, replicated]
+    /// Only these scenarios or groups, such as everyday [default: all; with --cluster, --leaf
+    /// or --gateway, routed; with --replicas, replicated]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     scenarios: Vec<String>,
     /// A file of scenarios, instead of the built-in ones
@@ -73,6 +73,8 @@ pub(super) struct Arguments {
     /// Count system calls; needs root and `perf`, and slows the servers down
     #[arg(long)]
     count_calls: bool,
+    #[command(flatten)]
+    links: Links,
     #[command(flatten)]
     choice: Choice,
     #[command(flatten)]
@@ -103,7 +105,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
         settings: arguments
             .generator
             .settings(|| spare_cores(&arguments.choice.pin_server)),
-        cluster: arguments.cluster,
+        cluster: arguments.cluster(),
         cores: &arguments.choice.pin_server,
         is_counting_calls: arguments.count_calls,
         line: ProgressLine::new(arguments.progress),
@@ -133,6 +135,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
 }
 
 impl Arguments {
+    fn cluster(&self) -> Option<u16> {
+        self.links.size(self.cluster)
+    }
+
     fn plan(&self) -> Result<Plan, Failure> {
         if self.pairs == 0 {
             return Err(failure("--pairs 0: use at least 1"));
@@ -149,9 +155,11 @@ impl Arguments {
         }
         let scenarios = self.scenarios()?;
         let replicas = scenarios.iter().map(Scenario::replicas).max();
-        let size = servers_for(self.cluster, replicas.unwrap_or(1))?;
+        let size = servers_for(self.cluster(), replicas.unwrap_or(1))?;
         Ok(Plan {
-            servers: self.choice.sides(&self.first, &self.against, size)?,
+            servers: self
+                .choice
+                .sides(&self.first, &self.against, size, self.links.topology())?,
             scenarios,
             rounds: self.pairs,
             at,
@@ -165,7 +173,7 @@ impl Arguments {
             file.selected(&[QUICK.to_owned()])?
         } else if is_default && self.replicas.is_some() {
             file.selected(&[REPLICATED.to_owned()])?
-        } else if is_default && self.cluster.is_some_and(|size| size > 1) {
+        } else if is_default && self.cluster().is_some_and(|size| size > 1) {
             file.selected(&[ROUTED.to_owned()])?
         } else if self.scenarios.is_empty() {
             file.scenarios().to_vec()
@@ -176,6 +184,7 @@ impl Arguments {
         for scenario in &mut scenarios {
             form.apply(scenario)
                 .map_err(|fault| failure(format!("{}: {fault}", scenario.name)))?;
+            self.links.check(scenario)?;
             scenario
                 .check()
                 .map_err(|error| failure(explained(&error)))?;

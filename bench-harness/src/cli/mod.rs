@@ -5,7 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm`, `failover` and `idle`: clusters in turns |
+//! | `trial` | `storm`, `failover`, `idle` and `leaves`: clusters in turns |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -68,6 +68,8 @@ enum Command {
     Failover(Box<trial::FailoverArguments>),
     /// Measure the CPU and memory of a cluster with many streams that do nothing
     Idle(Box<trial::IdleArguments>),
+    /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
+    Leaves(Box<trial::LeavesArguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -143,6 +145,7 @@ pub fn main() -> ExitCode {
         Command::Storm(arguments) => trial::storm(&arguments),
         Command::Failover(arguments) => trial::failover(&arguments),
         Command::Idle(arguments) => trial::idle(&arguments),
+        Command::Leaves(arguments) => trial::leaves(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

@@ -1,6 +1,6 @@
 //! `run`: one scenario against a running server, or against one that is started for it.
 
-use super::choice::{Choice, cluster_size, servers_for};
+use super::choice::{Choice, Links, cluster_size, servers_for};
 use super::endpoint::Endpoint;
 use super::progress::ProgressLine;
 use super::{
@@ -58,6 +58,8 @@ pub(super) struct Arguments {
     load: Load,
     #[command(flatten)]
     generator: Generator,
+    #[command(flatten)]
+    links: Links,
     #[command(flatten)]
     choice: Choice,
     #[command(flatten)]
@@ -247,10 +249,17 @@ impl Arguments {
         stop: &AtomicBool,
     ) -> Result<Option<Cluster>, Failure> {
         let Some(name) = &self.start else {
-            return Ok(None);
+            return match self.links.topology().is_routes() {
+                true => Ok(None),
+                false => Err(failure(
+                    "--leaf and --gateway need --start. For running servers, name both in --server",
+                )),
+            };
         };
+        self.links.check(scenario)?;
         let server = self.choice.table()?.named(name)?.for_scenario(scenario);
-        let size = servers_for(self.cluster, scenario.replicas())?;
+        let server = server.with_topology(self.links.topology());
+        let size = servers_for(self.links.size(self.cluster), scenario.replicas())?;
         let cores = &self.choice.pin_server;
         let cluster = Cluster::start(&server, size, cores, &given.credentials, stop)?;
         Ok(Some(cluster))

@@ -1,12 +1,13 @@
-//! `storm`, `failover` and `idle`: clusters in turns, with new processes for each trial.
+//! `storm`, `failover`, `idle` and `leaves`: clusters in turns, with new processes for each trial.
 
-use super::choice::{Choice, cluster_size, replicas};
+use super::choice::{Choice, Links, cluster_size, replicas};
 use super::run::Place;
 use super::{Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
 use crate::scenario::quantity::{Count, Seconds, Written};
+use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
-use crate::trial::{self, Failover, Idle, LeaderLoss, Plan, Storm, Trial};
+use crate::trial::{self, Failover, Idle, LeaderLoss, Leaves, Plan, Storm, Trial};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
@@ -17,6 +18,8 @@ const SUBSCRIPTIONS_MAX: u32 = 100_000_000;
 /// The generator needs some 10 bytes for each.
 const MISSED_MAX: u32 = 100_000_000;
 const STREAMS_MAX: u32 = 1_000_000;
+/// Each needs a port of its own on 127.0.0.1.
+const LEAVES_MAX: u32 = 25_000;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
@@ -34,6 +37,8 @@ pub(super) struct StormArguments {
     /// Servers in the cluster
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = cluster_size(2))]
     cluster: u16,
+    #[command(flatten)]
+    links: Links,
     #[command(flatten)]
     rounds: Rounds,
 }
@@ -79,6 +84,21 @@ pub(super) struct IdleArguments {
 }
 
 #[derive(Debug, clap::Args)]
+pub(super) struct LeavesArguments {
+    /// Number of leaf nodes
+    #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = leaf_nodes)]
+    leaves: u32,
+    /// Time between the last login and the measurement
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    warm_up: Duration,
+    /// Duration of the measurement
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    duration: Duration,
+    #[command(flatten)]
+    rounds: Rounds,
+}
+
+#[derive(Debug, clap::Args)]
 struct Rounds {
     /// The server to measure (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
@@ -102,7 +122,10 @@ pub(super) fn storm(arguments: &StormArguments) -> Result<ExitCode, Failure> {
         arguments.join,
         arguments.bystanders,
     );
-    arguments.rounds.run(&storm, arguments.cluster)
+    let topology = arguments.links.topology();
+    arguments
+        .rounds
+        .run_with(&storm, arguments.cluster, topology)
 }
 
 pub(super) fn failover(arguments: &FailoverArguments) -> Result<ExitCode, Failure> {
@@ -135,12 +158,33 @@ pub(super) fn idle(arguments: &IdleArguments) -> Result<ExitCode, Failure> {
     arguments.rounds.run(&idle, arguments.replicas)
 }
 
+pub(super) fn leaves(arguments: &LeavesArguments) -> Result<ExitCode, Failure> {
+    if arguments.duration.is_zero() {
+        return Err(failure("--duration 0: use a longer time"));
+    }
+    let leaves = Leaves {
+        count: arguments.leaves,
+        warm_up: arguments.warm_up,
+        duration: arguments.duration,
+    };
+    arguments.rounds.run_with(&leaves, 1, Topology::Leaf)
+}
+
 impl Rounds {
     fn run(&self, trial: &dyn Trial, cluster_size: u16) -> Result<ExitCode, Failure> {
+        self.run_with(trial, cluster_size, Topology::Routes)
+    }
+
+    fn run_with(
+        &self,
+        trial: &dyn Trial,
+        cluster_size: u16,
+        topology: Topology,
+    ) -> Result<ExitCode, Failure> {
         let plan = Plan {
             servers: self
                 .choice
-                .sides(&self.first, &self.against, cluster_size)?,
+                .sides(&self.first, &self.against, cluster_size, topology)?,
             cluster_size,
             cores: self.choice.pin_server.clone(),
             rounds: self.pairs,
@@ -171,6 +215,10 @@ fn missed(text: &str) -> Result<u32, String> {
 
 fn streams(text: &str) -> Result<u32, String> {
     count(text, STREAMS_MAX, "use 1 to 1M streams")
+}
+
+fn leaf_nodes(text: &str) -> Result<u32, String> {
+    count(text, LEAVES_MAX, "use 1 to 25k leaf nodes")
 }
 
 fn time(text: &str) -> Result<Duration, String> {

@@ -84,6 +84,7 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
             address: String::new(),
             command: Vec::new(),
             others: Vec::new(),
+            topology: crate::server::Topology::Routes,
         },
         scenario: scenario.clone(),
         interrupted: false,

@@ -368,7 +368,7 @@ fn check_payloads(
 
 /// Raises the limit of open files to the hard limit, if it is too low for the connections and some
 /// other files.
-fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
+pub(crate) fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
     let limit = getrlimit(Resource::Nofile);
     let wanted = connections + others;
     if limit.current.is_none_or(|current| current >= wanted) {

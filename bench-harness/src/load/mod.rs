@@ -55,6 +55,7 @@ mod worker;
 
 use std::sync::atomic::AtomicBool;
 
+pub(crate) use coordinator::allow_files;
 pub use cores::spare_cores;
 pub use error::LoadError;
 pub(crate) use pacing::{Clock, Timer};

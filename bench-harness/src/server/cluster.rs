@@ -1,19 +1,21 @@
-//! Starts several servers of one kind as a cluster, and waits until each has a route to each other.
+//! Starts several servers of one kind as a cluster, and waits until messages pass between all.
 //!
 //! - A cluster of one is a plain server, without the arguments for routes.
 //! - Each server knows only the first one, the seed, and learns the others from it. With a list of
 //!   all servers, the early ones would dial again during the measurement.
 //! - With JetStream, each server has that list, because it counts the votes of the first election.
 //!   The cluster is ready when it can create a replicated stream.
+//! - Servers with another [`Topology`] than routes count as a cluster too. A single one is a hub.
 
 use super::monitor;
 use super::port::free_port;
-use super::{Server, StartError, Started};
+use super::{Server, StartError, Started, Topology};
 use crate::load::jetstream::replicas;
 use crate::load::{Credentials, LoadError, Target, propagation, tag};
 use crate::record::ServerIdentity;
 use crate::scenario::quantity::{Seconds, Written};
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -24,7 +26,8 @@ pub struct Cluster {
     pub servers: Vec<Started>,
     pub target: Target,
     name: String,
-    /// In the order of the servers. Empty for a single one.
+    topology: Topology,
+    /// In the order of the servers. Empty for a plain server.
     members: Vec<Member>,
 }
 
@@ -38,22 +41,29 @@ impl Cluster {
         stop: &AtomicBool,
     ) -> Result<Cluster, StartError> {
         server.check(size).map_err(StartError::Program)?;
-        let members = (1..=size).filter(|_| size > 1).map(Member::new);
+        let is_plain = size == 1 && server.topology.is_routes();
+        let members = (1..=size).filter(|_| !is_plain).map(Member::new);
         let members = members.collect::<io::Result<Vec<_>>>();
         let members = members.map_err(|error| StartError::World {
             name: server.name.clone(),
             error,
         })?;
         let start = |member| Started::start(&server.as_member(member, &members), cores);
-        let servers = match members.is_empty() {
-            true => vec![Started::start(server, cores)?],
-            false => members.iter().map(start).collect::<Result<_, _>>()?,
+        let servers = match server.topology {
+            _ if is_plain => vec![Started::start(server, cores)?],
+            Topology::Routes => members.iter().map(start).collect::<Result<_, _>>()?,
+            // A dial that comes too early is repeated only after a second.
+            Topology::Leaf | Topology::Gateway => {
+                let servers: Result<Vec<_>, _> = members.iter().rev().map(start).collect();
+                servers?.into_iter().rev().collect()
+            }
         };
         let targets = servers.iter().map(|started| started.target(credentials));
         let cluster = Cluster {
             target: Target::of_cluster(targets).expect("a server was started"),
             servers,
             name: server.name.clone(),
+            topology: server.topology,
             members,
         };
         let Written(Seconds(within_s)) = server.ready.within;
@@ -93,6 +103,11 @@ impl Cluster {
         monitor::stored_messages(self.members[position].monitor_port)
     }
 
+    /// Where the server accepts other servers.
+    pub(crate) fn link_address(&self, position: usize) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.members[position].link_port).into()
+    }
+
     /// Kills these servers at the same moment.
     pub(crate) fn kill(&mut self, positions: &[usize]) {
         for &position in positions {
@@ -104,7 +119,10 @@ impl Cluster {
     }
 
     pub fn identity(&self) -> ServerIdentity {
-        ServerIdentity::new(&self.name, &self.target, self.servers[0].command.clone())
+        ServerIdentity {
+            topology: self.topology,
+            ..ServerIdentity::new(&self.name, &self.target, self.servers[0].command.clone())
+        }
     }
 
     pub fn pids(&self) -> Vec<u32> {
@@ -123,7 +141,8 @@ impl Cluster {
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) name: String,
-    pub(super) route_port: u16,
+    /// For routes, leaf nodes or gateways.
+    pub(super) link_port: u16,
     pub(super) monitor_port: u16,
 }
 
@@ -131,7 +150,7 @@ impl Member {
     fn new(number: u16) -> io::Result<Member> {
         Ok(Member {
             name: format!("bench-{number}"),
-            route_port: free_port()?,
+            link_port: free_port()?,
             monitor_port: free_port()?,
         })
     }

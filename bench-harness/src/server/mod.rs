@@ -1,6 +1,6 @@
 //! Servers for a run: their table ([`table`]), a running one ([`process`]), its port ([`port`]),
 //! its TLS certificate ([`certificate`]), its monitoring pages (`monitor`), and several of them
-//! ([`cluster`]).
+//! ([`cluster`]) with their links ([`topology`]).
 
 pub mod certificate;
 pub mod cluster;
@@ -8,8 +8,10 @@ mod monitor;
 pub mod port;
 pub mod process;
 pub mod table;
+pub mod topology;
 
 pub use cluster::Cluster;
 pub use port::free_port;
 pub use process::{StartError, Started};
 pub use table::{Ability, Server, ServerTable, Wire};
+pub use topology::Topology;

@@ -3,6 +3,7 @@
 //! [`Server::program`] finds the program before anything is run, or says how to install it.
 
 use super::cluster::Member;
+use super::topology::Topology;
 use crate::load::Protocol;
 use crate::scenario::file::{FileError, Source, explain, nearest};
 use crate::scenario::quantity::{Seconds, Written};
@@ -51,6 +52,9 @@ pub struct Server {
     /// replaced too.
     #[serde(default)]
     pub replicated: Vec<String>,
+    /// Arguments that are added with leaf nodes or gateways, whose blocks are in `{config}`.
+    #[serde(default)]
+    pub linked: Vec<String>,
     /// The text of the configuration file `{config}`.
     #[serde(default)]
     pub config: String,
@@ -78,6 +82,9 @@ pub struct Server {
     /// The command has the arguments for JetStream.
     #[serde(skip)]
     pub has_jetstream: bool,
+    /// How several of it are joined.
+    #[serde(skip)]
+    pub topology: Topology,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -182,13 +189,14 @@ fn parse(origin: &str, text: &str) -> Result<BTreeMap<String, Server>, FileError
 }
 
 impl Server {
-    const NAMES: [&str; 16] = [
+    const NAMES: [&str; 17] = [
         "about",
         "protocol",
         "command",
         "jetstream",
         "cluster",
         "replicated",
+        "linked",
         "config",
         "tls",
         "unix",
@@ -264,9 +272,24 @@ impl Server {
         server
     }
 
+    #[must_use]
+    pub fn with_topology(&self, topology: Topology) -> Server {
+        Server {
+            topology,
+            ..self.clone()
+        }
+    }
+
     /// Fails if so many of this server cannot be started as one cluster.
     pub fn check(&self, cluster_size: u16) -> Result<(), FileError> {
-        if cluster_size > 1 && self.cluster.is_empty() {
+        if !self.topology.is_routes() {
+            if self.linked.is_empty() {
+                return Err(FileError::new(format!(
+                    "{} cannot be started with leaf nodes or gateways: its table has no `linked` arguments",
+                    self.name
+                )));
+            }
+        } else if cluster_size > 1 && self.cluster.is_empty() {
             return Err(FileError::new(format!(
                 "{} cannot be started as a cluster: its table has no `cluster` arguments",
                 self.name
@@ -277,21 +300,26 @@ impl Server {
 
     /// This server with the arguments for one of the `members` of a cluster.
     pub(super) fn as_member(&self, member: &Member, members: &[Member]) -> Server {
+        let mut server = self.clone();
+        if !self.topology.is_routes() {
+            server.command.extend(self.linked.iter().cloned());
+            server.config += &self.topology.config(member, members);
+            return server;
+        }
         let (known, replicated) = match self.has_jetstream {
             true => (members, &self.replicated[..]),
             false => (&members[..1], &[][..]),
         };
-        let url = |member: &Member| format!("nats://127.0.0.1:{}", member.route_port);
+        let url = |member: &Member| format!("nats://127.0.0.1:{}", member.link_port);
         let routes = known.iter().map(url).collect::<Vec<_>>().join(",");
         let filled = |argument: &String| {
             argument
-                .replace("{route_port}", &member.route_port.to_string())
-                .replace("{seed_port}", &members[0].route_port.to_string())
+                .replace("{route_port}", &member.link_port.to_string())
+                .replace("{seed_port}", &members[0].link_port.to_string())
                 .replace("{routes}", &routes)
                 .replace("{name}", &member.name)
                 .replace("{monitor_port}", &member.monitor_port.to_string())
         };
-        let mut server = self.clone();
         let arguments = self.cluster.iter().chain(replicated);
         server.command.extend(arguments.map(filled));
         server

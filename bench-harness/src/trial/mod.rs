@@ -7,6 +7,8 @@
 //! | `failover` | a server is killed, and its client connects to another one |
 //! | `leader_loss` | the leader of a stream is killed, catches up, and the next one is paused |
 //! | `idle` | many streams without messages |
+//! | `leaves` | many leaf nodes without messages, and a restart of their hub |
+//! | `fake_leaves` | these leaf nodes |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
 //! | `requests` | many requests, each repeated until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
@@ -17,8 +19,10 @@
 
 mod bystanders;
 mod failover;
+mod fake_leaves;
 mod idle;
 mod leader_loss;
+mod leaves;
 mod probes;
 mod requests;
 mod storm;
@@ -39,6 +43,7 @@ use std::time::Instant;
 pub use failover::Failover;
 pub use idle::Idle;
 pub use leader_loss::LeaderLoss;
+pub use leaves::Leaves;
 pub use storm::Storm;
 pub use table::text;
 
@@ -138,6 +143,7 @@ pub fn run(trial: &dyn Trial, plan: &Plan, stop: &AtomicBool) -> Result<Trials, 
         machine: Machine::here(),
         about: trial.about(),
         cluster_size: plan.cluster_size,
+        topology: plan.servers[0].topology,
         ratios: servers.iter().skip(1).map(against).collect(),
         servers,
         rounds,

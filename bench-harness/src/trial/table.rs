@@ -22,10 +22,11 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
             .iter()
             .filter_map(|figure| row(figure, trials)),
     );
+    let mut servers = trials.topology.words(trials.cluster_size.into());
+    servers[..1].make_ascii_uppercase();
     format!(
-        "{}\nA cluster of {}, the median of {}\n\n{}",
+        "{}\n{servers}, the median of {}\n\n{}",
         trials.about,
-        trials.cluster_size,
         counted(trials.rounds.len(), "round"),
         align(&rows, "  ")
     )

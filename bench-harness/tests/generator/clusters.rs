@@ -3,7 +3,7 @@
 use crate::command::{Ran, ran, trunkline};
 use bench_harness::load::Credentials;
 use bench_harness::record::Trials;
-use bench_harness::server::{Cluster, ServerTable, Started};
+use bench_harness::server::{Cluster, ServerTable, Started, Topology};
 use bench_harness::{Comparison, Record};
 use std::fs;
 use std::sync::atomic::AtomicBool;
@@ -46,6 +46,30 @@ fn clusters_are_compared_in_routed_scenarios() {
             assert!(record.delivered.messages > 0, "{text}");
         }
     }
+}
+
+#[test]
+fn messages_cross_a_leaf_node_and_a_gateway() {
+    for (option, topology) in [("--leaf", Topology::Leaf), ("--gateway", Topology::Gateway)] {
+        let (comparison, text): (Comparison, _) = result(&format!(
+            "compare --against nats-server {option} --pairs 1 --at saturation --duration 50ms \
+             --warm-up 0 --scenarios ping-pong-64"
+        ));
+        let records = &comparison.cases[0].rounds[0].records;
+        assert_eq!(records.len(), 2, "{text}");
+        for record in records {
+            assert_eq!(record.server.topology, topology);
+            assert!(record.delivered.messages > 0, "{text}");
+        }
+    }
+}
+
+#[test]
+fn idle_leaf_nodes_return_to_a_restarted_hub() {
+    let (trials, text): (Trials, _) =
+        result("leaves --against nats-server --leaves 100 --warm-up 0 --duration 50ms --pairs 1");
+    assert!(text.contains("100 idle leaf nodes"), "{text}");
+    assert!(trials.ratios["nats-server"].contains_key("back_ns"));
 }
 
 #[test]
@@ -129,6 +153,15 @@ fn impossible_clusters_are_refused() {
         ("failover --missed 5", "--replicas"),
         ("idle --idle-streams 0", "1 to 1M"),
         ("idle --replicas 1 --kill", "3 replicas or more"),
+        ("run --leaf", "need --start"),
+        ("storm --leaf --gateway", "cannot be used with"),
+        ("storm --leaf --cluster 3", "cannot be used with"),
+        (
+            "run kv-put --start trunkline --leaf",
+            "do not work with streams",
+        ),
+        ("compare --against redis --gateway", "no `linked` arguments"),
+        ("leaves --leaves 25001", "1 to 25k"),
         ("storm --subscriptions 0", "1 to 100M"),
         ("storm --subscriptions 101M", "1 to 100M"),
     ] {
