@@ -10,7 +10,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// A new user of an account, if the server takes it.
-pub(super) fn try_join(server: &Server, account: &KeyPair) -> Option<RawClient> {
+pub(crate) fn try_join(server: &Server, account: &KeyPair) -> Option<RawClient> {
     let (user, mut client) = (KeyPair::new_user(), server.connect());
     let info = next_info(client.patience(LONG));
     let nonce = info["nonce"].as_str().expect("a nonce");
@@ -22,20 +22,20 @@ pub(super) fn try_join(server: &Server, account: &KeyPair) -> Option<RawClient> 
 }
 
 /// An operator with a system account.
-pub(super) struct Operator {
-    pub(super) key: KeyPair,
-    pub(super) system: KeyPair,
+pub(crate) struct Operator {
+    pub(crate) key: KeyPair,
+    pub(crate) system: KeyPair,
 }
 
 impl Operator {
-    pub(super) fn new() -> Operator {
+    pub(crate) fn new() -> Operator {
         Operator {
             key: KeyPair::new_operator(),
             system: KeyPair::new_account(),
         }
     }
 
-    pub(super) fn token_of(&self, account: &KeyPair, connections: i64, issued_at: i64) -> String {
+    pub(crate) fn token_of(&self, account: &KeyPair, connections: i64, issued_at: i64) -> String {
         let mut limits = unlimited();
         limits["conn"] = json!(connections);
         let (nats, base) = (json!({"limits": limits}), json!({"iat": issued_at}));
@@ -43,7 +43,7 @@ impl Operator {
     }
 
     /// The configuration of a server with a resolver. `resolver` are its keys but for `dir`.
-    pub(super) fn config(&self, resolver: &str, folder: &Folder) -> String {
+    pub(crate) fn config(&self, resolver: &str, folder: &Folder) -> String {
         let root = token(&self.key, &self.key, "operator", json!({}), json!({}));
         let (key, of_system) = (self.system.public_key(), self.token_of(&self.system, -1, 1));
         format!(
@@ -54,7 +54,7 @@ impl Operator {
     }
 }
 
-pub(super) fn file_of(account: &KeyPair, folder: &Folder) -> PathBuf {
+pub(crate) fn file_of(account: &KeyPair, folder: &Folder) -> PathBuf {
     folder.path().join(format!("{}.jwt", account.public_key()))
 }
 

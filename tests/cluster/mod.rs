@@ -1,7 +1,7 @@
 //! Clusters of real processes: Trunkline alone, mixed with nats-server, and nats-server alone. The
 //! last shows that a test asks for nats-server's behaviour.
 
-mod claims;
+pub(crate) mod claims;
 mod dialogues;
 mod examples;
 mod hostile;

@@ -184,6 +184,7 @@ async def look(browser, url, name, width, height, scheme):
     check(not re.search(r"replies\.\d", slow), f"{name}: one of many subjects is named as if it were most: {slow}")
     check(await page.is_hidden("#banner"), f"{name}: a banner without a reason")
     check(await page.is_hidden("#cluster"), f"{name}: a server without a cluster shows one")
+    check(await page.is_hidden("#edges"), f"{name}: a server alone shows leaf nodes and gateways")
     check(await page.is_hidden("#replicas"), f"{name}: a server without a cluster shows replicas")
     await as_varz_has_it(page, url, name)
     await accessible(page, name)
@@ -527,6 +528,37 @@ async def look_at_a_cluster(browser):
         await context.close()
 
 
+async def look_at_edges(browser: Browser) -> None:
+    """A hub with a leaf node that has a hostile name, and with a gateway that is down."""
+    config = 'leafnodes { listen: "127.0.0.1:-1" }\ngateway { name: C, listen: "127.0.0.1:-1", gateways: [{name: west, url: "nats://127.0.0.1:%d"}] }'
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        nobody = stack.enter_context(socket.socket())
+        nobody.bind(("127.0.0.1", 0))
+        broker, _, url = await start(folder, config % nobody.getsockname()[1], ["-m", "-1"])
+        stack.callback(stop, broker)
+        port = int(json.loads(next(pathlib.Path(folder).glob("*.ports")).read_text())["leafnodes"][0].rsplit(":", 1)[1])
+        context = await browser.new_context(viewport={"width": 1440, "height": 900})
+        page = await opened(context, url, "edges")
+        await page.locator("#edges").scroll_into_view_if_needed()
+        await wait(page, "!document.querySelector('#no_edges').hidden")
+        await wait(page, "/gateway west.*refused/.test(document.querySelector('#down_rows').textContent)")
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        connect = {"server_id": "POSING", "name": "<img/src=x/onerror=alert(1)>\u202e", "cluster": "<b>shops</b>", "version": "<b>2</b>"}
+        writer.write(f"CONNECT {json.dumps(connect)}\r\n".encode())
+        await wait(page, "document.querySelector('#edge_rows').textContent.includes('<img/src=x')")
+        check("\u202e" not in await page.inner_text("#edges"), "edges: a name turns the text around it")
+        check(await page.locator("#edges b, #edges img").count() == 0, "edges: a server wrote into the page")
+        for name, width, scheme in [("edges-desk", 1440, "light"), ("edges-phone", 390, "dark")]:
+            await page.set_viewport_size({"width": width, "height": 900})
+            await page.emulate_media(color_scheme=scheme)
+            await page.locator("#edges").scroll_into_view_if_needed()
+            check(not await page.evaluate("document.documentElement.scrollWidth > innerWidth"), f"{name}: wider than the screen")
+            await accessible(page, name)
+            await page.screenshot(path=f"{FOLDER}/{name}.png")
+        writer.close()
+        await context.close()
+
+
 async def look_at_replicas(browser: Browser) -> None:
     """Three servers with a replicated stream, which lose one server and then their majority."""
     rows = "[...document.querySelectorAll('#replica_rows tr')].map(row => [...row.cells].map(cell => cell.textContent))"
@@ -609,7 +641,7 @@ async def main():
                         await look(browser, monitor, f"{screen}-{scheme}", width, height, scheme)
 
                 screens = [in_turn(*screen) for screen in SCREENS]
-                await asyncio.gather(*screens, look_at_others(browser), look_at_a_cluster(browser), look_at_replicas(browser))
+                await asyncio.gather(*screens, look_at_others(browser), look_at_a_cluster(browser), look_at_edges(browser), look_at_replicas(browser))
                 check(not busy.done(), "the clients have failed")
                 busy.cancel()
                 await look_at_the_end(browser, monitor, broker, folder)

@@ -349,8 +349,9 @@ fn panels_of_the_grafana_dashboard_do_not_overlap() {
 #[test]
 fn the_grafana_dashboard_uses_existing_metrics() {
     let dashboard = grafana_dashboard();
-    let server = monitored(2);
-    let samples = samples(&server);
+    let scene = super::edges::Scene::of_trunklines();
+    let mut samples = samples(&scene.hub);
+    samples.extend(self::samples(&scene.shop));
     let found: BTreeSet<&str> = samples
         .keys()
         .filter_map(|name| name.split('{').next())

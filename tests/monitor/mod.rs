@@ -4,6 +4,7 @@
 mod accounts;
 mod activity;
 mod dashboard;
+pub(crate) mod edges;
 mod http2;
 mod http2_client;
 mod http2_floods;

@@ -4,6 +4,7 @@
 //! that only one of the servers has ([`LEFT_OUT`]).
 
 mod abuse;
+mod edges;
 mod events;
 mod labels;
 mod moves;

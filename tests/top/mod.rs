@@ -11,7 +11,8 @@ use std::thread;
 
 mod terminal;
 
-use crate::support::{Certificates, Launch, RawClient, Server};
+use crate::support::cluster::{eventually, require};
+use crate::support::{Certificates, ClosedPort, Launch, RawClient, Server};
 use terminal::Terminal;
 
 /// One of each kind, with a monitoring port.
@@ -71,6 +72,55 @@ fn client(server: &Server, name: &str, subscriptions: usize) -> RawClient {
     }
     client.sync().expect("subscribed");
     client
+}
+
+#[test]
+fn leaf_nodes_and_gateways_are_listed_with_those_that_are_down() {
+    let [leafs, east, west, nobody] = [(); 4].map(|()| ClosedPort::reserve());
+    let [leafs_at, east_at, west_at, nobody_at] =
+        [&leafs, &east, &west, &nobody].map(ClosedPort::address);
+    let start = |launch: Launch, config: String| {
+        let launch = launch.flags(["-m", "-1"]).config_line(&config);
+        launch.start().expect("the server starts")
+    };
+    let [ours, theirs] = launches();
+    let far = start(
+        theirs,
+        format!("gateway {{ name: west, listen: \"{west_at}\" }}"),
+    );
+    let hub = start(
+        ours.clone(),
+        format!(
+            "server_name: center\nleafnodes {{ listen: \"{leafs_at}\" }}\n\
+             gateway {{ name: east, listen: \"{east_at}\", gateways: [ {{name: west, url: \"nats://{west_at}\"}} ] }}"
+        ),
+    );
+    let shop = start(
+        ours,
+        format!(
+            "server_name: shop\nleafnodes {{ remotes: [ {{url: \"nats://{leafs_at}\"}}, {{url: \"nats://{nobody_at}\"}} ] }}"
+        ),
+    );
+    for (server, parts) in [
+        (
+            &hub,
+            [
+                "Leaf nodes: 1 Gateway links: 2 Down: 0",
+                "leaf node shop $G 127.0.0.1:",
+            ],
+        ),
+        (&shop, ["hub center $G 127.0.0.1:", "refused"]),
+        (
+            &far,
+            ["gateway out east 127.0.0.1:", "gateway in east 127.0.0.1:"],
+        ),
+    ] {
+        eventually("top shows the links", || {
+            let text = written(&[&url(server), "-edges", "-o", "-", "-d", "0.1"]);
+            let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+            require(parts.iter().all(|part| text.contains(part)), text)
+        });
+    }
 }
 
 #[test]

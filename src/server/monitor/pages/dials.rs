@@ -3,6 +3,7 @@
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::Time;
 use serde::Serialize;
+use trunkline_routing::cluster::DialStatus;
 
 /// A remote of a leaf node, which has an account, or a gateway, which has a name.
 #[derive(Debug, Serialize)]
@@ -19,21 +20,42 @@ pub(super) struct Dialled<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     error: &'a str,
     /// Dials that have failed in a row.
-    pub(super) attempts: u32,
+    attempts: u32,
     /// Missing during a dial.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_try: Option<Time>,
 }
 
-pub(super) fn remotes(_context: &MonitorContext) -> Vec<Dialled<'_>> {
-    Vec::new()
+/// The remotes that are not disabled, in the order of the configuration.
+pub(super) fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
+    let all = context.server_state.mesh.leaf_remotes.iter();
+    let remotes = all.filter(|one| !one.is_disabled).map(|one| Dialled {
+        account: &one.name,
+        ..Dialled::new(context, one)
+    });
+    remotes.collect()
 }
-pub(super) fn gateways(_context: &MonitorContext) -> Vec<Dialled<'_>> {
-    Vec::new()
+
+/// The other clusters, by name.
+pub(super) fn gateways(context: &MonitorContext) -> Vec<Dialled<'_>> {
+    let all = context.server_state.mesh.gateways.iter();
+    let gateways = all.map(|one| Dialled {
+        name: &one.name,
+        ..Dialled::new(context, one)
+    });
+    gateways.collect()
 }
-pub(super) fn gateway_port(context: &MonitorContext) -> Option<u16> {
-    Some(context.server_state.options.gateway.as_ref()?.port)
-}
-pub(super) fn leaf_port(context: &MonitorContext) -> Option<u16> {
-    context.server_state.options.leafnodes.as_ref()?.port
+
+impl<'a> Dialled<'a> {
+    fn new(context: &MonitorContext, status: &'a DialStatus) -> Dialled<'a> {
+        Dialled {
+            name: "",
+            account: "",
+            urls: &status.urls,
+            is_up: status.link.is_some(),
+            error: status.last_error.as_deref().unwrap_or_default(),
+            attempts: status.attempts,
+            next_try: status.next_try.map(|at| Time(context.time_of_day(at))),
+        }
+    }
 }

@@ -45,7 +45,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         now: Time(context.now()),
         name: own.map(|own| own.name.as_str()),
         host: own.map(|own| listening_host(&own.host)),
-        port: dials::gateway_port(context),
+        port: state.mesh.gateway_address.map(|address| address.port()),
         outbound_gateways: BTreeMap::new(),
         inbound_gateways: BTreeMap::new(),
         gateways_down: dials::gateways(context),

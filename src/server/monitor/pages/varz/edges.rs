@@ -12,7 +12,7 @@ use trunkline_configuration::config::listening_host;
 #[derive(Debug, Serialize)]
 struct Port<'a> {
     host: &'a str,
-    port: Option<u16>,
+    port: u16,
     auth_timeout: Float,
     tls_timeout: Float,
     #[serde(skip_serializing_if = "is_false")]
@@ -81,11 +81,11 @@ impl<'a> Leaf<'a> {
         let Some(own) = &context.server_state.options.leafnodes else {
             return Leaf::default();
         };
-        let tls = own.tls.as_ref();
+        let (tls, address) = (own.tls.as_ref(), context.server_state.mesh.leaf_address);
         Leaf {
-            port: own.port.map(|_| Port {
+            port: address.map(|address| Port {
                 host: listening_host(&own.host),
-                port: dials::leaf_port(context),
+                port: address.port(),
                 auth_timeout: Float(own.auth_timeout.as_secs_f64()),
                 tls_timeout: tls_timeout(tls),
                 tls_required: tls.is_some(),
@@ -128,14 +128,18 @@ impl<'a> Gateway<'a> {
         });
         Gateway {
             name: &own.name,
-            port: Some(Port {
-                host: listening_host(&own.host),
-                port: dials::gateway_port(context),
-                auth_timeout: Float(own.admission().auth_timeout().as_secs_f64()),
-                tls_timeout: tls_timeout(tls),
-                tls_required: tls.is_some(),
-                tls_verify: tls.is_some(),
-            }),
+            port: context
+                .server_state
+                .mesh
+                .gateway_address
+                .map(|address| Port {
+                    host: listening_host(&own.host),
+                    port: address.port(),
+                    auth_timeout: Float(own.admission().auth_timeout().as_secs_f64()),
+                    tls_timeout: tls_timeout(tls),
+                    tls_required: tls.is_some(),
+                    tls_verify: tls.is_some(),
+                }),
             advertise: own.advertise.as_ref().map(ToString::to_string),
             connect_retries: Some(own.connect_retries).filter(|retries| *retries > 0),
             gateways: gateways.collect(),
