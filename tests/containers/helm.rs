@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
+use std::time::Duration;
 
 const ARGUMENTS: [&str; 2] = ["--config", "/etc/nats-config/nats.conf"];
 const PID_FILE: &str = "/var/run/nats/nats.pid";
@@ -330,6 +331,80 @@ fn pods_replicate_streams_in_their_claims() {
         image
     });
     replicas::survive_the_leader(&images, &names, &ARGUMENTS);
+}
+
+#[test]
+fn a_leaf_node_reaches_its_hub_with_tls() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let certificates = Certificates::create();
+    let read = |file| fs::read_to_string(certificates.path(file)).expect("a file");
+    let name = CertificateParams::new(["nats-1".to_owned()]).expect("a name");
+    certificates.issue("hub", &name);
+    let secret = [("tls.crt", read("hub.pem")), ("tls.key", read("hub.key"))];
+    let tls = json!({
+        "cert_file": "/etc/nats-certs/leafnodes/tls.crt",
+        "key_file": "/etc/nats-certs/leafnodes/tls.key",
+    });
+    let remote =
+        json!({ "url": "tls://nats-1:7422", "tls": { "ca_file": "/etc/nats-ca-cert/ca.crt" } });
+    let blocks = [
+        json!({ "no_advertise": true, "port": 7422, "remotes": [remote] }),
+        json!({ "no_advertise": true, "port": 7422, "tls": tls }),
+    ];
+    let images = two_releases(&network, "leafnodes", blocks);
+    project(
+        &images[0],
+        "/etc/nats-ca-cert",
+        &[("ca.crt", read("ca.pem"))],
+    );
+    project(&images[1], "/etc/nats-certs/leafnodes", &secret);
+    pass_a_message(&images);
+}
+
+#[test]
+fn releases_are_joined_by_gateways() {
+    let Some(network) = Network::enter() else {
+        return;
+    };
+    let west = json!({ "name": "west", "url": "nats://nats-1:7222" });
+    let blocks = [
+        json!({ "advertise": "nats-0:7222", "gateways": [west], "name": "east", "port": 7222 }),
+        json!({ "name": "west", "port": 7222 }),
+    ];
+    pass_a_message(&two_releases(&network, "gateway", blocks));
+}
+
+/// Two pods that know each other's names, each with its block under `key`.
+fn two_releases(network: &Network, key: &str, blocks: [Value; 2]) -> [Image; 2] {
+    let host = |number: u8| replicas::address(number.into(), 0).ip();
+    let hosts = [0, 1].map(|number| format!("{} nats-{number}\n", host(number)));
+    [0, 1].map(|number| {
+        let (host, mut block) = (host(number), blocks[usize::from(number)].clone());
+        block["host"] = json!(host);
+        let keys = format!(r#"{HTTP} "host": "{host}", "{key}": {block:#},"#);
+        let image = pod(network, number, &keys);
+        fs::write(image.path("/etc/hosts"), hosts.concat()).expect("a file");
+        image
+    })
+}
+
+/// The first pod dials the second one, and is ready before that has started.
+fn pass_a_message(images: &[Image; 2]) {
+    let _containers = [0, 1].map(|number| {
+        let container = images[number].run(&ARGUMENTS).ready();
+        await_probes(replicas::address(number, 8222));
+        container
+    });
+    let join = |number| RawClient::join(replicas::address(number, 4222), r#"{"verbose":false}"#);
+    let (mut subscriber, mut publisher) = (join(0), join(1));
+    subscriber.subscribe("a");
+    assert!(wait_until(PATIENCE, || {
+        publisher.publish("a", b"hello");
+        let message = subscriber.patience(Duration::from_millis(100)).message();
+        message.is_ok_and(|message| message.body == b"hello")
+    }));
 }
 
 #[test]
