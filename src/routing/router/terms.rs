@@ -45,6 +45,17 @@ fn is_response(subject: &[u8]) -> bool {
     subject.starts_with(b"_R_.") || is_ack(subject)
 }
 
+/// Whether rules allow some subject of a pattern.
+fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
+    let overlaps = |entry: &String| {
+        let subject = entry.split_ascii_whitespace().next().unwrap_or_default();
+        intersection(subject.as_bytes(), pattern).is_some()
+    };
+    let is_denied = |entry: &String| !entry.contains(' ') && covers(entry.as_bytes(), pattern);
+    let allow = rules.allow.as_ref();
+    allow.is_none_or(|allow| allow.iter().any(overlaps)) && !rules.deny.iter().any(is_denied)
+}
+
 impl Border {
     /// Whether a subject, or all that a pattern matches, stays on its side.
     #[inline]
@@ -74,17 +85,12 @@ impl LinkTerms {
 
     /// Whether a leaf node or a gateway is told of a pattern: if it may send a part of it.
     pub(super) fn asks_for(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let overlaps = |rules: &SubjectRules| {
-            let mut allowed = rules.allow.iter().flatten();
-            allowed.any(|one| intersection(one.as_bytes(), pattern).is_some())
-                && !rules.deny.iter().any(|one| covers(one.as_bytes(), pattern))
-        };
         let may_respond = |own: &Permissions| own.responses().is_some();
         let is_withheld = self.border.as_ref().is_some_and(|it| it.withholds(pattern));
         let permissions = self.permissions.as_deref().filter(|_| !is_withheld);
         self.imports(account, pattern)
             || pattern.starts_with(LOOP_PREFIX)
-            || permissions.is_some_and(|own| overlaps(&own.written().publish))
+            || permissions.is_some_and(|own| allows_part(&own.written().publish, pattern))
             || permissions.is_some_and(may_respond) && pattern.starts_with(b"_INBOX.")
     }
 
@@ -112,7 +118,9 @@ impl LinkTerms {
             .is_some_and(|border| border.keeps(text));
         self.exports(account, text, queue)
             || text.starts_with(LOOP_PREFIX)
-            || !pattern.is_literal() && !is_kept
+            || !pattern.is_literal()
+                && !is_kept
+                && self.export().is_none_or(|rules| allows_part(rules, text))
     }
 
     fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {

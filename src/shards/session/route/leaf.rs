@@ -307,7 +307,11 @@ impl Route {
         let link = context.router.links.get(self.endpoint.id.slot);
         let steps = link
             .and_then(|it| it.terms.permissions.as_ref())
-            .map_or(0, |it| it.price_of_subscribe());
+            .map_or(0, |it| {
+                let rules = &it.written().subscribe;
+                let entries = rules.deny.len() + rules.allow.as_ref().map_or(0, Vec::len);
+                it.price_of_subscribe() + entries * price::NODE
+            });
         let is_admitted = link.is_some_and(|link| link.terms.admits(account, pattern, queue));
         context.router.charge(steps);
         if !is_admitted {
