@@ -79,6 +79,8 @@ pub struct Edge {
     pub server_name: Box<str>,
     pub remote_account: Box<str>,
     pub round_trip: Duration,
+    /// It has had the whole list of subscriptions.
+    pub is_listed: bool,
     /// The accounts of which an inbound gateway has heard.
     pub begun: BTreeSet<AccountId>,
 }

@@ -236,7 +236,10 @@ impl Router {
             let link = self.links.get_mut(*slot);
             if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
                 let weight = book.weight(shift.name, link.listener());
-                if is_news(link.kind, entry, shift, weight) {
+                // A name can move from a part of the book that the list has not reached to one that
+                // it has passed.
+                let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
+                if !is_listed || is_news(link.kind, entry, shift, weight) {
                     telling.tell(link, entry, weight);
                 }
             }
@@ -272,6 +275,9 @@ impl Router {
         let steps = telling.steps;
         self.links.relay = Some(relay);
         self.charge(steps);
+        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
+            edge.is_listed = has_more.is_none();
+        }
         has_more.is_some()
     }
 }
