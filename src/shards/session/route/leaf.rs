@@ -25,7 +25,7 @@ use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::cluster::{LinkKind, LinkNews};
 use trunkline_routing::router::{Border, LOOP_PREFIX, LinkTerms};
 
 /// After a fault of the configuration, which will not be mended within a second.
@@ -94,21 +94,23 @@ impl Route {
             .edge
             .as_ref()
             .map_or("", |edge| &edge.remote_account);
-        let (mut is_loop, mut twins) = (false, Vec::new());
+        let (mut is_loop, mut is_second, mut twins) = (false, false, Vec::new());
         for other in context.router.links.of_origin(account, origin) {
             let Some(edge) = &other.edge else { continue };
             is_loop |= other.kind != self.kind;
-            // Two servers of one hub would both send each message.
-            let is_twin = edge.is_dialled == self.facts.is_dialled
-                && *edge.remote_account == *remote_account
+            // Two servers of one hub would both send each message. Each spoke needs its own link.
+            let is_same_server = *edge.server_name == *self.facts.server_name;
+            let is_twin = *edge.remote_account == *remote_account
                 && !remote_account.is_empty()
-                && (edge.is_dialled || *edge.server_name == *self.facts.server_name);
+                && (self.kind == LinkKind::Hub || is_same_server);
+            let has_dialled_again = is_same_server && !edge.is_dialled && !self.facts.is_dialled;
+            is_second |= is_twin && !has_dialled_again;
             twins.extend(is_twin.then_some(other.id));
         }
         if is_loop {
             return Err(self.refuse_loop(context));
         }
-        if self.facts.is_dialled && !twins.is_empty() {
+        if is_second {
             let why = "Another remote leads from this account to the same account of that cluster";
             self.give_up(why, DIAL_AFTER_FAULT, context);
             return Err(CloseReason::DuplicateLeafnode);
