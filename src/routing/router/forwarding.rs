@@ -4,10 +4,11 @@
 //! - A link gets one line for a message, with the names of all queue groups that were picked behind
 //!   it. The other server gives every line to its plain subscriptions, so a second line would be a
 //!   second copy.
-//! - A message of a route goes to no route (`relay` has the other links). The exception is a message for a queue group in
-//!   which no member here takes it: it goes on to a server with members. A Trunkline is told that
-//!   it is for the group only ([`Groups::repetitions`]). A nats-server cannot be told, so it is
-//!   left out if it is known to want the subject for plain subscriptions, too.
+//! - A message of a route goes to no route (`relay` has the other links). The exception is a
+//!   message for a queue group in which no member here takes it: it goes on to a server with
+//!   members, over a link of any kind. A Trunkline is told that it is for the group only
+//!   ([`Groups::repetitions`]). A nats-server cannot be told, so it is left out if it is known to
+//!   want the subject for plain subscriptions, too.
 //! - No message circles. Trunklines count its hops over all servers, up to [`QUEUE_HOPS_MAX`]. A
 //!   nats-server does not pass the count on. So it gets a message only from a server that is about
 //!   to take its interest back, and not from one whose members are denied the subject.

@@ -83,7 +83,7 @@ pub struct OpenLink {
     pub hash: NameHash,
     pub share: Share,
     pub has_headers: bool,
-    /// It is a route, and has what only Trunklines say there.
+    /// It understands what only Trunklines say.
     pub is_trunkline: bool,
     pub has_traces: bool,
     pub terms: LinkTerms,

@@ -47,7 +47,8 @@ impl Links {
         };
         let is_handed_on = !is_routed
             && routing.hops >= HANDED_ON
-            && (kind, link.kind) == (Some(LinkKind::Route), LinkKind::Route);
+            && kind == Some(LinkKind::Route)
+            && link.kind != LinkKind::GatewayIn;
         let is_echo = link.kind.is_leaf() && link.origin() == origin;
         (link.kind.gets_from(kind) || is_handed_on) && !is_echo
     }
@@ -223,8 +224,9 @@ impl<W: Watch> Delivering<'_, W> {
             first.subject,
         ) {
             let link = self.links.get(slot);
-            if names.is_empty() && !link.is_some_and(|it| it.terms.exports(importer, &subject, b""))
-            {
+            let is_plain = copy.routing.hops < HANDED_ON
+                && link.is_some_and(|it| it.terms.exports(importer, &subject, b""));
+            if names.is_empty() && !is_plain {
                 continue;
             }
             let run = copy.run.with_first(Message {

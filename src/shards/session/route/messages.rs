@@ -296,8 +296,7 @@ impl Route {
     /// Whether a message with these groups is for plain subscriptions, too.
     #[inline]
     pub(super) fn is_plain(&self, groups: Groups<'_>) -> bool {
-        let counts_hops = self.facts.is_trunkline && self.kind == LinkKind::Route;
-        groups.is_empty() || !counts_hops || groups.repetitions() == 0
+        groups.is_empty() || !self.facts.is_trunkline || groups.repetitions() == 0
     }
 
     #[inline]

@@ -131,7 +131,7 @@ impl Route {
             hash: hash_of(cluster.unwrap_or(&facts.server_id)),
             share: facts.share.clone(),
             has_headers: facts.has_headers,
-            is_trunkline: facts.is_trunkline && self.kind == LinkKind::Route,
+            is_trunkline: facts.is_trunkline,
             has_traces: facts.has_traces,
             terms,
             dropped: 0,
