@@ -3,6 +3,10 @@
 //! Between clusters, interest and messages take different connections. So a request can overtake
 //! the subscription for its reply, and its server marks the reply subject. A **way back** stands in
 //! for that subscription until it comes, or for two seconds. What takes it gets the mark again.
+//!
+//! nats-server gives a marked reply to that one gateway only, and the requester's server publishes
+//! it for all others. Trunkline publishes it as usual. So the marked reply of a Trunkline is not
+//! published anew, and a nats-server gets no mark on a reply that has other recipients.
 
 use super::passing::UNKNOWN_FOR;
 use super::{Links, OpenLink, Router};
@@ -30,7 +34,7 @@ pub(super) struct WaysBack {
 #[derive(Debug)]
 struct OfLink {
     interest: LinkInterest,
-    marks: BTreeMap<Box<[u8]>, (AccountId, Mark)>,
+    marks: BTreeMap<Box<[u8]>, (AccountId, Option<Mark>)>,
 }
 
 impl Links {
@@ -39,7 +43,13 @@ impl Links {
     pub(super) fn way_back(&self, slot: Slot, account: AccountId, subject: &[u8]) -> Option<Mark> {
         let ways = self.relay.as_ref()?.ways_back.links.get(&slot)?;
         let (own, mark) = ways.marks.get(subject)?;
-        (*own == account).then_some(*mark)
+        mark.filter(|_| *own == account)
+    }
+
+    /// The route of an account to the server that has made a mark.
+    pub fn route_to(&self, to: Mark, account: &str) -> Option<&OpenLink> {
+        self.iter()
+            .find(|route| route.hash == to.server() && route.share.has(account))
     }
 
     /// When [`Router::end_old_ways_back`] has something to do.
@@ -56,7 +66,10 @@ impl Router {
             .links
             .gateways()
             .find(|link| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster());
-        let link = gateway.or(self.links.get(from).filter(|link| link.kind.is_leaf()));
+        // A leaf node must not lead replies to a cluster of its choice.
+        let leaf = self.links.get(from).filter(|link| link.kind.is_leaf());
+        let link = leaf.or(gateway);
+        let publishes_anew = link.is_some_and(|link| !link.is_trunkline && !link.kind.is_leaf());
         let pattern = Pattern::new(reply).filter(|pattern| pattern.is_literal());
         let (Some(slot), Some(pattern)) = (link.map(|link| link.id.slot), pattern) else {
             return;
@@ -68,6 +81,8 @@ impl Router {
         if matches!(recipients, Some(Recipients::Many(all)) if all.links.contains(&slot)) {
             return;
         }
+        let has_others = !matches!(recipients, None | Some(Recipients::None));
+        let mark = Some(mark).filter(|_| !(publishes_anew && has_others));
         let Some(relay) = &mut self.links.relay else {
             return;
         };
@@ -98,10 +113,9 @@ impl Router {
     /// leads there.
     pub fn forward_reply(&mut self, account: AccountId, to: Mark, message: &Message<'_>) -> bool {
         let accounts = self.interest.accounts();
-        let route = self.links.iter().find(|route| {
-            route.hash == to.server()
-                && route.has_headers
-                && route.share.has(accounts.name(account))
+        let route = self.links.route_to(to, accounts.name(account));
+        let route = route.filter(|route| {
+            route.has_headers
                 && self.outboxes.pending(route.id.slot) < route.terms.pending_max
                 && writer::are_words([message.subject, message.reply(), b""])
         });
@@ -128,6 +142,12 @@ impl Router {
     /// A link has told of a plain subscription: the ways back that it serves are not needed.
     #[inline]
     pub fn replace_ways_back(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
+        if self.links.way_back_ends_at().is_none() {
+            return;
+        }
+        if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
+            return self.end_way_back(slot, account, pattern);
+        }
         self.end_ways_back_if(slot, |own, reply| own == account && matches(pattern, reply));
     }
 
@@ -153,12 +173,14 @@ impl Router {
     }
 
     fn end_way_back(&mut self, slot: Slot, account: AccountId, reply: &[u8]) {
-        let is_there = self.links.way_back(slot, account, reply).is_some();
-        let Some(relay) = self.links.relay.as_mut().filter(|_| is_there) else {
+        let Some(relay) = &mut self.links.relay else {
             return;
         };
         let links = &mut relay.ways_back.links;
-        let own = links.get_mut(&slot).expect("it was found");
+        let has_it = |own: &&mut OfLink| own.marks.get(reply).is_some_and(|it| it.0 == account);
+        let Some(own) = links.get_mut(&slot).filter(has_it) else {
+            return;
+        };
         own.marks.remove(reply);
         let wish = RemoteWish {
             account,

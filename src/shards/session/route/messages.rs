@@ -99,12 +99,16 @@ impl Route {
         router.charge(price::LOOK_UP + message.tail.len() / price::COPIED);
         let (to, subject) = Mark::split(message.subject).unzip();
         let (own, is_leaf) = (router.links.own_mark(), self.kind.is_leaf());
-        if let Some(to) = to.filter(|_| !is_leaf) {
+        let to = to.filter(|_| !is_leaf);
+        let is_from_gateway = self.kind == LinkKind::GatewayIn;
+        // The other recipients have got the reply of a Trunkline already.
+        let is_usual = is_from_gateway && self.facts.is_trunkline;
+        if let Some(to) = to {
             if own.is_none_or(|own| own.cluster() != to.cluster()) {
                 router.counters.dropped_no_interest += 1;
                 return;
             }
-            if self.kind == LinkKind::GatewayIn && router.forward_reply(account, to, message) {
+            if is_from_gateway && !is_usual && router.forward_reply(account, to, message) {
                 return;
             }
         }
@@ -117,13 +121,13 @@ impl Route {
             router.counters.dropped_no_interest += 1;
             return;
         }
-        // A leaf node must not lead the replies of others to a cluster of its choice.
+        // Routes would pass the mark on, and lead replies to a cluster of the leaf node's choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
         if let Some(mark) = mark {
             router.begin_way_back(slot, account, reply, mark);
         }
         let mut tail = Vec::with_capacity(message.tail.len());
-        let message = Message::write(
+        let unmarked = Message::write(
             subject,
             reply,
             message.headers(),
@@ -131,16 +135,31 @@ impl Route {
             &mut tail,
         );
         set_mark(mark, context.router);
-        if to.is_some() && !is_leaf {
-            self.publish_to_all(account, &message, context);
+        let name = context.settings.accounts.name(account);
+        let sent_to = |to: Mark, router: &Router| {
+            let route = router.links.route_to(to, name)?;
+            Some(router.outboxes.traffic(route.id.slot).messages)
+        };
+        let before = to.and_then(|to| sent_to(to, context.router));
+        if to.is_some() && !is_usual {
+            self.publish_to_all(account, &unmarked, context);
         } else {
-            self.publish_unmarked(account, &Run::of_one(message), None, groups, context);
+            self.publish_unmarked(account, &Run::of_one(unmarked), None, groups, context);
+        }
+        // The server of the requester may not have told this one of the subscription yet.
+        let is_missed = |to: &Mark| is_usual && sent_to(*to, context.router) == before;
+        if let Some(to) = to.filter(is_missed).filter(|_| self.is_plain(groups)) {
+            let message = Message {
+                subject,
+                ..*message
+            };
+            context.router.forward_reply(account, to, &message);
         }
         set_mark(None, context.router);
     }
 
     /// Publishes a message for which the other server has picked no queue groups: a leaf node's
-    /// behind a mapping, or a marked reply, which no other server has got.
+    /// behind a mapping, or the marked reply of a nats-server, which no other server has got.
     pub(super) fn publish_to_all(
         &mut self,
         account: AccountId,
