@@ -14,7 +14,7 @@ use std::time::Duration;
 use trunkline_configuration::base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::route::delivery::is_ack;
-use trunkline_protocols::protocol::route::marks::Mark;
+use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 
 /// For so long after a subscription, other clusters may not know of it (as in nats-server).
 pub(super) const UNKNOWN_FOR: Duration = Duration::from_secs(2);
@@ -165,7 +165,11 @@ impl<W: Watch> Delivering<'_, W> {
         if let Some(importer) = link.importer_from(account) {
             return self.import_to_leaf(copy, slot, importer, &names.collect::<Vec<_>>());
         }
-        if names.len() == 0 && !link.terms.exports(account, first.subject, b"") {
+        // A mapping or a consumer can make a subject with a mark. The other server would take the
+        // mark off, and publish the rest past all permissions.
+        if may_be_marked(first.subject)
+            || names.len() == 0 && !link.terms.exports(account, first.subject, b"")
+        {
             return false;
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
