@@ -128,7 +128,7 @@ pub struct StreamInfo {
 }
 
 /// A stream that has the messages of another one.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Alternate {
     pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -195,9 +195,9 @@ pub struct Cluster {
     /// During a move or a scaling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired: Option<Box<Desired>>,
-    /// The names of the stream's mirrors.
+    /// The stream and its mirrors, if it has any.
     #[serde(skip)]
-    pub mirrors: Vec<String>,
+    pub alternates: Vec<Alternate>,
 }
 
 /// Where a stream is going.

@@ -47,6 +47,9 @@ pub(super) struct Account {
 #[serde(default)]
 pub(super) struct ServerRecord {
     pub(super) name: String,
+    /// Empty in the record of an earlier version.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) cluster_name: String,
     /// An operator has removed or evacuated it, during this start of it.
     pub(super) dismissed: Option<u64>,
     pub(super) is_removed: bool,
@@ -150,13 +153,14 @@ impl Catalog {
             .get(self.accounts.get(account)?.names.get(name)?)
     }
 
-    /// The names of the mirrors of a stream, as many as an answer shows.
-    pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<String> {
+    /// The mirrors of a stream, as many as an answer shows.
+    pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<Arc<Assignment>> {
         const SHOWN_MAX: usize = 256;
         let account = self.accounts.get(&stream.account);
         let mirrors = account.and_then(|account| account.mirrors.get(stream.name()));
         let names = mirrors.into_iter().flatten();
-        names.take(SHOWN_MAX).cloned().collect()
+        let mirrors = names.filter_map(|name| self.named(&stream.account, name));
+        mirrors.take(SHOWN_MAX).cloned().collect()
     }
 
     /// The streams of an account, by name.

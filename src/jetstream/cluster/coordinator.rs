@@ -3,6 +3,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `servers` | beats, and the roster that follows from them |
+//! | `founders` | which servers are enough to found a cluster |
 //! | `membership` | founds, joins, repairs and rescues the catalog's group |
 //! | `hosts` | tells the hosts here which replicas to run; adopts streams |
 //! | `usage` | what the streams of accounts hold; spreads the leaders |
@@ -19,6 +20,7 @@
 //! - After that, all of [`Coordinator::wire`] is carried out, in the order of its fields.
 
 mod deciding;
+mod founders;
 mod gathering;
 mod hosts;
 mod membership;
@@ -60,6 +62,8 @@ pub struct Setup {
     pub tags: Vec<String>,
     /// How many routes are configured.
     pub routes: usize,
+    /// The other clusters that are configured, each with the number of its URLs.
+    pub gateways: Vec<(String, usize)>,
     pub unique_tag: String,
     pub max_ha_assets: u64,
     /// What streams may reserve: in memory, and in files.
@@ -79,6 +83,9 @@ pub trait Network {
 
     /// Whether a nats-server with JetStream has a route to this server.
     fn has_foreign_jetstream(&mut self) -> bool;
+
+    /// Whether this server has dialled the cluster of this name, and the link is open.
+    fn has_gateway(&mut self, cluster: &str) -> bool;
 }
 
 /// The home of an account on a shard. `None`: on the shard of its front.
@@ -111,6 +118,7 @@ pub struct Coordinator {
     /// `None` until the server has founded or joined a cluster.
     seat: Option<Seat>,
     membership: membership::Membership,
+    gateways: founders::Gateways,
     hosts: hosts::Hosts,
     usage: usage::Usage,
     held: requests::Held,
@@ -159,6 +167,7 @@ impl Coordinator {
             setup,
             servers: servers::Servers::default(),
             seat: None,
+            gateways: founders::Gateways::default(),
             hosts: hosts::Hosts::default(),
             usage: usage::Usage::default(),
             held: requests::Held::default(),

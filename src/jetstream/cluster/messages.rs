@@ -165,12 +165,12 @@ pub(crate) enum News {
 #[derive(Debug)]
 pub(crate) enum Order {
     Roster(Arc<Roster>),
-    /// With what the start has found of it, the first time, and the names of its mirrors.
+    /// With what the start has found of it, the first time, and its mirrors.
     Assign(
         Arc<Assignment>,
         Arc<AccountCapacity>,
         Option<Box<Found>>,
-        Vec<String>,
+        Vec<Arc<Assignment>>,
     ),
     /// `true`: the stream is deleted. Otherwise it has moved.
     Remove(u64, bool),

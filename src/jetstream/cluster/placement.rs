@@ -1,4 +1,6 @@
 //! Chooses the servers of a stream. *Control path.* Pure.
+//!
+//! Invariant: the servers that it chooses are in one cluster.
 
 use super::catalog::{Load, place_of};
 use crate::catalog::reservation;
@@ -17,16 +19,25 @@ pub(super) struct Candidate<'a> {
     pub(super) capacity: [u64; 2],
 }
 
-/// What the configuration of the cluster says.
+/// Where a stream may go, and what the configuration says.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules<'a> {
-    pub(super) cluster_name: &'a str,
+    /// The first of these that has room gets the stream, unless its placement names a cluster.
+    pub(super) clusters: &'a [&'a str],
     /// The replicas of a stream differ in their tags with this prefix. Empty: none.
     pub(super) unique_tag: &'a str,
     /// Replicated streams on one server. 0: any number.
     pub(super) replicated_max: u64,
     /// A minority of the servers may be down. They get their copies when they return.
     pub(super) takes_offline: bool,
+}
+
+/// Why servers were passed over, in all clusters that were tried.
+#[derive(Debug, Default)]
+struct Reasons<'a> {
+    /// Each with its place in the text.
+    texts: BTreeSet<(u8, &'static str)>,
+    lacked: BTreeSet<&'a String>,
 }
 
 /// A server with this tag gets no stream.
@@ -57,7 +68,7 @@ impl Candidate<'_> {
 }
 
 /// Adds servers to those that are `kept`, until there are `count`. Without kept ones, the first
-/// one is meant to lead.
+/// one is meant to lead. A server in another cluster than the chosen one is not kept.
 ///
 /// # Errors
 /// If too few servers suit, with nats-server's reasons.
@@ -68,15 +79,43 @@ pub(super) fn choose(
     candidates: &[Candidate<'_>],
     rules: &Rules<'_>,
 ) -> Result<Vec<Peer>, ApiError> {
-    let placement = config.placement.clone().unwrap_or_default();
-    if !placement.cluster.is_empty() && placement.cluster != rules.cluster_name {
-        return Err(CLUSTER_NO_PEERS.with(""));
+    let named = config.placement.as_ref().map(|it| it.cluster.as_str());
+    let named = named.filter(|name| !name.is_empty());
+    let mut reasons = Reasons::default();
+    for cluster in named.as_ref().map_or(rules.clusters, std::slice::from_ref) {
+        let (inside, outside): (Vec<Candidate<'_>>, Vec<_>) = candidates
+            .iter()
+            .partition(|it| it.presence.cluster_name == *cluster);
+        let is_outside = |peer: &Peer| {
+            let mut known = outside.iter().filter(|it| !it.presence.cluster_name.is_empty());
+            known.any(|it| it.peer == *peer)
+        };
+        let kept: Vec<Peer> = kept.iter().copied().filter(|it| !is_outside(it)).collect();
+        if let Some(chosen) = choose_among(config, count, &kept, &inside, rules, &mut reasons) {
+            return Ok(chosen);
+        }
     }
+    let Reasons { texts, lacked } = reasons;
+    let mut text: String = texts.iter().flat_map(|(_, text)| [", ", text]).collect();
+    if !lacked.is_empty() {
+        let tags: Vec<String> = lacked.iter().map(|tag| format!("'{tag}'")).collect();
+        text += &format!(", tags not matched [{}]", tags.join(", "));
+    }
+    Err(CLUSTER_NO_PEERS.with(text))
+}
+
+/// [`choose`] within one cluster.
+fn choose_among<'a>(
+    config: &'a StreamConfig,
+    count: usize,
+    kept: &[Peer],
+    candidates: &[Candidate<'_>],
+    rules: &Rules<'_>,
+    reasons: &mut Reasons<'a>,
+) -> Option<Vec<Peer>> {
     // A placement that names such a tag asks for its servers.
-    let is_named = placement
-        .tags
-        .iter()
-        .any(|tag| tag.to_lowercase().starts_with(rules.unique_tag));
+    let mut tags = config.placement.iter().flat_map(|it| &it.tags);
+    let is_named = tags.any(|tag| tag.to_lowercase().starts_with(rules.unique_tag));
     let prefix = Some(rules.unique_tag).filter(|prefix| !prefix.is_empty() && !is_named);
     let (old, mut new): (Vec<_>, Vec<_>) =
         candidates.iter().partition(|it| kept.contains(&it.peer));
@@ -93,7 +132,7 @@ pub(super) fn choose(
         )
     });
     let mut up = old.iter().filter(|it| it.presence.is_up).count();
-    let (mut chosen, mut reasons, mut lacked) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut chosen = Vec::new();
     for it in new {
         let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
         let reason = if kept.len() + chosen.len() >= count {
@@ -103,7 +142,7 @@ pub(super) fn choose(
         } else if it.presence.has_tag(EXCLUDED) {
             (1, "exclude tag set")
         } else if it.lacks(config).next().is_some() {
-            lacked.extend(it.lacks(config).take(1));
+            reasons.lacked.extend(it.lacks(config).take(1));
             continue;
         } else if it.free(config) < reservation(config).max(1) {
             (2, "insufficient storage")
@@ -116,21 +155,13 @@ pub(super) fn choose(
             chosen.push(it);
             continue;
         };
-        reasons.insert(reason);
+        reasons.texts.insert(reason);
     }
     if kept.len() + chosen.len() < count {
-        let mut text: String = reasons
-            .iter()
-            .flat_map(|(_, reason)| [", ", reason])
-            .collect();
-        if !lacked.is_empty() {
-            let tags: Vec<String> = lacked.iter().map(|tag| format!("'{tag}'")).collect();
-            text += &format!(", tags not matched [{}]", tags.join(", "));
-        }
-        return Err(CLUSTER_NO_PEERS.with(text));
+        return None;
     }
     chosen.sort_by_key(|it| (!it.presence.is_up, it.presence.is_leaving, it.load.first));
-    Ok(kept
+    Some(kept
         .iter()
         .copied()
         .chain(chosen.iter().map(|it| it.peer))

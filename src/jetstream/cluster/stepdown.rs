@@ -62,11 +62,10 @@ pub(crate) fn successor(
     let suits = |peer: Peer| match wanted {
         Some(wanted) => peer == wanted,
         None => {
-            let has_tags = roster
-                .servers
-                .get(&peer)
-                .is_some_and(|it| tags.iter().all(|tag| it.has_tag(tag)));
-            has_tags && (cluster.is_empty() || cluster == roster.cluster_name)
+            roster.servers.get(&peer).is_some_and(|it| {
+                tags.iter().all(|tag| it.has_tag(tag))
+                    && (cluster.is_empty() || cluster == it.cluster_name)
+            })
         }
     };
     let member = group.successor(roster, now, suits);

@@ -30,6 +30,7 @@ impl Placing {
     fn with(change: fn(&mut Placing)) -> Result<Vec<Peer>, String> {
         let server = |zone| {
             let presence = Presence {
+                cluster_name: "C".to_owned(),
                 tags: texts(&[zone]),
                 is_up: true,
                 ..Presence::default()
@@ -40,7 +41,7 @@ impl Placing {
             servers: ["az:a", "az:a", "az:b", "az:c"].map(server),
             config: StreamConfig::default(),
             rules: Rules {
-                cluster_name: "C",
+                clusters: &["C", "D"],
                 unique_tag: "",
                 replicated_max: 0,
                 takes_offline: false,
@@ -118,6 +119,34 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
         (it.kept, it.rules.unique_tag) = (peers(&[2]), "az:");
         it.presence(2).is_up = false;
     });
+}
+
+#[test]
+fn all_replicas_are_in_one_cluster() {
+    fn two_clusters(it: &mut Placing) {
+        it.count = 2;
+        for server in [3, 4] {
+            it.presence(server).cluster_name = "D".to_owned();
+        }
+    }
+    assert_eq!(Placing::with(two_clusters), Ok(peers(&[1, 2])));
+    let named = Placing::with(|it| {
+        two_clusters(it);
+        it.kept = peers(&[1, 2]);
+        it.place("D", &[]);
+    });
+    assert_eq!(named, Ok(peers(&[3, 4])));
+    let next = Placing::with(|it| {
+        two_clusters(it);
+        it.presence(2).is_up = false;
+    });
+    assert_eq!(next, Ok(peers(&[3, 4])));
+    let nowhere = Placing::with(|it| {
+        two_clusters(it);
+        (it.presence(2).is_up, it.presence(3).tags) = (false, texts(&["!jetstream"]));
+    });
+    let reasons = "no suitable peers for placement, peer offline, exclude tag set";
+    assert_eq!(nowhere, Err(reasons.to_owned()));
 }
 
 #[test]

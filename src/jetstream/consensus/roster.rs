@@ -1,7 +1,7 @@
 //! The servers of a cluster, as one of them hears them. *Read-only:* each change makes a new value.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use trunkline_configuration::base::fnv::fnv_1a_64;
 
@@ -13,6 +13,7 @@ pub struct Peer(pub u64);
 pub struct Roster {
     /// The random id that the cluster has got when it was founded.
     pub cluster: u64,
+    /// That of this server. In a super-cluster, others have other ones.
     pub cluster_name: String,
     pub system_account: String,
     pub me: Peer,
@@ -23,6 +24,8 @@ pub struct Roster {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
     pub name: String,
+    /// Its cluster in a super-cluster. Empty if that is not known.
+    pub cluster_name: String,
     pub tags: Vec<String>,
     /// Another number after each start.
     pub boot: u64,
@@ -62,6 +65,22 @@ impl Roster {
     pub fn name(&self, peer: Peer) -> String {
         let known = self.servers.get(&peer);
         known.map_or_else(|| peer.to_string(), |server| server.name.clone())
+    }
+
+    /// The name of the cluster in which these servers are. Those that are up know best.
+    pub fn cluster_of(&self, peers: &[Peer]) -> &str {
+        let servers = peers.iter().filter_map(|peer| self.servers.get(peer));
+        let known = servers.filter(|server| !server.cluster_name.is_empty());
+        let best = known.min_by_key(|server| !server.is_up);
+        best.map_or(&self.cluster_name, |server| &server.cluster_name)
+    }
+
+    /// The names of all clusters, each once. That of `peers` is the first.
+    pub fn clusters_from(&self, peers: &[Peer]) -> Vec<&str> {
+        let first = self.cluster_of(peers);
+        let all = self.servers.values().map(|it| it.cluster_name.as_str());
+        let others: BTreeSet<&str> = all.filter(|it| !it.is_empty() && *it != first).collect();
+        std::iter::once(first).chain(others).collect()
     }
 
     /// The server with this name or peer id.

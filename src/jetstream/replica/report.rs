@@ -31,7 +31,7 @@ impl Replica {
             traffic_account: roster.system_account.clone(),
             replicas,
             desired: None,
-            mirrors: Vec::new(),
+            alternates: Vec::new(),
         }
     }
 

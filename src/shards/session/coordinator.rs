@@ -18,6 +18,7 @@ use trunkline_configuration::base::ids::{AccountId, ConnectionId};
 use trunkline_configuration::base::peer_address::PeerAddress;
 use trunkline_jetstream::cluster::{Coordinator, Network};
 use trunkline_jetstream::home::InterestId;
+use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::Origin;
 
@@ -86,6 +87,13 @@ impl Network for Surroundings<'_, '_> {
 
     fn has_foreign_jetstream(&mut self) -> bool {
         self.context.router.foreign_jetstream()
+    }
+
+    fn has_gateway(&mut self, cluster: &str) -> bool {
+        let all = self.context.router.links.gateways();
+        let dialled = all.filter(|link| link.kind == LinkKind::GatewayOut);
+        let mut edges = dialled.filter_map(|link| link.edge.as_ref());
+        edges.any(|edge| *edge.origin == *cluster.as_bytes())
     }
 }
 

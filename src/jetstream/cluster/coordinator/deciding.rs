@@ -421,7 +421,7 @@ impl Coordinator {
             };
         }
         self.check_account(&asked.account, &config, &tier, &[])?;
-        let wanted = self.place(&config, &[], &[])?;
+        let wanted = self.place(&config, &[], &self.roster.clusters_from(&[asked.origin]))?;
         // Half of all numbers are those of Raft logs.
         let number = (self.rng.next_u64() >> 1).max(2);
         draft.put(Assignment {
@@ -471,7 +471,7 @@ impl Coordinator {
             return Ok(Outcome::Later);
         }
         self.check_account(&asked.account, &config, &tier, &old.subjects())?;
-        let mut new = self.replace(&old, &config)?;
+        let mut new = self.replace(&old, &config, asked.origin)?;
         (new.previous, new.revision) = (
             Some(std::mem::replace(&mut new.config, config)),
             old.revision + 1,

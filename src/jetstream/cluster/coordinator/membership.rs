@@ -1,7 +1,7 @@
 //! How a server gets and keeps its replica of the catalog. *Control path.*
 //!
 //! - Servers without a cluster offer to found one with all such servers that they hear. When these
-//!   agree, and are a majority of the configured routes, they do.
+//!   agree, and are a majority of the configured servers and clusters (`founders`), they do.
 //! - A cluster is *established* once such a majority has an entry. Other servers then join it. One
 //!   that does not get so far is given up.
 //! - A damaged replica is removed, and joins anew.
@@ -14,7 +14,7 @@ use crate::cluster::catalog::Catalog;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
 use crate::codec::Put;
-use crate::consensus::{Group, Identity, Member, Members, Peer, RaftLog, Reshaped, majority};
+use crate::consensus::{Group, Identity, Member, Members, Peer, RaftLog, Reshaped};
 use crate::home::{InterestChange, InterestId, Restored, StreamId};
 use crate::replica::Replica;
 use crate::store::{Applied, FileResult, Log, Report, Shortage, StreamDirectory, Ticket};
@@ -120,11 +120,6 @@ fn directory() -> Arc<StreamDirectory> {
 }
 
 impl Coordinator {
-    /// The servers that found a cluster, at least.
-    pub(super) fn founders_needed(&self) -> usize {
-        majority(self.setup.routes).max(2)
-    }
-
     /// Takes in the catalog's two directories, as far as the start has found them.
     pub(super) fn open_seat(&mut self, found: Vec<(Arc<StreamDirectory>, Restored)>) {
         let directories: Vec<_> = found
@@ -248,6 +243,7 @@ impl Coordinator {
     }
 
     pub(super) fn run_membership(&mut self, network: &mut dyn Network) {
+        self.review_gateways(network);
         let (own, now) = (self.roster.cluster, self.time.now);
         let established = self.servers.up().filter(|(_, beat)| beat.is_established);
         let foreign = established
@@ -265,7 +261,7 @@ impl Coordinator {
             Some(seat) if !seat.catalog.servers.is_empty() && foreign.is_some() => foreign.map(|name| {
                 format!(
                     "Server {name:?} belongs to another JetStream cluster, and takes no part in this \
-                     one: remove the route, or empty the store of the servers that should join"
+                     one: remove the route or gateway, or empty the store of the servers that should join"
                 )
             }),
             Some(seat) if !seat.catalog.unreadable.is_empty() => {
@@ -373,10 +369,11 @@ impl Coordinator {
             self.membership.proposal = (hash, now);
             self.servers.beat_soon();
         }
-        let is_settled = all.len() >= self.setup.routes.max(3)
+        let is_settled = all.len() >= self.servers_expected().max(3)
             || self.membership.proposal.1.after(SETTLE_FOR) <= now;
         let is_distinct = all.iter().map(|(_, id)| id).collect::<BTreeSet<_>>().len() == all.len();
-        if is_agreed && is_settled && is_distinct && all.len() >= self.founders_needed() {
+        let are_enough = self.may_found(all.iter().map(|(peer, _)| *peer));
+        if is_agreed && is_settled && is_distinct && are_enough {
             let founders = all.into_iter().map(|(peer, id)| Member {
                 id,
                 peer,
@@ -384,11 +381,7 @@ impl Coordinator {
             });
             self.begin_seat(hash, 1, Members(founders.collect()));
         } else if self.membership.leaderless_since.after(TELL_AFTER) <= now {
-            let needed = self.founders_needed();
-            self.warn_once(&format!(
-                "JetStream waits for other servers: {needed} with JetStream must have routes to \
-                 each other to found the cluster"
-            ));
+            self.warn_once(&self.why_not_founded());
         }
     }
 
@@ -523,7 +516,7 @@ impl Coordinator {
                     false => format!(
                         "JetStream cluster new metadata leader: {}/{}",
                         self.roster.name(leader),
-                        self.setup.cluster_name
+                        self.roster.cluster_of(&[leader])
                     ),
                 },
             );

@@ -43,52 +43,55 @@ impl Coordinator {
         all.collect()
     }
 
-    /// The servers for a stream: those that are `kept`, and further ones that are not `excluded`.
+    /// The servers for a stream in one of `clusters`: those that are `kept`, and further ones.
     pub(super) fn place(
         &self,
         config: &StreamConfig,
         kept: &[Peer],
-        excluded: &[Peer],
+        clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
         let count = usize::try_from(config.num_replicas).unwrap_or(1);
         let rules = Rules {
             takes_offline: true,
-            ..self.rules()
+            ..self.rules(clusters)
         };
-        placement::choose(config, count, kept, &self.candidates(excluded), &rules)
+        placement::choose(config, count, kept, &self.candidates(&[]), &rules)
     }
 
-    /// The same for `count` servers, of which the new ones are up.
+    /// The same for `count` servers, of which the new ones are up, and not `excluded`.
     pub(super) fn place_some(
         &self,
         config: &StreamConfig,
         count: usize,
         kept: &[Peer],
         excluded: &[Peer],
+        clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
         placement::choose(
             config,
             count,
             kept,
             &self.candidates(excluded),
-            &self.rules(),
+            &self.rules(clusters),
         )
     }
 
-    fn rules(&self) -> Rules<'_> {
+    fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
         Rules {
-            cluster_name: &self.setup.cluster_name,
+            clusters,
             unique_tag: &self.setup.unique_tag,
             replicated_max: self.setup.max_ha_assets,
             takes_offline: false,
         }
     }
 
-    /// A stream with the servers that it needs for a new configuration.
+    /// A stream with the servers that it needs for a new configuration, which a client of `origin`
+    /// has sent.
     pub(super) fn replace(
         &self,
         old: &Assignment,
         config: &StreamConfig,
+        origin: Peer,
     ) -> Result<Assignment, ApiError> {
         let is_scaled = config.num_replicas != old.config.num_replicas;
         let is_moved = config.placement.is_some() && config.placement != old.config.placement;
@@ -143,7 +146,12 @@ impl Coordinator {
                 });
                 kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
             }
-            new.move_to(self.place(config, &kept, &[])?, |peer| self.boot_of(peer));
+            let clusters = match is_moved {
+                true => self.roster.clusters_from(&[origin]),
+                false => vec![self.roster.cluster_of(&old.wanted)],
+            };
+            let wanted = self.place(config, &kept, &clusters)?;
+            new.move_to(wanted, |peer| self.boot_of(peer));
         }
         Ok(new)
     }
@@ -155,13 +163,25 @@ impl Coordinator {
         config: &StreamConfig,
         peer: Peer,
     ) -> Result<Assignment, ApiError> {
+        let own = self.roster.cluster_of(&stream.wanted);
+        self.without_in(stream, config, peer, &[own])
+    }
+
+    /// The same in the first of `clusters` that has room.
+    pub(super) fn without_in(
+        &self,
+        stream: &Assignment,
+        config: &StreamConfig,
+        peer: Peer,
+        clusters: &[&str],
+    ) -> Result<Assignment, ApiError> {
         let kept: Vec<Peer> = stream
             .wanted
             .iter()
             .copied()
             .filter(|it| *it != peer)
             .collect();
-        let wanted = self.place_some(config, kept.len() + 1, &kept, &[peer])?;
+        let wanted = self.place_some(config, kept.len() + 1, &kept, &[peer], clusters)?;
         let mut new = stream.clone();
         new.move_to(wanted, |peer| self.boot_of(peer));
         Ok(new)

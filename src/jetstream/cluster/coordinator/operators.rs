@@ -288,8 +288,8 @@ impl Coordinator {
         let record = peer
             .and_then(|peer| self.catalog().servers.get(&peer))
             .filter(|it| !it.is_removed);
-        let (peer, name) = peer
-            .zip(record.map(|it| it.name.clone()))
+        let (peer, record) = peer
+            .zip(record.cloned())
             .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if is_removed
             && self
@@ -304,22 +304,16 @@ impl Coordinator {
         }
         if is_removed {
             self.tell(&ClusterEvent::ServerRemoved {
-                server: &name,
+                server: &record.name,
                 peer: &peer.to_string(),
             });
         }
         draft.servers.insert(
             peer,
             ServerRecord {
-                name,
                 dismissed: Some(self.boot_of(peer)),
                 is_removed,
-                declined: self
-                    .catalog()
-                    .servers
-                    .get(&peer)
-                    .map(|it| it.declined.clone())
-                    .unwrap_or_default(),
+                ..record
             },
         );
         Ok(())
@@ -332,12 +326,14 @@ impl Coordinator {
             domain,
             tags,
         } = read(body, &self.setup.server)?;
-        let is_here = (cluster.is_empty() || cluster == self.setup.cluster_name)
-            && (domain.is_empty() || domain == self.setup.server.domain);
+        let is_meant = |peer: &Peer| {
+            (cluster.is_empty() || cluster == self.roster.cluster_of(&[*peer]))
+                && (domain.is_empty() || domain == self.setup.server.domain)
+        };
         let peer = self
             .roster
             .find(&server)
-            .filter(|_| is_here)
+            .filter(is_meant)
             .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if !stream.wanted.contains(&peer) {
             return Err(errors::CLUSTER_PEER_NOT_MEMBER);
@@ -347,7 +343,8 @@ impl Coordinator {
         }
         let mut config = stream.config.clone();
         config.placement.get_or_insert_default().tags.extend(tags);
-        self.without(stream, &config, peer)
+        let clusters = self.roster.clusters_from(&stream.wanted);
+        self.without_in(stream, &config, peer, &clusters)
     }
 
     /// Tells the system account that this server leads the catalog now.

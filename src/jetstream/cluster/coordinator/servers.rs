@@ -19,6 +19,7 @@ use trunkline_configuration::base::log::Level;
 #[serde(default)]
 pub(super) struct Beat {
     pub(super) name: String,
+    pub(super) cluster_name: String,
     pub(super) boot: u64,
     tags: Vec<String>,
     is_leaving: bool,
@@ -60,7 +61,7 @@ pub(super) struct Servers {
     /// `None`: at once.
     beat_at: Option<Now>,
     /// No server counts as silent before.
-    patient_until: Now,
+    pub(super) patient_until: Now,
 }
 
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
@@ -202,6 +203,7 @@ impl Coordinator {
                 *peer,
                 Presence {
                     name: record.name.clone(),
+                    cluster_name: record.cluster_name.clone(),
                     ..Presence::default()
                 },
             );
@@ -212,6 +214,7 @@ impl Coordinator {
                     *peer,
                     Presence {
                         name: beat.name.clone(),
+                        cluster_name: beat.cluster_name.clone(),
                         tags: beat.tags.clone(),
                         boot: beat.boot,
                         is_up: up_since.is_some(),
@@ -224,12 +227,22 @@ impl Coordinator {
             me,
             Presence {
                 name: setup.server.name.clone(),
+                cluster_name: setup.cluster_name.clone(),
                 tags: setup.tags.clone(),
                 boot: self.boot,
                 is_up: true,
                 is_leaving: self.is_leaving(),
             },
         );
+        // Earlier versions name no cluster, and have no gateways.
+        if setup.gateways.is_empty() {
+            let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);
+            if servers.values().all(is_own) {
+                for server in servers.values_mut().filter(|it| it.cluster_name.is_empty()) {
+                    server.cluster_name.clone_from(&setup.cluster_name);
+                }
+            }
+        }
         let (cluster_name, system_account) =
             (setup.cluster_name.clone(), setup.system_account.clone());
         Roster {
@@ -258,6 +271,7 @@ impl Coordinator {
         let heard = self.servers.heard.values().filter(|one| one.is_heard);
         let mut beat = Beat {
             name: self.setup.server.name.clone(),
+            cluster_name: self.setup.cluster_name.clone(),
             boot: self.boot,
             tags: self.setup.tags.clone(),
             is_leaving: self.is_leaving(),

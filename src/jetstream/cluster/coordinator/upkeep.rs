@@ -69,7 +69,7 @@ impl Coordinator {
             .members()
             .voters()
             .filter(|voter| has_entries(voter.id));
-        if records.is_empty() && founders.count() < self.founders_needed() {
+        if records.is_empty() && !self.may_found(founders.map(|voter| voter.peer)) {
             return;
         }
         for (peer, server) in self
@@ -86,6 +86,7 @@ impl Coordinator {
                     *peer,
                     ServerRecord {
                         name: server.name.clone(),
+                        cluster_name: server.cluster_name.clone(),
                         declined: records
                             .get(peer)
                             .map(|it| it.declined.clone())
@@ -93,6 +94,13 @@ impl Coordinator {
                         ..ServerRecord::default()
                     },
                 );
+            } else if let Some(record) = records.get(peer)
+                && record.cluster_name != server.cluster_name
+                && !server.cluster_name.is_empty()
+            {
+                let mut record = record.clone();
+                record.cluster_name.clone_from(&server.cluster_name);
+                draft.servers.insert(*peer, record);
             }
         }
         // A founder whose beats have not come yet is no stranger to be removed from the group.
@@ -329,8 +337,9 @@ impl Coordinator {
                 // The loads of the servers count each placement only when it is committed.
                 has_placed = new.is_some() && draft.streams.len() >= 16;
             } else if stream.wanted.len() < stream.replicas() {
+                let (kept, own) = (&stream.wanted, self.roster.cluster_of(&stream.wanted));
                 new = self
-                    .place_some(&stream.config, stream.wanted.len() + 1, &stream.wanted, &[])
+                    .place_some(&stream.config, kept.len() + 1, kept, &[], &[own])
                     .ok()
                     .map(|wanted| {
                         let mut new = (**stream).clone();

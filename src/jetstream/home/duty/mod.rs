@@ -64,7 +64,7 @@ pub(super) struct Clustered {
 pub(super) struct Duty {
     assignment: Arc<Assignment>,
     /// The names of its mirrors.
-    mirrors: Vec<String>,
+    mirrors: Vec<Arc<Assignment>>,
     /// When the wanted servers have last changed.
     reshaped_at: Option<Time>,
     /// The catalog does not know it here any more.

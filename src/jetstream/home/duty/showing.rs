@@ -2,7 +2,7 @@
 
 use super::{Duty, Stage};
 use crate::advisory::ClusterEvent;
-use crate::api::{Cluster, StreamInfo};
+use crate::api::{Alternate, Cluster, StreamInfo};
 use crate::api::{Desired, DesiredPeer, DesiredStatus, Origin};
 use crate::catalog::reservation;
 use crate::cluster::report::ReplicaReport;
@@ -14,13 +14,29 @@ use crate::home::host::Host;
 use crate::home::slot::StreamSlot;
 use crate::home::{Home, StreamTotals};
 use std::ops::Bound;
+use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
 
 impl Host {
     pub(super) fn describe(&self, duty: &Duty) -> Cluster {
+        self.describe_at(duty, self.responder.time.now)
+    }
+
+    /// The same with its mirrors, for a client of `server`. Those in that cluster come first.
+    pub(super) fn describe_for(&self, duty: &Duty, server: Peer) -> Cluster {
+        let roster = self.roster();
+        let alternate = |stream: &Arc<Assignment>| Alternate {
+            name: stream.name().to_owned(),
+            domain: self.responder.server.domain.clone(),
+            cluster: roster.cluster_of(&stream.wanted).to_owned(),
+        };
+        let own = Some(&duty.assignment).filter(|_| !duty.mirrors.is_empty());
+        let all = own.into_iter().chain(&duty.mirrors);
+        let mut alternates: Vec<Alternate> = all.map(alternate).collect();
+        alternates.sort_by_key(|one| one.cluster != roster.cluster_of(&[server]));
         Cluster {
-            mirrors: duty.mirrors.clone(),
-            ..self.describe_at(duty, self.responder.time.now)
+            alternates,
+            ..self.describe(duty)
         }
     }
 
@@ -72,7 +88,7 @@ impl Host {
         };
         Some(Box::new(Desired {
             created: duty.reshaped_at.unwrap_or(stream.created),
-            name: roster.cluster_name.clone(),
+            name: roster.cluster_of(&stream.wanted).to_owned(),
             replicas,
             origin: Origin {
                 replicas: before.num_replicas,

@@ -2,7 +2,7 @@
 
 use super::get::filter;
 use crate::api::{
-    self, Alternate, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState,
+    self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState,
 };
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
@@ -112,19 +112,11 @@ impl Show {
     fn info(&mut self, stream: &Stream) -> Info {
         let mut info = stream.info(stream.time.wall);
         add_server(&mut info.config.metadata, &stream.server.version);
-        info.cluster.get_or_insert_with(|| Cluster {
+        let cluster = info.cluster.get_or_insert_with(|| Cluster {
             leader: stream.server.name.clone(),
             ..Cluster::default()
         });
-        if let Some(cluster) = info.cluster.as_ref().filter(|it| !it.mirrors.is_empty()) {
-            let alternate = |name: &String| Alternate {
-                name: name.clone(),
-                domain: stream.server.domain.clone(),
-                cluster: cluster.name.clone(),
-            };
-            let names = std::iter::once(&stream.config.name).chain(&cluster.mirrors);
-            info.alternates = names.map(alternate).collect();
-        }
+        info.alternates = std::mem::take(&mut cluster.alternates);
         info.state.deleted = std::mem::take(&mut self.deleted);
         info.state.subjects = std::mem::take(&mut self.page);
         let total = self.total;

@@ -43,6 +43,10 @@ impl Sessions {
     fn cluster_setup(&self) -> Option<Setup> {
         let (settings, options) = (&self.settings, &self.settings.options);
         let (jetstream, cluster) = (options.jetstream.as_ref()?, options.cluster.as_ref()?);
+        let gateways = options.gateway.iter().flat_map(|own| {
+            let others = own.gateways.iter().filter(|other| other.name != own.name);
+            others.map(|other| (other.name.clone(), other.urls.len()))
+        });
         Some(Setup {
             server: Arc::new(server_of(settings)?),
             server_id: settings.info.server_id.clone(),
@@ -50,6 +54,7 @@ impl Sessions {
             system_account: settings.accounts.name(settings.system?).to_owned(),
             tags: options.labels.tags().to_vec(),
             routes: cluster.routes.len(),
+            gateways: gateways.collect(),
             unique_tag: jetstream.unique_tag.clone(),
             max_ha_assets: u64::try_from(jetstream.max_ha_assets).unwrap_or(0),
             capacity: [jetstream.memory_store(), jetstream.file_store()],
