@@ -15,6 +15,8 @@ const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
 /// domain only.
 const OF_JETSTREAM: [&[u8]; 3] = [b"$JS.API.", b"$KV.", b"$OBJ."];
 const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
+/// Mirrors and sources of both brands await the answers of their origins here.
+const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
 
 /// What the configuration says about a link.
 #[derive(Clone, Debug)]
@@ -63,7 +65,7 @@ impl Border {
         let is_among = |all: &[&[u8]]| all.iter().any(|prefix| subject.starts_with(prefix));
         subject.starts_with(b"$")
             && (!self.shares_jetstream && is_among(&OF_JETSTREAM)
-                || is_among(&OF_JETSTREAM_SERVERS))
+                || is_among(&OF_JETSTREAM_SERVERS) && !subject.starts_with(REPLIES_FOR_MIRRORS))
     }
 
     #[inline]
