@@ -331,7 +331,13 @@ fn check(options: &Options) -> Result<(), Contradiction> {
 
 /// What JetStream needs in a cluster. The first three texts are nats-server's.
 fn check_replication(options: &Options) -> Result<(), Contradiction> {
-    let (Some(cluster), Some(_)) = (&options.cluster, &options.jetstream) else {
+    // Gateways make one JetStream of all servers, so one without routes cannot have its own.
+    let of_gateway = options.gateway.as_ref().map(|gateway| Cluster {
+        name: Some(gateway.name.clone()),
+        ..Cluster::default()
+    });
+    let cluster = options.cluster.as_ref().or(of_gateway.as_ref());
+    let (Some(cluster), Some(_)) = (cluster, &options.jetstream) else {
         return Ok(());
     };
     let is_unset = |name: &Option<String>| name.as_deref().is_none_or(str::is_empty);
