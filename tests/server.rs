@@ -14,6 +14,7 @@ mod advisories;
 mod behaviour;
 mod cluster;
 mod containers;
+mod edges;
 mod jetstream;
 mod message_trace;
 mod monitor;

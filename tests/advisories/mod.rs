@@ -44,6 +44,7 @@ macro_rules! on_both_servers {
 mod accounts;
 mod certificates;
 mod jetstream;
+mod leaf_nodes;
 mod login;
 mod monitor;
 mod permissions;

@@ -67,7 +67,11 @@ impl RawClient {
 
     /// Connects. The first [`RawClient::line`] returns the `INFO`.
     pub(crate) fn connect(address: SocketAddr) -> io::Result<Self> {
-        let stream = TcpStream::connect(address)?;
+        Self::of(TcpStream::connect(address)?)
+    }
+
+    /// A connection that exists, such as one that a server has dialled.
+    pub(crate) fn of(stream: TcpStream) -> io::Result<Self> {
         // What the test writes at once should arrive at once.
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(WRITE_PATIENCE))?;

@@ -87,7 +87,9 @@ pub(super) fn choose(
             .iter()
             .partition(|it| it.presence.cluster_name == *cluster);
         let is_outside = |peer: &Peer| {
-            let mut known = outside.iter().filter(|it| !it.presence.cluster_name.is_empty());
+            let mut known = outside
+                .iter()
+                .filter(|it| !it.presence.cluster_name.is_empty());
             known.any(|it| it.peer == *peer)
         };
         let kept: Vec<Peer> = kept.iter().copied().filter(|it| !is_outside(it)).collect();
@@ -161,9 +163,10 @@ fn choose_among<'a>(
         return None;
     }
     chosen.sort_by_key(|it| (!it.presence.is_up, it.presence.is_leaving, it.load.first));
-    Some(kept
-        .iter()
-        .copied()
-        .chain(chosen.iter().map(|it| it.peer))
-        .collect())
+    Some(
+        kept.iter()
+            .copied()
+            .chain(chosen.iter().map(|it| it.peer))
+            .collect(),
+    )
 }

@@ -61,12 +61,10 @@ pub(crate) fn successor(
     }
     let suits = |peer: Peer| match wanted {
         Some(wanted) => peer == wanted,
-        None => {
-            roster.servers.get(&peer).is_some_and(|it| {
-                tags.iter().all(|tag| it.has_tag(tag))
-                    && (cluster.is_empty() || cluster == it.cluster_name)
-            })
-        }
+        None => roster.servers.get(&peer).is_some_and(|it| {
+            tags.iter().all(|tag| it.has_tag(tag))
+                && (cluster.is_empty() || cluster == it.cluster_name)
+        }),
     };
     let member = group.successor(roster, now, suits);
     member

@@ -1,9 +1,7 @@
 //! What requests show of a stream.
 
 use super::get::filter;
-use crate::api::{
-    self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState,
-};
+use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState};
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;

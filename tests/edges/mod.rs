@@ -1,0 +1,19 @@
+//! Leaf nodes and gateways with real processes, and each brand of server in each position.
+//!
+//! The combinations of one test run at the same time, since they mostly wait.
+//! `EDGES_ON_NATS_SERVER=1` puts nats-server in all positions, which shows that a test asks for its
+//! behaviour. Tests of what only Trunkline promises then fail.
+
+mod domains;
+mod hostile;
+mod logins;
+mod membership;
+pub(crate) mod nodes;
+pub(crate) mod peers;
+mod queues;
+mod relay;
+mod rules;
+mod services;
+mod shapes;
+mod super_cluster;
+mod transports;
