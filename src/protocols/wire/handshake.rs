@@ -47,6 +47,8 @@ pub struct Greeting {
     pub names_client: bool,
     /// The request for a WebSocket is that of a leaf node.
     pub is_leaf: bool,
+    /// That leaf node is offered no S2.
+    pub keeps_frames: bool,
 }
 
 impl Greeting {
@@ -56,6 +58,7 @@ impl Greeting {
         insists_on_tls: false,
         names_client: true,
         is_leaf: false,
+        keeps_frames: false,
     };
 }
 
@@ -295,7 +298,7 @@ impl Handshake {
             tls: self.listener_policy.tls_offer(),
             insists_on_tls: self.is_tls_first,
             names_client: names_client || !self.listener_policy.proxy_protocol,
-            is_leaf: false,
+            ..Greeting::PLAIN
         }
     }
 

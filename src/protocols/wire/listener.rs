@@ -96,7 +96,7 @@ impl ListenerPolicy {
             tls: self.tls_offer(),
             insists_on_tls: false,
             names_client: !self.proxy_protocol,
-            is_leaf: false,
+            ..Greeting::PLAIN
         })
     }
 }

@@ -6,7 +6,7 @@
 //! received bytes ─► handshake                 until the session begins
 //! received bytes ─► tls: decrypts in place ─► websocket: unmasks in place ─► session
 //!  session batch ─► websocket: frames ─► tls: encrypts ─► socket
-//!                    (between servers, s2 stands next to the session)
+//!                    (between servers, s2 stands between tls and websocket)
 //! ```
 //!
 //! A new stage gets a slot here:
@@ -228,26 +228,8 @@ impl Stages {
         if self.handshake.is_none() {
             into.append(&mut self.outgoing);
         }
-        if let Some(s2) = &mut self.s2 {
-            let mut framed = codec.take_buffer();
-            s2.wrap(slices, &mut framed);
-            let sealed = self.seal_frames(std::iter::once(&framed[..]), framed.len(), codec, into);
-            codec.give_back(framed);
-            return sealed;
-        }
-        self.seal_frames(slices, len, codec, into)
-    }
-
-    /// The part of [`Stages::seal`] behind S2.
-    fn seal_frames<'a>(
-        &mut self,
-        slices: impl Iterator<Item = &'a [u8]>,
-        len: usize,
-        codec: &mut Codec,
-        into: &mut Vec<u8>,
-    ) -> Result<(), WornOut> {
         let Some(websocket) = &mut self.websocket else {
-            return self.encrypt(slices, len, into);
+            return self.pack(slices, len, codec, into);
         };
         let mut framed = codec.take_buffer();
         let sealed = if websocket.begin_batch(len, codec, &mut framed) {
@@ -257,12 +239,35 @@ impl Stages {
                 reason = "the slices get the lifetime of the head"
             )]
             let slices = slices.map(|slice| slice);
-            self.encrypt(std::iter::once(&framed[..]).chain(slices), whole, into)
+            self.pack(
+                std::iter::once(&framed[..]).chain(slices),
+                whole,
+                codec,
+                into,
+            )
         } else {
             websocket.wrap(slices, codec, &mut framed);
-            self.encrypt(std::iter::once(&framed[..]), framed.len(), into)
+            self.pack(std::iter::once(&framed[..]), framed.len(), codec, into)
         };
         codec.give_back(framed);
+        sealed
+    }
+
+    /// Passes frames through S2 and TLS.
+    fn pack<'a>(
+        &mut self,
+        slices: impl Iterator<Item = &'a [u8]>,
+        len: usize,
+        codec: &mut Codec,
+        into: &mut Vec<u8>,
+    ) -> Result<(), WornOut> {
+        let Some(s2) = &mut self.s2 else {
+            return self.encrypt(slices, len, into);
+        };
+        let mut packed = codec.take_buffer();
+        s2.wrap(slices, &mut packed);
+        let sealed = self.encrypt(std::iter::once(&packed[..]), packed.len(), into);
+        codec.give_back(packed);
         sealed
     }
 
@@ -308,6 +313,11 @@ impl Stages {
         if frame.is_empty() {
             return;
         }
+        let mut packed = Vec::new();
+        let frame = self.s2.as_mut().map_or(frame, |s2| {
+            s2.wrap(std::iter::once(frame), &mut packed);
+            &packed
+        });
         match &mut self.tls {
             None => self.outgoing.extend_from_slice(frame),
             Some(tls) => {
@@ -356,54 +366,74 @@ fn open_decrypted(
     }
 }
 
-/// Opens S2 inside of WebSocket. The frames get their bytes in parts that end a chunk at most, so
-/// nothing waits between the two stages when the budget is spent.
+/// Opens frames that are inside of S2. nats-server compresses the frames, and not their payloads.
 fn open_both(
     websocket: &mut Framing,
     s2: &mut S2,
-    bytes: &mut [u8],
+    bytes: &[u8],
     codec: &mut Codec,
     session: &mut impl Reader,
 ) -> Intake {
-    let intake = Intake::default();
-    let mut inner = Unpacking {
-        s2,
-        session,
-        intake,
+    let mut frames = Unframing {
+        websocket,
+        codec,
+        session: Keeping {
+            session,
+            unread: Vec::new(),
+        },
+        end: None,
     };
-    let mut taken = 0;
-    while taken < bytes.len() {
-        let end = bytes.len().min(taken + inner.s2.missing());
-        let outer = websocket.open(&mut bytes[taken..end], codec, &mut inner);
-        inner.intake.end = inner.intake.end.or(outer.end);
-        taken = match inner.intake.end {
-            Some(_) => bytes.len(),
-            None => taken + outer.taken,
-        };
-        if !inner.intake.unread.is_empty() || !inner.pay(0) {
-            break;
-        }
-    }
+    let outer = s2.open(bytes, &mut frames);
     Intake {
-        taken,
-        ..inner.intake
+        taken: frames.end.as_ref().map_or(outer.taken, |_| bytes.len()),
+        unread: frames.session.unread,
+        end: frames.end.or(outer.end),
+        ..Intake::default()
     }
 }
 
-/// Passes the payloads of frames through S2 to the session.
-struct Unpacking<'a, R> {
-    s2: &'a mut S2,
-    session: &'a mut R,
-    intake: Intake,
+/// Opens all frames of a block of S2, so that nothing waits between the two stages.
+struct Unframing<'a, R> {
+    websocket: &'a mut Framing,
+    codec: &'a mut Codec,
+    session: Keeping<'a, R>,
+    end: Option<StreamEnd>,
 }
 
-impl<R: Reader> Reader for Unpacking<'_, R> {
+impl<R: Reader> Reader for Unframing<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
-        if self.intake.end.is_none() {
-            let mut opened = self.s2.open(bytes, self.session);
-            self.intake.unread.append(&mut opened.unread);
-            self.intake.end = opened.end;
+        let mut taken = 0;
+        while taken < bytes.len() && self.end.is_none() {
+            let (rest, session) = (&mut bytes[taken..], &mut self.session);
+            let mut intake = self.websocket.open(rest, self.codec, session);
+            session.unread.append(&mut intake.unread);
+            (taken, self.end) = (taken + intake.taken, intake.end);
         }
+        bytes.len()
+    }
+
+    fn pay(&mut self, steps: usize) -> bool {
+        self.session.pay(steps) && self.session.unread.is_empty() && self.end.is_none()
+    }
+
+    fn is_known(&self) -> bool {
+        self.session.is_known()
+    }
+}
+
+/// Keeps the bytes that the session has no budget for.
+struct Keeping<'a, R> {
+    session: &'a mut R,
+    unread: Vec<u8>,
+}
+
+impl<R: Reader> Reader for Keeping<'_, R> {
+    fn read(&mut self, bytes: &mut [u8]) -> usize {
+        let taken = match self.unread.is_empty() {
+            true => self.session.read(bytes),
+            false => 0,
+        };
+        self.unread.extend_from_slice(&bytes[taken..]);
         bytes.len()
     }
 

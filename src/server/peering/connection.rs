@@ -161,10 +161,7 @@ impl Connection {
     pub(super) fn compress(&mut self, s2: S2) -> Result<(), Broken> {
         self.stages.compress(s2);
         let mut framed = std::mem::take(&mut self.opened.0);
-        self.open(&mut framed, |stages, bytes, _, opened| {
-            let s2 = stages.s2();
-            s2.map_or_else(Intake::default, |s2| s2.open(bytes, opened))
-        })
+        self.open(&mut framed, Stages::open_decrypted)
     }
 
     /// The same for the frames of a WebSocket.

@@ -176,7 +176,6 @@ async fn log_in(
             ..own.clone()
         };
         connection.send(&offer.line()).await?;
-        connection.expect_consent().await?;
         connection.compress(s2)?;
         info = connection.expect_info().await?;
     }

@@ -47,6 +47,7 @@ pub(super) fn read<'a>(
 fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Duration>) -> LeafRemote {
     let mut remote = LeafRemote::default();
     let (mut dial_timeout, mut info_timeout) = (dial_timeout, None);
+    let mut keeps_frames = false;
     for part in reader.parts("remote", map) {
         match part.name() {
             "urls" => urls(reader, &part, &mut remote.urls),
@@ -73,13 +74,17 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
             "first_info_timeout" => info_timeout = span(reader, &part),
             "proxy" => remote.proxy = proxy(reader, &part),
             "disabled" => remote.is_disabled = part.switch(),
-            "ws_compression" => note_unless_off(reader, &part, "`compression` does that with S2"),
+            "ws_compression" => keeps_frames = part.switch(),
             "jetstream_cluster_migrate" => {
                 let why = "streams keep their leaders while this connection is down";
                 note_unless_off(reader, &part, why);
             }
             _ => part.misshapen(),
         }
+    }
+    // As in nats-server, it turns S2 off, which would hide the frames from proxies that read them.
+    if keeps_frames && remote.urls.iter().any(|url| url.is_websocket) {
+        remote.compression = Compression::Off;
     }
     remote.dial_timeout = dial_timeout.unwrap_or(remote.dial_timeout);
     remote.first_info_timeout = info_timeout.unwrap_or(remote.first_info_timeout);

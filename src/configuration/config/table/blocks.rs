@@ -537,7 +537,7 @@ pub static BLOCKS: &[Row] = &[
     part(REMOTE, &["remote.ws_no_masking", "remote.websocket_no_masking"], SWITCH, "Whether WebSocket frames have no masks, if the remote agrees")
         .default("false"),
     part(REMOTE, &["remote.ws_compression", "remote.ws_compress", "remote.websocket_compression", "remote.websocket_compress"], SWITCH,
-        "No effect: `compression` works over WebSocket too"),
+        "Turns `compression` off, for proxies that read the frames of a WebSocket. Trunkline does not deflate them"),
     part(REMOTE, &["remote.jetstream_cluster_migrate", "remote.js_cluster_migrate"], SWITCH_OR_MAP,
         "No effect: streams keep their leaders while the connection is down"),
     part(REMOTE, &["remote.dial_timeout"], DURATION, "Time for connecting (default: that of the block)"),

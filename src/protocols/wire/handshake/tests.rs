@@ -19,6 +19,7 @@ fn listener_policy(
     proxy_protocol: bool,
 ) -> Arc<ListenerPolicy> {
     Arc::new(ListenerPolicy {
+        is_for_leafs: false,
         proxy_protocol,
         allow_non_tls,
         tls: tls.map(|tls| world.acceptor(&tls)),
@@ -335,7 +336,7 @@ fn refused_clients_get_info_unless_tls_comes_first() {
             tls,
             insists_on_tls: false,
             names_client,
-            is_leaf: false,
+            ..Greeting::PLAIN
         })
     };
     let required = TlsOffer {

@@ -96,6 +96,7 @@ impl Handshake {
         let framing = Framing::new(Arc::clone(policy), accepted.agreement);
         let greeting = Greeting {
             is_leaf: accepted.introduction.is_leaf,
+            keeps_frames: accepted.introduction.keeps_frames,
             ..self.greeting(true)
         };
         Next::Do(Step::Open(Established {

@@ -107,11 +107,6 @@ impl S2 {
         intake
     }
 
-    /// How many bytes can come at most without going beyond the end of a chunk.
-    pub fn missing(&self) -> usize {
-        chunk_len(&self.carry).map_or(1, |len| len.saturating_sub(self.carry.len()).max(1))
-    }
-
     /// Takes bytes up to the end of the next chunk. Returns whether the budget allows more.
     fn open_next(
         &mut self,

@@ -129,7 +129,7 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
 }
 
 #[test]
-fn s2_passes_masked_frames_in_any_pieces_and_with_any_budget() {
+fn masked_frames_pass_s2_in_any_pieces_and_with_any_budget() {
     use crate::wire::websocket::Policy;
     use trunkline_configuration::base::secrets::Secrets;
     let batches = [b"LMSG a 1\r\nx\r\n".repeat(9000), b"PING\r\n".to_vec()];
@@ -145,6 +145,7 @@ fn s2_passes_masked_frames_in_any_pieces_and_with_any_budget() {
         leaf.compress(S2::new(true));
         hub.compress(S2::new(true));
         let mut sent: Vec<u8> = batches.iter().flat_map(|it| seal(&mut leaf, it)).collect();
+        assert!(crate::wire::s2::begins_stream(&sent));
         let mut session = Session::default();
         for mut bytes in sent.chunks_mut(piece) {
             while !bytes.is_empty() {

@@ -31,6 +31,9 @@ pub struct Introduction {
     pub cookies: CookieCredentials,
     /// The request has the path for leaf nodes.
     pub is_leaf: bool,
+    /// That leaf node would get no S2 from nats-server, because it asks for compressed frames. S2
+    /// hides the frames from proxies that read them, so it gets none here either.
+    pub keeps_frames: bool,
 }
 
 /// A request that was accepted.
@@ -123,9 +126,10 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         let name = one.split(';').next().unwrap_or_default();
         name.trim().eq_ignore_ascii_case(COMPRESSION)
     };
+    let asks_for_deflate = policy.options.compression && extensions.any(is_compression);
     let agreement = Agreement {
-        // Leaf nodes use S2, which is much faster.
-        compresses: policy.options.compression && !is_leaf && extensions.any(is_compression),
+        // Deflate is too slow for the shard that has all links.
+        compresses: asks_for_deflate && !is_leaf,
         without_masks: headers
             .first("Nats-No-Masking")
             .eq_ignore_ascii_case("true"),
@@ -138,6 +142,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
             forwarded_for: headers.first("X-Forwarded-For").parse().ok(),
             cookies: credentials(&headers, &policy.options.cookies),
             is_leaf,
+            keeps_frames: is_leaf && asks_for_deflate,
         },
     }))
 }

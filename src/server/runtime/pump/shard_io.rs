@@ -203,6 +203,10 @@ impl ShardIo {
                 Greeting {
                     tls: policy.tls_offer(),
                     is_leaf: facts.introduction.as_ref().is_some_and(|it| it.is_leaf),
+                    keeps_frames: facts
+                        .introduction
+                        .as_ref()
+                        .is_some_and(|it| it.keeps_frames),
                     ..Greeting::PLAIN
                 },
             );

@@ -84,17 +84,18 @@ impl Client {
     /// The first `INFO`, or the one that begins the frames of S2.
     pub(super) fn greet_leaf(&mut self, how: Greeting, context: &mut Context<'_>) {
         if self.leaf.is_none() {
-            if false {
-                //XX
+            if how.is_leaf {
                 self.user.endpoint.kind = ConnectionType::LeafnodeWebsocket;
             }
             (self.login.stage, self.tls_offer) = (Stage::Unauthorized, how.tls);
+            self.leaf.get_or_insert_default().compression =
+                how.keeps_frames.then_some(Compression::Off);
         }
         let agreed = self.leaf.get_or_insert_default().compression;
         let (settings, endpoint) = (context.settings, &self.user.endpoint);
         let own = own_compression(settings);
         let shown = agreed
-            .filter(|_| !matches!(own, Compression::Auto(_)))
+            .filter(|agreed| *agreed == Compression::Off || !matches!(own, Compression::Auto(_)))
             .unwrap_or(own);
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let info = RouteInfo {

@@ -44,8 +44,7 @@ impl Role for Client {
     }
 
     fn greet(&mut self, how: Greeting, context: &mut Context<'_>) {
-        if self.is_leaf() {
-            //XX
+        if how.is_leaf || self.is_leaf() {
             return self.greet_leaf(how, context);
         }
         self.tls_offer = how.tls;

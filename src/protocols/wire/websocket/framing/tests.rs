@@ -154,7 +154,7 @@ proptest! {
 fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
     let unmasked = |payload: &[u8]| {
         let mut bytes = Vec::new();
-        write_frame(Opcode::Binary, payload, &mut bytes);
+        framing(Agreement::default()).write_frame(Opcode::Binary, payload, &mut bytes);
         bytes
     };
     let begun = || frame(Opcode::Binary, false, false, b"a");
