@@ -405,10 +405,11 @@ impl Gateways {
         if !options.rejects_unknown {
             return;
         }
-        let unknown = self.clusters.extract_if(.., |_, one| !one.is_configured());
-        let links = unknown.filter_map(|(_, cluster)| cluster.retries.link());
+        let unknown = self.clusters.values().filter(|one| !one.is_configured());
+        let links = unknown.filter_map(|cluster| cluster.retries.link());
         let orders = links.map(|link| Effect::Order(link, LinkOrder::Close(Dismissal::Removed)));
         self.effects.extend(orders);
+        self.clusters.retain(|_, cluster| cluster.is_configured());
         let known: BTreeSet<String> = self.clusters.keys().cloned().collect();
         self.close_inbound(Dismissal::Removed, |one| !known.contains(&one.cluster));
     }
