@@ -91,7 +91,8 @@ fn leaf_nodes_and_gateways_are_listed_with_those_that_are_down() {
     let hub = start(
         ours.clone(),
         format!(
-            "server_name: center\nleafnodes {{ listen: \"{leafs_at}\" }}\n\
+            "server_name: center\naccounts {{ SYS {{}} }}\nsystem_account: SYS\n\
+             leafnodes {{ listen: \"{leafs_at}\" }}\n\
              gateway {{ name: east, listen: \"{east_at}\", gateways: [ {{name: west, url: \"nats://{west_at}\"}} ] }}"
         ),
     );
