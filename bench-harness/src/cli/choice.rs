@@ -100,7 +100,11 @@ impl Links {
 
     /// The number of servers that these options or `--cluster` ask for.
     pub(super) fn size(&self, cluster: Option<u16>) -> Option<u16> {
-        cluster.or((self.leaf || self.gateway).then_some(2))
+        if self.leaf || self.gateway {
+            Some(2)
+        } else {
+            cluster
+        }
     }
 
     /// The two servers would have a JetStream each, and their clients would see different streams.
