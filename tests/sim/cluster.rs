@@ -1,62 +1,60 @@
-//! Three to five servers of several shards each, with the bytes of real links between them. One
-//! seed is one run.
+//! Servers of several shards each, with the bytes of real links between them: one cluster, or
+//! clusters with gateways and leaf nodes. One seed is one run.
 //!
 //! - `cargo test --test sim -- cluster` runs some seeds, and the mutants.
 //! - `SIM_SEED=n` runs that seed alone. With `SIM_TRACE=1` it shows the bytes on the links.
-//! - `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b`
-//!   those between.
+//! - `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b` those between.
 //!
 //! A round has a storm and a calm. In the storm clients subscribe, unsubscribe, leave and move, and
-//! links stall and break. No message may be doubled, out of order or in the wrong place. In the
-//! calm links still stall, clients still move, and each message and each reply must
-//! arrive.
+//! links stall, break and fail over. No message may be in the wrong place. None may be doubled or
+//! out of order, unless it is older than a failover. After the storm, each link must have been told
+//! what the model says. In the calm links still stall, clients still move, and each message and
+//! each reply must arrive.
 //!
 //! | file | what |
 //! |---|---|
+//! | `map` | the clusters and leaf nodes, and how far a message can come |
+//! | `setup` | the settings of the servers, and the facts of their links |
 //! | `network` | the servers and their links |
+//! | `tap` | the bytes on a link, and the mutants |
+//! | `model` | what each link must have been told |
 //! | `ledger` | what clients have said and heard, and what follows from it |
 //! | `world` | the run |
 
 #[path = "cluster/ledger.rs"]
 mod ledger;
+#[path = "cluster/map.rs"]
+mod map;
+#[path = "cluster/model.rs"]
+mod model;
 #[path = "cluster/network.rs"]
 mod network;
+#[path = "cluster/setup.rs"]
+mod setup;
+#[path = "cluster/tap.rs"]
+mod tap;
 #[path = "cluster/world.rs"]
 mod world;
 
 use crate::promise::Promise;
-use network::Mutant;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use world::{Work, World};
+use map::Map;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use tap::Mutant;
+use world::{Mapmaker, Work, World};
 
 /// Seeds of the quick run.
 const SEEDS: u64 = 60;
+/// A run ends when so many of its seeds have failed.
+const FAILURES_MAX: usize = 10;
 
 #[test]
 fn clusters_keep_their_promises() {
-    let mut all = Work::default();
-    for seed in crate::seeds(SEEDS) {
-        let run = || World::new(seed, Mutant::None).run(&mut all);
-        match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(Ok(())) => {}
-            Ok(Err(violation)) => panic!("SIM_SEED={seed}: {violation}"),
-            Err(panicked) => {
-                eprintln!("SIM_SEED={seed} panicked");
-                resume_unwind(panicked);
-            }
-        }
-    }
-    println!("{all:#?}");
-    if crate::seeds(SEEDS) == (0..SEEDS) {
-        let seen = [
-            all.deliveries,
-            all.replies,
-            all.cuts,
-            all.moves,
-            all.handed_on,
-        ];
-        assert!(!seen.contains(&0), "{all:?}");
-    }
+    run_seeds(Map::of_one_cluster, |_| true);
+}
+
+#[test]
+fn leaf_nodes_and_gateways_keep_their_promises() {
+    run_seeds(Map::with_edges, |all| all.failovers > 0);
 }
 
 #[test]
@@ -67,8 +65,50 @@ fn faults_of_links_are_noticed() {
         (Mutant::EndsOfInterestAreLost, Promise::NothingLeaks),
         (Mutant::MessagesAreLost, Promise::NothingLostSilently),
     ] {
-        let violation = |seed| World::new(seed, mutant).run(&mut Work::default()).err();
-        let mut violations = (0..SEEDS).filter_map(violation);
-        assert!(violations.any(|one| one.promise == promise), "{mutant:?}");
+        assert_noticed(Map::of_one_cluster, mutant, promise);
     }
+}
+
+#[test]
+fn faults_of_leaf_nodes_and_gateways_are_noticed() {
+    for (mutant, promise) in [
+        (Mutant::OriginsAreWrong, Promise::Integrity),
+        (Mutant::MarksAreLost, Promise::OneResponse),
+        (Mutant::NothingIsDenied, Promise::Integrity),
+        (Mutant::NobodyIsIsolated, Promise::NothingLeaks),
+        (Mutant::LeafsRepeatThemselves, Promise::OneCopyPerGroup),
+    ] {
+        assert_noticed(Map::with_edges, mutant, promise);
+    }
+}
+
+fn run_seeds(mapmaker: Mapmaker, has_done_more: fn(&Work) -> bool) {
+    let mut all = Work::default();
+    let failures = crate::seeds(SEEDS).filter_map(|seed| {
+        let run = || World::new(seed, mapmaker, Mutant::None).run(&mut all);
+        match catch_unwind(AssertUnwindSafe(run)) {
+            Ok(Ok(())) => None,
+            Ok(Err(violation)) => Some(format!("SIM_SEED={seed}: {violation}")),
+            Err(_) => Some(format!("SIM_SEED={seed} panicked")),
+        }
+    });
+    let failures: Vec<_> = failures.take(FAILURES_MAX).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    println!("{all:#?}");
+    if crate::seeds(SEEDS) == (0..SEEDS) {
+        let seen = [
+            all.deliveries,
+            all.replies,
+            all.cuts,
+            all.moves,
+            all.handed_on,
+        ];
+        assert!(!seen.contains(&0) && has_done_more(&all), "{all:?}");
+    }
+}
+
+fn assert_noticed(mapmaker: Mapmaker, mutant: Mutant, promise: Promise) {
+    let run = |seed| World::new(seed, mapmaker, mutant).run(&mut Work::default());
+    let mut violations = (0..SEEDS).filter_map(|seed| run(seed).err());
+    assert!(violations.any(|one| one.promise == promise), "{mutant:?}");
 }

@@ -456,6 +456,8 @@ impl World {
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
+                | Effect::Frame(..)
+                | Effect::Linked(_)
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)

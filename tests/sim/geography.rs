@@ -160,6 +160,22 @@ pub(crate) fn places(account: usize, subject: &str) -> Vec<Place> {
     places
 }
 
+/// The subjects under which an account imports a service.
+pub(crate) fn imported_service(account: usize) -> &'static str {
+    ["b.>", "a.c", "c.c"][account]
+}
+
+/// The account and the pattern from which a subscription gets messages through a stream import. The
+/// first token of `pattern` is no wildcard.
+pub(crate) fn shadow_of(account: usize, pattern: &str) -> Option<(usize, &str)> {
+    match (account, pattern) {
+        (B, _) if pattern.starts_with("a.") => Some((A, pattern)),
+        (B, "b") => Some((C, "c")),
+        (C, "c.>" | "c.*.b") => Some((A, "b.*")),
+        _ => None,
+    }
+}
+
 fn served_by(account: usize, subject: &str) -> Option<(usize, String)> {
     match (account, subject) {
         (A, subject) if subject.starts_with("b.") => Some((B, subject.to_owned())),

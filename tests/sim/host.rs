@@ -9,11 +9,13 @@ use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
 use trunkline::cluster::{Link, LinkFacts};
 use trunkline::lanes;
+use trunkline::model::ConnectionType;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::settings::Settings;
 use trunkline::shard::moving::{MovedSession, Rest};
 use trunkline::shard::{Effect, Shard};
+use trunkline::wire::handshake::{ClientFacts, Greeting};
 
 /// In the place of a socket's shard.
 const UNDER_WAY: usize = usize::MAX;
@@ -51,6 +53,8 @@ pub(crate) struct Socket {
     moving: Moving,
     /// The other end has closed it. The server learns that after the last byte.
     pub(crate) has_ended: bool,
+    /// The server may close it before that.
+    pub(crate) may_be_closed: bool,
 }
 
 impl Socket {
@@ -132,6 +136,18 @@ impl Host {
         self.plug(socket, shard.index(), id, number);
     }
 
+    /// Takes in a leaf node that has dialled, and says `connect`. Returns its socket.
+    pub(crate) fn accept_leaf(&mut self, link: Link, connect: &[u8]) -> usize {
+        let (socket, shard) = (self.sockets.len(), &mut self.shards[link.shard.index()]);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        let id = shard.admit(link.number, address, ConnectionType::Leafnode);
+        shard.greet(id, Greeting::PLAIN);
+        shard.open(id, ClientFacts::default());
+        self.plug(socket, link.shard.index(), id, link.number);
+        self.sockets[socket].to_server.extend(connect);
+        socket
+    }
+
     fn plug(&mut self, socket: usize, shard: usize, id: ConnectionId, number: ClientNumber) {
         let new = Socket {
             shard,
@@ -142,6 +158,7 @@ impl Host {
             is_reading: true,
             moving: Moving::No,
             has_ended: false,
+            may_be_closed: false,
         };
         match self.sockets.get_mut(socket) {
             Some(old) => *old = new,
@@ -357,18 +374,19 @@ impl Host {
                     let socket = socket(id).expect("its own");
                     let heard = String::from_utf8_lossy(&socket.to_client);
                     assert!(
-                        socket.has_ended,
+                        socket.has_ended || socket.may_be_closed,
                         "the server closes a connection: {reason}: {heard}"
                     );
                     (socket.shard, socket.moving) = (CLOSED, Moving::No);
                     socket.is_reading = true;
                     socket.to_client.clear();
+                    socket.to_server.clear();
                     self.shards[index].release(id);
                 }
                 Effect::PauseReading(id) => {
                     socket(id).expect("its own").is_reading = false;
                 }
-                Effect::ResumeReading(id) => {
+                Effect::ResumeReading(id) | Effect::Linked(id) => {
                     // It may have left for another shard in this turn.
                     if let Some(socket) = socket(id) {
                         socket.is_reading = true;
@@ -386,6 +404,7 @@ impl Host {
                 | Effect::Check(..)
                 | Effect::Link(..)
                 | Effect::Compress(..)
+                | Effect::Frame(..)
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}

@@ -1,133 +1,199 @@
 //! The servers of a run, and the links between them.
 
-use crate::chance::{Rngs, chance, pick, range};
+use super::map::Map;
+use super::model::{Model, Wishes};
+use super::setup::Setup;
+use super::tap::{Mutant, Tap};
+use crate::chance::{Rngs, chance, pick};
 use crate::geography;
 use crate::host::Host;
-use crate::settings::settings_of;
+use crate::promise::{Checked, Promise, broken};
 use crate::sockets::some_of;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::cluster::{Link, LinkFacts, RouteSlot, Share};
-use trunkline::config::cluster::Compression;
+use trunkline::cluster::{EDGE_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
+use trunkline::protocol::route::greeting::RouteInfo;
 use trunkline::shard::command::{Command, Outcome};
-
-/// A fault that the checks must notice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mutant {
-    None,
-    TwoLinksInOneSlot,
-    /// Messages overtake the interest before them.
-    InterestComesLate,
-    EndsOfInterestAreLost,
-    MessagesAreLost,
-}
 
 #[derive(Debug)]
 pub(super) struct Network {
+    pub(super) map: Map,
     pub(super) hosts: Vec<Host>,
     cables: Vec<Cable>,
+    /// The servers and sockets of connections that the other end has given up and replaced.
+    half_open: Vec<(usize, usize)>,
+    /// How often a leaf node or a gateway has taken a new way while the old one may still deliver.
+    pub(super) failovers: u64,
     links_made: u64,
     mutant: Mutant,
 }
 
-/// A slot between two servers. It has one connection after another.
+/// A place for a link between two servers. It has one connection after another.
 #[derive(Debug)]
 struct Cable {
+    purpose: Purpose,
+    /// The second one dials.
     ends: [End; 2],
     share: Share,
     is_cut: bool,
+    /// What a server has said to a leaf node that is logging in.
+    greeting: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Route,
+    Gateway,
+    /// For this leaf site. `spoke` is the place of its end.
+    Leaf {
+        site: usize,
+        spoke: usize,
+    },
 }
 
 #[derive(Debug)]
 struct End {
     host: usize,
-    socket: usize,
+    /// `None` while it logs in as a leaf node.
+    socket: Option<usize>,
     link: Link,
     /// No byte leaves this end before this time.
     stalled_until: Now,
-    /// Lines that [`Mutant::InterestComesLate`] holds back.
-    late: Vec<u8>,
+    /// On the bytes that leave this end.
+    tap: Tap,
 }
 
 impl Network {
-    pub(super) fn new(mutant: Mutant, now: Now, rngs: &mut Rngs) -> Network {
-        let settings = settings_of(&geography::options());
+    pub(super) fn new(map: Map, mutant: Mutant, now: Now, rngs: &mut Rngs) -> Network {
+        let new_host = |number| {
+            let (mut host, shards) = (Host::default(), *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]));
+            let settings = Setup { map: &map, mutant }.settings(number);
+            host.begin(&settings, shards, now, rngs);
+            host
+        };
         let mut network = Network {
-            hosts: Vec::new(),
+            hosts: (0..map.hosts()).map(new_host).collect(),
+            map,
             cables: Vec::new(),
+            half_open: Vec::new(),
+            failovers: 0,
             links_made: 0,
             mutant,
         };
-        let pool_size = *pick(&mut rngs.faults, &[1, 1, 2]);
-        let pinned = chance(&mut rngs.faults, 30).then(|| geography::name_of(1).to_owned());
-        let mut slots: Vec<_> = (0..pool_size).map(RouteSlot::Pooled).collect();
-        slots.extend(pinned.clone().map(RouteSlot::Pinned));
-        if mutant == Mutant::TwoLinksInOneSlot {
-            slots.push(RouteSlot::Pooled(0));
-        }
-        for new in 0..range(&mut rngs.faults, 3, 6) as usize {
-            let (mut host, shards) = (Host::default(), *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]));
-            host.begin(&settings, shards, now, rngs);
-            network.hosts.push(host);
-            for (old, slot) in (0..new).flat_map(|old| slots.iter().map(move |slot| (old, slot))) {
-                let share = Share {
-                    slot: slot.clone(),
-                    pool_size,
-                    pinned: pinned.iter().cloned().collect(),
-                };
-                let ends = [old, new].map(|host| network.new_end(host, rngs));
-                let is_cut = false;
-                network.cables.push(Cable {
-                    ends,
-                    share,
-                    is_cut,
-                });
-                network.connect(network.cables.len() - 1);
-            }
+        for site in 0..network.map.sites.len() {
+            network.lay_routes(site, rngs);
+            network.lay_edges(site, rngs);
         }
         network
     }
 
-    fn new_end(&self, host: usize, rngs: &mut Rngs) -> End {
-        let shards = self.hosts[host].shards.iter().map(|shard| shard.id());
-        let shard: ShardId = *pick(&mut rngs.faults, &shards.collect::<Vec<_>>());
-        let number = ClientNumber(0);
-        End {
-            host,
-            socket: self.hosts[host].sockets.len(),
-            link: Link { number, shard },
-            stalled_until: Now::ZERO,
-            late: Vec::new(),
+    fn lay_routes(&mut self, site: usize, rngs: &mut Rngs) {
+        let pool_size = *pick(&mut rngs.faults, &[1, 1, 2]);
+        let pinned = chance(&mut rngs.faults, 30).then(|| geography::name_of(1).to_owned());
+        let mut slots: Vec<_> = (0..pool_size).map(RouteSlot::Pooled).collect();
+        slots.extend(pinned.clone().map(RouteSlot::Pinned));
+        if self.mutant == Mutant::TwoLinksInOneSlot {
+            slots.push(RouteSlot::Pooled(0));
         }
+        let hosts = self.map.sites[site].hosts.clone();
+        let pairs = (hosts.clone()).flat_map(|new| (hosts.start..new).map(move |old| [old, new]));
+        for (pair, slot) in pairs.flat_map(|pair| slots.iter().map(move |slot| (pair, slot))) {
+            let share = Share {
+                slot: slot.clone(),
+                pool_size,
+                pinned: pinned.iter().cloned().collect(),
+            };
+            self.lay(Purpose::Route, pair, share, rngs);
+        }
+    }
+
+    fn lay_edges(&mut self, site: usize, rngs: &mut Rngs) {
+        for host in self.map.sites[site].hosts.clone() {
+            if let Some(uplink) = self.map.sites[site].uplink {
+                let spoke = usize::from(!uplink.hub_dials);
+                let mut pair = [self.some_host_of(uplink.hub, rngs); 2];
+                pair[spoke] = host;
+                let share = Share::only(geography::name_of(uplink.account).to_owned());
+                self.lay(Purpose::Leaf { site, spoke }, pair, share, rngs);
+                continue;
+            }
+            for other in (0..self.map.tops).filter(|other| *other != site) {
+                let pair = [self.some_host_of(other, rngs), host];
+                self.lay(Purpose::Gateway, pair, Share::everything(), rngs);
+            }
+        }
+    }
+
+    fn some_host_of(&self, site: usize, rngs: &mut Rngs) -> usize {
+        let hosts = self.map.sites[site].hosts.clone();
+        *pick(&mut rngs.faults, &hosts.collect::<Vec<_>>())
+    }
+
+    fn lay(&mut self, purpose: Purpose, pair: [usize; 2], share: Share, rngs: &mut Rngs) {
+        let new_end = |host: usize| {
+            let shards = self.hosts[host].shards.iter().map(|shard| shard.id());
+            let shard: ShardId = match self.map.has_edges() {
+                true => EDGE_SHARD,
+                false => *pick(&mut rngs.faults, &shards.collect::<Vec<_>>()),
+            };
+            let number = ClientNumber(0);
+            End {
+                host,
+                socket: None,
+                link: Link { number, shard },
+                stalled_until: Now::ZERO,
+                tap: Tap::default(),
+            }
+        };
+        self.cables.push(Cable {
+            purpose,
+            ends: pair.map(new_end),
+            share,
+            is_cut: false,
+            greeting: Vec::new(),
+        });
+        self.connect(self.cables.len() - 1);
+    }
+
+    fn setup(&self) -> Setup<'_> {
+        let (map, mutant) = (&self.map, self.mutant);
+        Setup { map, mutant }
     }
 
     fn connect(&mut self, index: usize) {
         let cable = &mut self.cables[index];
-        cable.is_cut = false;
+        (cable.is_cut, cable.greeting) = (false, Vec::new());
+        let is_leaf = matches!(cable.purpose, Purpose::Leaf { .. });
         for end in &mut cable.ends {
             self.links_made += 1;
             end.link.number = ClientNumber(u64::MAX - self.links_made);
-            let facts = LinkFacts {
-                edge: None,
-                link: end.link,
-                address: ([127, 0, 0, 1], 6222).into(),
-                server_id: "OTHER".to_owned(),
-                server_name: "other".to_owned(),
-                version: String::new(),
-                share: cable.share.clone(),
-                has_headers: true,
-                has_traces: true,
-                is_trunkline: true,
-                is_dialled: false,
-                is_configured: false,
-                compression: Compression::Off,
-                round_trip: Duration::ZERO,
-                import: None,
-                export: None,
-            };
-            self.hosts[end.host].adopt(end.socket, facts);
+            (end.socket, end.tap) = (None, Tap::new(cable.share.pinned_account(), is_leaf));
         }
+        let kinds = match cable.purpose {
+            Purpose::Route => [LinkKind::Route; 2],
+            Purpose::Gateway => [LinkKind::GatewayIn, LinkKind::GatewayOut],
+            Purpose::Leaf { site, .. } => {
+                let dialler = cable.ends[1].host;
+                let connect = self.setup().connect(dialler, site);
+                let end = &mut self.cables[index].ends[0];
+                end.socket = Some(self.hosts[end.host].accept_leaf(end.link, &connect));
+                return;
+            }
+        };
+        for (side, kind) in kinds.into_iter().enumerate() {
+            let Cable { ends, share, .. } = &self.cables[index];
+            let (link, other) = (ends[side].link, ends[1 - side].host);
+            let facts = self.setup().facts(link, other, kind, share.clone());
+            self.adopt(index, side, facts);
+        }
+    }
+
+    fn adopt(&mut self, index: usize, side: usize, facts: LinkFacts) {
+        let end = &mut self.cables[index].ends[side];
+        let socket = self.hosts[end.host].sockets.len();
+        self.hosts[end.host].adopt(socket, facts);
+        end.socket = Some(socket);
     }
 
     fn some_cable(&self, rngs: &mut Rngs) -> usize {
@@ -141,11 +207,16 @@ impl Network {
         self.cables[index].is_cut = true;
     }
 
+    pub(super) fn cut_all(&mut self) {
+        self.cables.iter_mut().for_each(|it| it.is_cut = true);
+    }
+
     /// Holds up one direction of a link.
     pub(super) fn stall_one(&mut self, now: Now, rngs: &mut Rngs) {
         let index = self.some_cable(rngs);
+        let longest = u32::try_from(125 * self.hosts.len()).expect("few servers");
         let end = &mut self.cables[index].ends[rngs.faults.below(2) as usize];
-        end.stalled_until = now.after(Duration::from_micros(u64::from(rngs.faults.below(500))));
+        end.stalled_until = now.after(Duration::from_micros(rngs.faults.below(longest).into()));
     }
 
     pub(super) fn carry_on_one(&mut self, now: Now, rngs: &mut Rngs) {
@@ -155,15 +226,21 @@ impl Network {
 
     pub(super) fn carry_on_all(&mut self, now: Now, rngs: &mut Rngs) {
         (0..self.cables.len()).for_each(|index| self.carry(index, now, rngs));
+        for (host, socket) in &self.half_open {
+            let socket = &mut self.hosts[*host].sockets[*socket];
+            socket.has_ended |= chance(&mut rngs.kernel, 20);
+            socket.to_client.clear();
+        }
     }
 
     /// Moves bytes in both directions. The ends of a broken link notice that at different times.
     fn carry(&mut self, index: usize, now: Now, rngs: &mut Rngs) {
-        let Cable { ends, is_cut, .. } = &mut self.cables[index];
         for side in 0..2 {
-            let (to_host, to_socket) = (ends[1 - side].host, ends[1 - side].socket);
+            let Cable { ends, is_cut, .. } = &mut self.cables[index];
             let from = &mut ends[side];
-            let socket = &mut self.hosts[from.host].sockets[from.socket];
+            let Some(socket) = from.socket.map(|it| &mut self.hosts[from.host].sockets[it]) else {
+                continue;
+            };
             if *is_cut {
                 socket.has_ended |= chance(&mut rngs.kernel, 30);
                 socket.to_client.clear();
@@ -171,29 +248,117 @@ impl Network {
                 let bytes: Vec<u8> = match self.mutant {
                     Mutant::None => {
                         let count = some_of(socket.to_client.len(), &mut rngs.kernel);
-                        socket.to_client.drain(..count).collect()
+                        let rest = socket.to_client.split_off(count);
+                        std::mem::replace(&mut socket.to_client, rest)
                     }
-                    mutant => mutant.meddle(&std::mem::take(&mut socket.to_client), from),
+                    mutant => (from.tap).meddle(mutant, &std::mem::take(&mut socket.to_client)),
                 };
-                if !bytes.is_empty() && std::env::var_os("SIM_TRACE").is_some() {
-                    let text = String::from_utf8_lossy(&bytes).replace("  ", "");
-                    println!("{} > {to_host}: {text:?}", from.host);
+                if !bytes.is_empty() {
+                    from.tap.hear(&bytes);
+                    self.hand_over(index, 1 - side, bytes);
                 }
-                self.hosts[to_host].sockets[to_socket]
-                    .to_server
-                    .extend(bytes);
             }
         }
-        let is_closed = |end: &End| self.hosts[end.host].sockets[end.socket].is_closed();
-        if ends.iter().all(is_closed) && chance(&mut rngs.kernel, 30) {
-            self.connect(index);
+        if self.cables[index].is_cut && chance(&mut rngs.kernel, 30) {
+            self.dial_again(index, rngs);
         }
     }
 
+    fn hand_over(&mut self, index: usize, side: usize, bytes: Vec<u8>) {
+        let cable = &mut self.cables[index];
+        let (from, to) = (cable.ends[1 - side].host, &cable.ends[side]);
+        if std::env::var_os("SIM_TRACE").is_some() {
+            let text = String::from_utf8_lossy(&bytes).replace("  ", "");
+            println!("{from} > {}: {text:?}", to.host);
+        }
+        if let Some(socket) = to.socket {
+            return self.hosts[to.host].sockets[socket].to_server.extend(bytes);
+        }
+        // The second `INFO` ends the login.
+        cable.greeting.extend(bytes);
+        let parts: Vec<_> = cable.greeting.splitn(3, |byte| *byte == b'\n').collect();
+        if let ([_, answer, rest], Purpose::Leaf { site, .. }) = (&*parts, cable.purpose) {
+            let json = answer.strip_prefix(b"INFO ").expect("no refusal");
+            let answer: RouteInfo = serde_json::from_slice(json).expect("JSON");
+            let (link, rest) = (to.link, rest.to_vec());
+            let facts = self.setup().dialled(link, from, site, answer);
+            self.adopt(index, side, facts);
+            self.hand_over(index, side, rest);
+        }
+    }
+
+    /// A leaf node or a gateway does not wait for the other end, and may choose another server.
+    fn dial_again(&mut self, index: usize, rngs: &mut Rngs) {
+        let Cable { ends, purpose, .. } = &self.cables[index];
+        let open_socket = |end: &End| {
+            let sockets = &self.hosts[end.host].sockets;
+            end.socket.filter(|socket| !sockets[*socket].is_closed())
+        };
+        let (old, left_open) = (ends[0].host, open_socket(&ends[0]));
+        let waits = *purpose == Purpose::Route || ends[1].socket.is_none();
+        if open_socket(&ends[1]).is_some() || waits && left_open.is_some() {
+            return;
+        }
+        let new = match purpose {
+            Purpose::Route | Purpose::Leaf { spoke: 0, .. } => old,
+            _ => self.some_host_of(self.map.site_of(old), rngs),
+        };
+        if let Some(socket) = left_open {
+            self.hosts[old].sockets[socket].may_be_closed = true;
+            self.half_open.push((old, socket));
+        }
+        self.failovers += u64::from(new != old || left_open.is_some());
+        self.cables[index].ends[0].host = new;
+        self.connect(index);
+    }
+
     pub(super) fn is_quiet(&self) -> bool {
-        let is_whole =
-            |cable: &Cable| !cable.is_cut && cable.ends.iter().all(|end| end.late.is_empty());
-        self.cables.iter().all(is_whole) && self.hosts.iter().all(Host::is_quiet)
+        let is_up = |end: &End| end.socket.is_some() && end.tap.late.is_empty();
+        let is_whole = |cable: &Cable| !cable.is_cut && cable.ends.iter().all(is_up);
+        let is_closed = |(host, at): &(usize, usize)| self.hosts[*host].sockets[*at].is_closed();
+        self.cables.iter().all(is_whole)
+            && self.half_open.iter().all(is_closed)
+            && self.hosts.iter().all(Host::is_quiet)
+    }
+
+    /// Compares what each link has been told with the model. `clients` is by server.
+    pub(super) fn check_interest(&self, clients: &[Wishes]) -> Checked {
+        let (map, mut hubs) = (&self.map, vec![None; self.hosts.len()]);
+        for Cable { purpose, ends, .. } in &self.cables {
+            if let Purpose::Leaf { spoke, .. } = *purpose {
+                hubs[ends[spoke].host] = Some(ends[1 - spoke].host);
+            }
+        }
+        let model = Model { map, clients, hubs };
+        for (cable, side) in self.cables.iter().flat_map(|it| [(it, 0), (it, 1)]) {
+            let (from, to) = (cable.ends[side].host, cable.ends[1 - side].host);
+            // The server that is dialled does not learn all that the other one denies.
+            let (mut expected, denied) = match (cable.purpose, side) {
+                (Purpose::Route, _) => (model.for_routes(from), None),
+                (Purpose::Gateway, 0) => (model.for_gateways(map.site_of(from)), None),
+                (Purpose::Gateway, _) => (Wishes::default(), None),
+                (Purpose::Leaf { spoke, .. }, _) if spoke == side => {
+                    let denied = map.uplink_of(from).and_then(|it| it.denied_down);
+                    (model.for_hub(from), denied)
+                }
+                (Purpose::Leaf { .. }, _) => {
+                    let denied = map.uplink_of(to).and_then(|it| it.denied_up);
+                    (model.for_spoke(to), denied)
+                }
+            };
+            (expected.0).retain(|wish, _| cable.share.has(geography::name_of(wish.account)));
+            let told = cable.ends[side].tap.told();
+            let told = told.without(denied.filter(|_| side == 0));
+            for (one, other, promise, verb) in [
+                (&told, &expected, Promise::NothingLeaks, "has"),
+                (&expected, &told, Promise::NothingLostSilently, "has not"),
+            ] {
+                if let Some(wish) = one.0.iter().find(|it| other.0.get(it.0) < Some(it.1)) {
+                    return broken(promise, format!("{from} {verb} told {to} of {wish:?}"));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The patterns that any server believes another one to have.
@@ -201,36 +366,20 @@ impl Network {
         let mut patterns = Vec::new();
         for end in self.cables.iter().flat_map(|cable| &cable.ends) {
             let shard = &mut self.hosts[end.host].shards[end.link.shard.index()];
+            // A leaf node hears of the service imports of its account.
+            let uplink = self.map.uplink_of(end.host);
+            let service = uplink.map(|it| geography::imported_service(it.account));
             let mut from = Some(0);
             while let Some(next) = from.take() {
                 let command = Command::RouteSubscriptions(end.link.number, next);
                 if let Outcome::RouteSubscriptions(page, next) = shard.run(&command) {
                     let texts = page.iter().map(|one| String::from_utf8_lossy(&one.pattern));
-                    patterns.extend(texts.map(String::from));
+                    let others = texts.filter(|text| Some(&**text) != service);
+                    patterns.extend(others.map(String::from));
                     from = next;
                 }
             }
         }
         patterns
-    }
-}
-
-impl Mutant {
-    /// Changes whole lines. No payload has a line end.
-    fn meddle(self, bytes: &[u8], from: &mut End) -> Vec<u8> {
-        let mut passed = Vec::new();
-        if bytes.is_empty() {
-            passed.append(&mut from.late);
-        }
-        let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
-        while let Some(line) = lines.next() {
-            match (self, line.get(..3).unwrap_or_default()) {
-                (Mutant::InterestComesLate, b"RS+" | b"RS-") => from.late.extend(line),
-                (Mutant::EndsOfInterestAreLost, b"RS-") => {}
-                (Mutant::MessagesAreLost, b"RMS") => _ = lines.next(),
-                _ => passed.extend(line),
-            }
-        }
-        passed
     }
 }

@@ -1,7 +1,10 @@
 //! One run: clients on the servers of a network, in rounds of storm and calm.
 
-use super::ledger::{Ledger, Subscription};
-use super::network::{Mutant, Network};
+use super::ledger::{Excuses, Ledger, Subscription};
+use super::map::Map;
+use super::model::{Wish, Wishes};
+use super::network::Network;
+use super::tap::Mutant;
 use crate::chance::{Rngs, chance, pick, range};
 use crate::geography::{self, ACCOUNTS};
 use crate::host::Socket;
@@ -10,12 +13,18 @@ use crate::server_lines::{self, Line};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::keyed;
+use trunkline::base::rng::Rng;
 use trunkline::router::Counters;
 
 const STEP: Duration = Duration::from_micros(1);
 /// Longer than a link waits before it goes on with long work.
 const PAUSE: Duration = Duration::from_millis(3);
+/// Longer than a server keeps the way back for a marked reply.
+const MARKS_LAST: Duration = Duration::from_millis(2100);
 const REST_STEPS_MAX: u32 = 20_000;
+
+/// Makes the map of a run, whose clients are in so many accounts.
+pub(super) type Mapmaker = fn(&mut Rng, u32) -> Map;
 
 /// What the runs have exercised.
 #[derive(Debug, Default)]
@@ -23,6 +32,7 @@ pub(super) struct Work {
     pub(super) deliveries: u64,
     pub(super) replies: u64,
     pub(super) cuts: u64,
+    pub(super) failovers: u64,
     pub(super) moves: u64,
     pub(super) handed_on: u64,
     routed: u64,
@@ -36,12 +46,17 @@ pub(super) struct Work {
 pub(super) struct World {
     network: Network,
     clients: Vec<Client>,
+    /// The subscriptions for replies, with their clients.
+    inboxes: Vec<(usize, String)>,
     ledger: Ledger,
+    /// Those of the network that the ledger knows of.
+    failovers: u64,
     now: Now,
     rngs: Rngs,
     /// In percent.
     moves: u32,
     queues: u32,
+    watchers: u32,
     /// Clients are in so many accounts.
     accounts: u32,
 }
@@ -63,53 +78,93 @@ enum Weather {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, mutant: Mutant) -> World {
+    pub(super) fn new(seed: u64, mapmaker: Mapmaker, mutant: Mutant) -> World {
         keyed::make_repeatable();
         let (mut rngs, now) = (Rngs::new(seed), Now::ZERO);
+        let all = u32::try_from(ACCOUNTS).expect("few");
+        let accounts = *pick(&mut rngs.workload, &[1, all]);
+        let map = mapmaker(&mut rngs.faults, accounts);
+        if std::env::var_os("SIM_TRACE").is_some() {
+            println!("{map:?}");
+        }
+        // What is handed on to a nats-server may be lost or doubled, and so may a watched reply.
+        let unless_foreign = u32::from(!map.is_foreign);
         World {
-            network: Network::new(mutant, now, &mut rngs),
+            network: Network::new(map, mutant, now, &mut rngs),
             clients: Vec::new(),
+            inboxes: Vec::new(),
             ledger: Ledger::default(),
+            failovers: 0,
             now,
             moves: *pick(&mut rngs.moves, &[0, 5, 40]),
-            queues: *pick(&mut rngs.workload, &[0, 30, 70]),
-            accounts: *pick(
-                &mut rngs.workload,
-                &[1, u32::try_from(ACCOUNTS).expect("few")],
-            ),
+            queues: *pick(&mut rngs.workload, &[0, 30, 70]) * unless_foreign,
+            watchers: *pick(&mut rngs.workload, &[0, 0, 0, 20]) * unless_foreign,
+            accounts,
             rngs,
         }
     }
 
     pub(super) fn run(mut self, work: &mut Work) -> Checked {
-        for _ in 0..range(&mut self.rngs.workload, 3, 10) {
+        for _ in 0..range(&mut self.rngs.workload, 3, 10) * self.size() {
             self.add_client();
         }
+        let has_edges = self.network.map.has_edges();
+        let count_gone = |world: &World| {
+            // A leaf node has nobody to hand on a message of its hub to.
+            let refused = world.sum(|counters| counters.refused_by_group) * u64::from(has_edges);
+            world.sum(|counters| counters.dropped_group_gone) + refused
+        };
         for calm in [Weather::Calm, Weather::Ebb] {
             self.go_through(Weather::Storm, work)?;
+            self.check_interest(work)?;
             self.ledger.excuse_all();
-            let before = self.sum(|counters| counters.dropped_group_gone);
+            let before = count_gone(&self);
             self.go_through(calm, work)?;
-            let group_gone = self.sum(|counters| counters.dropped_group_gone) - before;
+            let group_gone = count_gone(&self) - before;
+            let excuses = Excuses {
+                group_gone: Some(group_gone).filter(|_| calm == Weather::Ebb || self.moves > 0),
+                has_watchers: self.watchers > 0,
+            };
             work.group_gone += group_gone;
-            work.groups_missed += self.ledger.judge(group_gone)?;
+            work.groups_missed += self.ledger.judge(&self.network.map, excuses)?;
         }
         (0..self.clients.len()).for_each(|client| self.socket(client).has_ended = true);
-        self.come_to_rest(work)?;
-        work.moves += self
-            .network
-            .hosts
-            .iter()
-            .map(|host| host.moves)
-            .sum::<u64>();
+        self.check_interest(work)?;
+        let hosts = self.network.hosts.iter();
+        work.moves += hosts.map(|host| host.moves).sum::<u64>();
         work.handed_on += self.sum(|counters| counters.handed_on);
         work.routed += self.sum(|counters| counters.from_links.messages);
+        work.failovers += self.failovers;
         let mut left = self.network.remote_patterns();
-        left.retain(|pattern| !pattern.starts_with("_R_."));
-        match left.is_empty() {
-            true => Ok(()),
-            false => broken(Promise::NothingLeaks, format!("still wanted: {left:?}")),
+        left.retain(|pattern| !pattern.starts_with("_R_.") && !pattern.starts_with('$'));
+        if !left.is_empty() {
+            return broken(Promise::NothingLeaks, format!("still wanted: {left:?}"));
         }
+        // A new link is told all that is left in the books.
+        self.network.cut_all();
+        self.check_interest(work)
+    }
+
+    /// A large network gets so many times the clients and the steps.
+    fn size(&self) -> u32 {
+        u32::try_from(self.network.hosts.len().div_ceil(6)).expect("few servers")
+    }
+
+    fn check_interest(&mut self, work: &mut Work) -> Checked {
+        self.come_to_rest(work)?;
+        self.now = self.now.after(MARKS_LAST);
+        self.come_to_rest(work)?;
+        let active = self.ledger.subscriptions.iter().filter(|it| it.is_active);
+        let named = active.map(|it| (it.client, &*it.pattern, &*it.group));
+        let inboxes = self.inboxes.iter().map(|(client, it)| (*client, &**it, ""));
+        let mut by_host = vec![Wishes::default(); self.network.hosts.len()];
+        for (client, pattern, group) in named.chain(inboxes) {
+            let own = self.clients[client];
+            if !self.network.hosts[own.host].sockets[own.socket].has_ended {
+                by_host[own.host].extend([(Wish::new(own.account, pattern, group), 1)]);
+            }
+        }
+        self.network.check_interest(&by_host)
     }
 
     fn go_through(&mut self, weather: Weather, work: &mut Work) -> Checked {
@@ -132,7 +187,7 @@ impl World {
                 let Client { host, socket, .. } = self.clients[moving];
                 self.network.hosts[host].perhaps_move(socket, &mut self.rngs);
             }
-            for _ in 0..self.rngs.schedule.below(20) {
+            for _ in 0..self.rngs.schedule.below(20 * self.size()) {
                 self.step(work)?;
             }
         }
@@ -177,6 +232,8 @@ impl World {
         let host = self.some_host();
         let socket = self.network.hosts[host].sockets.len();
         let account = self.rngs.workload.below(self.accounts) as usize;
+        let uplink = self.network.map.uplink_of(host);
+        let account = uplink.map_or(account, |uplink| uplink.account);
         let connect = format!(
             "CONNECT {{{}\"verbose\":false}}\r\n",
             geography::credentials(account)
@@ -190,6 +247,19 @@ impl World {
         for _ in 0..self.rngs.workload.below(3) {
             self.subscribe(self.clients.len() - 1);
         }
+        if chance(&mut self.rngs.workload, self.watchers) {
+            self.add_inbox(self.clients.len() - 1, "z.>");
+        }
+    }
+
+    /// Its pattern is its id.
+    fn add_inbox(&mut self, client: usize, pattern: &str) {
+        self.say(client, &format!("SUB {pattern} {pattern}\r\n"));
+        self.inboxes.push((client, pattern.to_owned()));
+    }
+
+    fn site_of(&self, client: usize) -> usize {
+        self.network.map.site_of(self.clients[client].host)
     }
 
     /// A client leaves, and a new one comes.
@@ -212,8 +282,10 @@ impl World {
         };
         let sid = self.ledger.subscriptions.len();
         self.say(client, &format!("SUB {pattern} {group} {sid}\r\n"));
+        let site = self.site_of(client);
         self.ledger.subscriptions.push(Subscription {
             client,
+            site,
             account,
             pattern,
             group,
@@ -247,13 +319,12 @@ impl World {
             range(rng, 1, 5)
         };
         for _ in 0..count {
-            let number =
-                self.ledger
-                    .publish(client, self.clients[client].account, &subject, is_request);
+            let (from, account) = ((client, self.site_of(client)), self.clients[client].account);
+            let number = self.ledger.publish(from, account, &subject, is_request);
             let mut reply = String::new();
             if is_request {
                 reply = format!("z.{number}");
-                self.say(client, &format!("SUB {reply} {reply}\r\n"));
+                self.add_inbox(client, &reply);
             }
             self.say(
                 client,
@@ -263,6 +334,9 @@ impl World {
     }
 
     fn read_all(&mut self, work: &mut Work) -> Checked {
+        if std::mem::replace(&mut self.failovers, self.network.failovers) != self.failovers {
+            self.ledger.forgive_all();
+        }
         for client in 0..self.clients.len() {
             let bytes = std::mem::take(&mut self.socket(client).to_client);
             let mut rest = &bytes[..];
@@ -280,6 +354,10 @@ impl World {
     fn hear(&mut self, client: usize, line: &Line<'_>, work: &mut Work) -> Checked {
         let message = match line {
             Line::Info(_) => return Ok(()),
+            Line::Ping => {
+                self.say(client, "PONG\r\n");
+                return Ok(());
+            }
             Line::Message(message) => message,
             other => return broken(Promise::Protocol, format!("{other:?}")),
         };
@@ -287,17 +365,25 @@ impl World {
             [message.subject, message.sid, message.reply, message.payload]
                 .map(String::from_utf8_lossy);
         let number = |text: &str| text.trim().parse().expect("a number");
+        if sid == "z.>" {
+            let (request, answerer) = payload.split_once(' ').expect("two numbers");
+            return self.ledger.watch(client, number(request), number(answerer));
+        }
         if let Some(request) = sid.strip_prefix("z.") {
             work.replies += 1;
             self.ledger.reply(number(request));
             return Ok(());
         }
         if !reply.is_empty() {
-            self.say(client, &format!("PUB {reply} 0\r\n\r\n"));
+            let answer = format!("{} {sid}", payload.trim());
+            self.say(
+                client,
+                &format!("PUB {reply} {}\r\n{answer}\r\n", answer.len()),
+            );
         }
         work.deliveries += 1;
         self.ledger
-            .deliver(number(&payload), number(&sid), &subject)
+            .deliver(&self.network.map, number(&payload), number(&sid), &subject)
     }
 
     fn say(&mut self, client: usize, text: &str) {
