@@ -74,7 +74,7 @@ mod tls_carries_everything;
 mod tls_client_certificates;
 mod tls_handshakes;
 mod tls_slow_consumer;
-mod token_logins;
+pub(crate) mod token_logins;
 mod token_updates;
 mod trace_shows_both_directions;
 mod unix_socket;

@@ -12,7 +12,7 @@ use crate::cluster::catalog::{Draft, ServerRecord};
 use crate::cluster::messages::{Asked, Blob};
 use crate::cluster::stepdown::successor;
 use crate::cluster::{Assignment, Phase};
-use crate::consensus::majority;
+use crate::consensus::{Peer, majority};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::{self, Publication};
