@@ -3,7 +3,7 @@
 use super::client::{EMPTY, payload, sequences};
 use super::files;
 use super::ledger::Ledger;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, eventually, require};
 use crate::trunkline;
 use serde_json::json;
 use std::path::Path;
@@ -70,4 +70,33 @@ fn a_server_brings_its_streams_to_a_running_cluster() {
     cluster.start_all();
     cluster[3].await_health();
     cluster.client().refused("STREAM.INFO.TAKEN", EMPTY, 10059);
+}
+
+/// Each server has a copy, as after a migration. The first two could form a cluster alone.
+#[test]
+fn the_newest_copy_is_adopted_though_its_server_comes_last() {
+    let mut cluster = Cluster::plan(trunkline(), 3);
+    for (member, count) in cluster.members.iter_mut().zip([2, 1, 5]) {
+        let routes = std::mem::take(&mut member.routes);
+        member.start();
+        let mut client = member.client();
+        client.add_stream("S", json!({"num_replicas": 1}));
+        for _ in 0..count {
+            client.store("S.a", &[], "a message");
+        }
+        member.stop("INT");
+        member.routes = routes;
+    }
+    cluster[0].start();
+    cluster[1].start();
+    eventually("the adoption waits", || {
+        let logs = cluster[0].log() + &cluster[1].log();
+        require(logs.contains("Streams are adopted when"), logs)
+    });
+
+    cluster.start_all();
+    assert_eq!(cluster.settled("S", 1), [2]);
+    assert_eq!(cluster.client().store("S.a", &[], "the next"), 6);
+    let warning = "This copy ends at sequence 2, and the adopted one ended at 5";
+    super::mistakes::await_warning(&[&cluster], &[warning]);
 }

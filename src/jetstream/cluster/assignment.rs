@@ -42,6 +42,9 @@ pub(crate) struct Assignment {
     /// While its founder fills it from an archive: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore_for: Option<Blob>,
+    /// If it was adopted: its last sequence then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) adopted_at: Option<u64>,
     /// An operator has given up a replica while the stream had no leader.
     pub(crate) is_forced: bool,
 }

@@ -10,6 +10,7 @@
 //! | `catalog` | the committed states of the catalog |
 //! | `assignment` | what the catalog says about one stream |
 //! | `placement` | chooses servers |
+//! | `offers` | which copy of a stream is adopted, and when |
 //! | `restart` | whether a group that has lost its majority can begin anew |
 //! | `stepdown` | whom a leader hands over to |
 //! | `messages` | what coordinators and hosts say to each other |
@@ -24,6 +25,7 @@ mod catalog;
 mod coordinator;
 pub mod detach;
 pub(crate) mod messages;
+mod offers;
 mod placement;
 pub mod report;
 mod restart;

@@ -58,8 +58,8 @@ fn migrate(
     let is_done = transfer.replace(directory, say)?;
     if options.cluster.is_some() && !transfer.is_export {
         say(
-            "A cluster adopts each stream from the first server that has it. Start the server with \
-             the newest copies first",
+            "A cluster adopts the newest copy of each stream, and waits 60 s for the servers in its \
+             routes. Convert all stores first, and then start all servers together",
         );
     }
     Ok(is_done)

@@ -14,6 +14,7 @@ use crate::api::{self, Call, Kind, Success, needs_higher_level};
 use crate::catalog::{read, read_new, reservation};
 use crate::cluster::catalog::{Catalog, Draft};
 use crate::cluster::messages::{Asked, Note, Standing};
+use crate::cluster::offers::Offers;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{self, AccountLimits, StreamConfig};
 use crate::consensus::Peer;
@@ -35,6 +36,7 @@ pub(super) struct Lead {
     pub(super) requests: VecDeque<(Asked, Now)>,
     requests_bytes: usize,
     pub(super) notes: Vec<(Peer, Note)>,
+    pub(super) offers: Offers,
     round: Option<Round>,
     /// Requests have had the last round.
     were_requests_last: bool,
@@ -419,6 +421,11 @@ impl Coordinator {
                 true => Ok(Outcome::Show(existing.number, existing.revision, false)),
                 false => Err(errors::STREAM_NAME_IN_USE),
             };
+        }
+        // An empty stream must not take the name of one that waits for its adoption.
+        let is_offered = |lead: &Lead| lead.offers.has(&asked.account, &config.name);
+        if self.lead.as_deref().is_some_and(is_offered) {
+            return Ok(Outcome::Later);
         }
         self.check_account(&asked.account, &config, &tier, &[])?;
         let wanted = self.place(&config, &[], &[])?;

@@ -62,6 +62,20 @@ struct Unclaimed {
     is_left: bool,
 }
 
+impl Unclaimed {
+    fn is_new(&self) -> bool {
+        !self.has_been_in_cluster && self.entry.is_some()
+    }
+
+    fn last_sequence(&self) -> u64 {
+        match &self.found.restored {
+            Restored::Read(opened) => opened.log.state().last,
+            Restored::Unread(checkpoint, _) => checkpoint.state.last,
+            Restored::Offline(_) | Restored::Unlisted => 0,
+        }
+    }
+}
+
 /// Streams that one slice looks at.
 const STREAMS_A_SLICE: usize = 128;
 
@@ -294,7 +308,9 @@ impl Coordinator {
             .servers
             .get(&me)
             .is_some_and(|it| it.declined.contains(&number));
-        let is_new = !unclaimed.has_been_in_cluster && unclaimed.entry.is_some();
+        let (is_new, last) = (unclaimed.is_new(), unclaimed.last_sequence());
+        let rival = catalog.named(&directory.account, &directory.stream);
+        let adopted_at = rival.and_then(|it| it.adopted_at).filter(|_| is_new);
         let why = match &unclaimed.entry {
             _ if is_declined => "its name or its subjects were taken when this server joined",
             _ if unclaimed.is_left => "",
@@ -334,19 +350,40 @@ impl Coordinator {
                     active: vec![me],
                     holders: vec![me],
                     voters: vec![me],
+                    adopted_at: Some(last),
                     ..Assignment::default()
                 })));
                 return self.look_again(number);
             }
         };
         if !std::mem::replace(&mut unclaimed.is_left, true) {
-            self.leave(&directory, why);
+            let sequences = adopted_at.map(|adopted| {
+                format!(
+                    ". This copy ends at sequence {last}, and the adopted one ended at {adopted}"
+                )
+            });
+            self.leave(
+                &directory,
+                &format!("{why}{}", sequences.unwrap_or_default()),
+            );
         }
         // Otherwise its old messages would come back when the other stream is deleted.
         if is_new && !is_declined {
             self.hosts.notes.push(Note::Decline(number));
             self.look_again(number);
         }
+    }
+
+    /// How many streams this server offers for adoption, or will when its catalog is current.
+    pub(super) fn own_offers(&self) -> usize {
+        let is_known = |number: &u64| {
+            let seat = self.seat.as_ref();
+            seat.is_some_and(|seat| seat.catalog.streams.contains_key(number))
+        };
+        let found = self.hosts.found.iter();
+        found
+            .filter(|(number, it)| it.is_new() && !it.is_left && !is_known(number))
+            .count()
     }
 
     fn leave(&mut self, directory: &StreamDirectory, why: &str) {

@@ -40,6 +40,8 @@ pub(super) struct Beat {
     pub(super) is_rescuing: bool,
     /// How many replicated streams it leads.
     pub(super) leads: usize,
+    /// How many streams it has for adoption.
+    pub(super) offers: usize,
     /// What has changed of the streams that it leads.
     figures: Vec<Figures>,
 }
@@ -267,6 +269,7 @@ impl Coordinator {
             offer: self.membership.offer(),
             is_rescuing: self.membership.is_rescuing(now),
             leads: self.usage.replicated_leads(),
+            offers: self.own_offers(),
             figures: self.usage.take_news(),
             ..Beat::default()
         };

@@ -5,7 +5,7 @@ use super::Coordinator;
 use crate::cluster::catalog::{Draft, ServerRecord};
 use crate::cluster::messages::{Note, Standing};
 use crate::cluster::restart::{self, Verdict};
-use crate::cluster::{Assignment, Phase};
+use crate::cluster::{Assignment, Phase, offers};
 use crate::consensus::Peer;
 use crate::patterns::Comparison;
 use std::collections::BTreeMap;
@@ -39,6 +39,7 @@ impl Coordinator {
         if !draft.is_empty() || self.catalog().servers.is_empty() {
             return;
         }
+        self.review_offers();
         let (lead, now) = (self.lead.as_mut().expect("it leads"), self.time.now);
         lead.standings.retain(|_, all| {
             all.retain(|_, (_, at)| now.since(*at) < STANDING_FOR);
@@ -170,35 +171,64 @@ impl Coordinator {
                 None
             }
             Note::Standing(standing) => self.follow_standing(from, standing, draft),
-            Note::Adopt(stream) => {
-                // Two offers of one round could clash. The later one is made again.
-                let clashes = draft
-                    .streams
-                    .values()
-                    .any(|it| it.account == stream.account && it.wanted != [from]);
-                let (meter, catalog) = (
-                    Meter::default(),
-                    &mut self.seat.as_mut().expect("it leads").catalog,
-                );
-                let is_free = !catalog.streams.contains_key(&stream.number)
-                    && !draft.streams.contains_key(&stream.number)
-                    && catalog.named(&stream.account, stream.name()).is_none()
-                    && catalog
-                        .are_free(
-                            &stream.account,
-                            &stream.config.subjects,
-                            &[],
-                            Comparison::unlimited(&meter),
-                        )
-                        .is_ok();
-                (is_free && !clashes && stream.wanted == [from]).then(|| {
-                    let (name, account, server) = (stream.name(), &stream.account, self.roster.name(from));
-                    self.log(Level::Info, format!("Stream {name:?} of account {account:?} is adopted from server {server:?}"));
-                    *stream
-                })
-            }
+            Note::Adopt(stream) => self.follow_offer(from, *stream, draft),
         };
         new.into_iter().for_each(|new| draft.put(new));
+    }
+
+    fn review_offers(&mut self) {
+        if self.lead.as_ref().is_none_or(|lead| lead.offers.is_empty()) {
+            return;
+        }
+        // One that has no cluster is about to join this one.
+        let others = self.servers.up();
+        let others = others.filter(|(_, beat)| [0, self.roster.cluster].contains(&beat.cluster));
+        let mut up: Vec<_> = others.map(|(peer, beat)| (peer, beat.offers)).collect();
+        up.push((self.roster.me, self.own_offers()));
+        let lead = self.lead.as_mut().expect("it leads");
+        lead.offers.review(&up, self.setup.routes, self.time.now);
+    }
+
+    fn follow_offer(
+        &mut self,
+        from: Peer,
+        stream: Assignment,
+        draft: &Draft,
+    ) -> Option<Assignment> {
+        let (name, account, meter) = (stream.name(), &stream.account, Meter::default());
+        let catalog = &mut self.seat.as_mut()?.catalog;
+        let mut drafted = draft.streams.values().filter(|it| it.account == *account);
+        let subjects = &stream.config.subjects;
+        let is_free = !catalog.streams.contains_key(&stream.number)
+            && !draft.streams.contains_key(&stream.number)
+            && catalog.named(account, name).is_none()
+            && !drafted.clone().any(|it| it.name() == name)
+            && catalog
+                .are_free(account, subjects, &[], Comparison::unlimited(&meter))
+                .is_ok();
+        if !is_free || stream.wanted != [from] {
+            return None;
+        }
+        let offers = &mut self.lead.as_mut()?.offers;
+        let is_first = offers.is_empty();
+        offers.add(from, &stream, self.time.now);
+        // Two offers of one round could clash. The later one is made again.
+        let is_taken = drafted.all(|it| it.wanted == [from]) && offers.take(from, &stream);
+        if is_taken {
+            let (server, last) = (self.roster.name(from), stream.adopted_at.unwrap_or(0));
+            let text = format!(
+                "Stream {name:?} of account {account:?} is adopted from server {server:?}, with \
+                 the last sequence {last}"
+            );
+            self.log(Level::Info, text);
+        } else if is_first {
+            let text = format!(
+                "Streams are adopted when all configured servers have offered theirs, or in {} s",
+                offers::WAIT_MAX.as_secs()
+            );
+            self.log(Level::Info, text);
+        }
+        is_taken.then_some(stream)
     }
 
     fn follow_standing(
