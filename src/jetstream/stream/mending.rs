@@ -70,7 +70,10 @@ impl Mended {
         let mut damage = Damage::default();
         damage.is_unconfirmed = own.damage.is_unconfirmed || config_in(found).is_none();
         damage.offline_consumers = own.damage.offline_consumers;
-        let names = states.keys().chain(report.doubts.keys());
+        // The log may have lost all records of a consumer.
+        let has_gaps = damage.is_unconfirmed || !report.gaps.is_empty();
+        let elsewhere = others.iter().filter(|_| has_gaps).flat_map(|it| it.keys());
+        let names = states.keys().chain(report.doubts.keys()).chain(elsewhere);
         let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
         let mut kept = States::new();
         for name in names {
@@ -92,7 +95,7 @@ impl Mended {
             }
         }
         if damage.is_unconfirmed {
-            notes.push("check its configuration, and update the stream. Until then its limits remove no message".to_owned());
+            notes.push("check its configuration and that no consumer is missing, and update the stream. Until then its limits remove no message".to_owned());
         }
         kept.extend(
             states

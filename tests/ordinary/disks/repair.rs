@@ -127,3 +127,27 @@ fn a_stream_without_any_configuration_keeps_its_messages() {
     assert_eq!(client.store("s.a", b"next")["seq"], 101);
     await_health(server.server());
 }
+
+#[test]
+fn a_consumer_that_only_the_checkpoint_knows_is_reported() {
+    let mut server = stopped(1500, "");
+    server.start_again();
+    server
+        .client()
+        .add_consumer("S", "LATE", r#""ack_policy":"explicit""#);
+    server.stop("INT");
+    let last = segments(server.store(), "S").pop().expect("a segment");
+    fs::remove_file(last).expect("a file");
+    let report = repair(&server);
+    assert!(report.contains(r#"LOST: consumer "LATE""#), "{report}");
+    assert_eq!(store_check(server.store()).0, Some(1));
+
+    server.start_again();
+    let mut client = server.client();
+    client.add_consumer("S", "LATE", r#""ack_policy":"explicit""#);
+    client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+    client.must("STREAM.UPDATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
+    server.stop("INT");
+    let (code, report) = store_check(server.store());
+    assert_eq!(code, Some(0), "{report}");
+}
