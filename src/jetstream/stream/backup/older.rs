@@ -1,7 +1,8 @@
 //! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory:
-//! its configuration, its index, its blocks in order, and then its consumers.
+//! its configuration, its blocks in order, its index, and then its consumers.
 //!
-//! The index says which messages are alive, up to its last one. Without it, tombstones do.
+//! Tombstones remove messages as they come. The index then removes those that have left no trace.
+//! One that is newer than the blocks does not: the archive lacks what has replaced its messages.
 //!
 //! Invariant: a name in the archive is compared, and never used as a path.
 
@@ -27,6 +28,8 @@ pub(super) struct Older {
     /// The name that the stream had. Checksums depend on it.
     name: Option<String>,
     index: Option<Index>,
+    /// The next sequence to look up in the index, and the first block that may have it.
+    sweep: Option<(Sequence, u32)>,
     /// The block that is being read, its number, and where its next record is.
     block: Vec<u8>,
     number: u32,
@@ -70,7 +73,11 @@ impl Older {
                     "the server that made the backup has noted an error in it",
                 ));
             }
-            (["msgs", "index.db"], Some(name)) => self.index = Index::read(&bytes, name, None),
+            (["msgs", "index.db"], Some(name)) => {
+                self.index = Index::read(&bytes, name, None);
+                let usable = self.index.as_ref().filter(|it| it.last <= self.last.0);
+                self.sweep = usable.map(|_| (1, 0));
+            }
             (["msgs", file], _) if file.strip_suffix(".idx").is_some() => {
                 return Err(failure(
                     "archives of nats-server 2.9 and older are not supported by this server",
@@ -117,15 +124,39 @@ impl Older {
     }
 
     pub(super) fn has_records(&self) -> bool {
-        self.read < self.block.len()
+        self.read < self.block.len() || self.sweep.is_some()
     }
 
-    /// Does one slice of the present block.
+    /// Removes the next message if the index does not have it.
+    fn sweep_on(&mut self, stream: &mut Stream, (from, number): (Sequence, u32)) -> Rest {
+        stream.log.meter.count(price::RECORD);
+        let index = self.index.as_ref().filter(|index| from <= index.last);
+        let next = index.and_then(|it| Some((it, stream.log.first_in(from, it.last)?)));
+        let Some((index, sequence)) = next else {
+            self.sweep = None;
+            return Rest::More;
+        };
+        let mut blocks = index.blocks.range(number..);
+        let block = blocks.find(|(_, it)| it.last >= sequence);
+        if !block.is_some_and(|(_, it)| it.is_alive(sequence)) {
+            match stream.apply(&Change::Remove(sequence, sequence)) {
+                Forgotten::All => {}
+                Forgotten::More | Forgotten::Waiting => return Rest::Reading,
+            }
+        }
+        self.sweep = Some((sequence + 1, block.map_or(u32::MAX, |(number, _)| *number)));
+        Rest::More
+    }
+
+    /// Does one slice of the present block, or one step of the index.
     pub(super) fn take_records(
         &mut self,
         content: &mut Content,
         stream: &mut Stream,
     ) -> Result<Rest, ApiError> {
+        if let Some(place) = self.sweep {
+            return Ok(self.sweep_on(stream, place));
+        }
         let (number, slice) = (self.number, stream.log.slice());
         let checksum = block::checksum(self.name.as_deref().unwrap_or_default(), number);
         let mut records = Records::new(&self.block[self.read..], checksum);
@@ -134,18 +165,9 @@ impl Older {
                 .next()
                 .ok_or_else(|| failure(format_args!("block {number} is damaged")))?;
             let (sequence, time) = (record.sequence, record.time);
-            let index = self.index.as_ref().filter(|index| sequence <= index.last);
-            let is_alive = index.is_none_or(|index| {
-                index
-                    .blocks
-                    .get(&number)
-                    .is_some_and(|it| it.is_alive(sequence))
-            });
             stream.log.meter.count(price::RECORD);
             match record.content {
-                block::Content::Message(message)
-                    if is_alive && sequence >= stream.log.next_sequence() =>
-                {
+                block::Content::Message(message) if sequence >= stream.log.next_sequence() => {
                     let (name, headers, payload) =
                         (message.subject.as_bytes(), message.headers, message.payload);
                     content.take_message(
@@ -165,7 +187,7 @@ impl Older {
                         Forgotten::More | Forgotten::Waiting => return Ok(Rest::Reading),
                     }
                 }
-                block::Content::Unusable if is_alive => {
+                block::Content::Unusable => {
                     return Err(failure(format_args!(
                         "message sequence {sequence} has no valid subject"
                     )));

@@ -332,7 +332,7 @@ impl Restore {
                 Next::Hungry | Next::End => return Err(failure("backup was truncated")),
             }
         }
-        let grown = stream.log.bytes() - before;
+        let grown = stream.log.bytes().saturating_sub(before);
         match grown > room || grown > 0 && !quota.has_index {
             true => Err(lack_of_room(stream)),
             false => Ok(rest),
