@@ -1,6 +1,6 @@
 //! Which messages are alive in blocks without a current index, as after a crash: those that have no
-//! tombstone and that the limits of the stream allow. Messages that are too old are left to the
-//! server.
+//! tombstone, that no rollup has replaced, and that the limits of the stream allow. Messages that
+//! are too old are left to the server.
 //!
 //! The survey goes from the newest record to the oldest, so it meets each tombstone before its
 //! message, and each limit ends with the messages that it keeps.
@@ -8,8 +8,9 @@
 use super::block::{Content, Record};
 use crate::config::{Discard, StreamConfig};
 use crate::consumer::SequenceSet;
-use crate::store::{Sequence, Storage};
-use std::collections::BTreeMap;
+use crate::store::{NewMessage, Sequence, Storage};
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_protocols::protocol::headers;
 
 #[derive(Debug)]
 pub struct Survey {
@@ -19,6 +20,9 @@ pub struct Survey {
     per_subject: Option<u64>,
     /// The messages that each subject has so far, if there is a limit.
     subjects: BTreeMap<Box<[u8]>, u64>,
+    /// The subjects that have had a rollup so far, if the stream allows those. What a limit had
+    /// removed before it has no tombstone.
+    rolled_up: Option<BTreeSet<Box<[u8]>>>,
     /// What the limits leave for older messages.
     messages_left: u64,
     bytes_left: u64,
@@ -35,6 +39,7 @@ impl Survey {
             removed: SequenceSet::default(),
             per_subject: StreamConfig::limit(config.max_msgs_per_subject),
             subjects: BTreeMap::new(),
+            rolled_up: config.rollup_is_allowed().then(BTreeSet::new),
             messages_left: total(config.max_msgs),
             bytes_left: total(config.max_bytes),
         }
@@ -45,14 +50,18 @@ impl Survey {
         let records: Vec<Record<'a>> = records.collect();
         for record in records.iter().rev() {
             let message = match record.content {
-                Content::Message(message) if self.is_alive(record.sequence) => message,
+                Content::Message(message) => message,
                 Content::Tombstone => {
                     self.removed.insert(record.sequence);
                     continue;
                 }
                 _ => continue,
             };
-            if !self.has_room_in(message.subject.as_bytes()) {
+            let is_replaced = self.follow_rollups(record.sequence, &message);
+            if !self.is_alive(record.sequence) {
+                continue;
+            }
+            if is_replaced || !self.has_room_in(message.subject.as_bytes()) {
                 self.removed.insert(record.sequence);
                 continue;
             }
@@ -63,6 +72,26 @@ impl Survey {
                 None => self.first = record.sequence + 1,
             }
         }
+    }
+
+    /// Notes what a message replaces, even one that is gone. Returns whether a later rollup of its
+    /// subject has replaced it.
+    fn follow_rollups(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
+        let Some(rolled_up) = &mut self.rolled_up else {
+            return false;
+        };
+        let subject = message.subject.as_bytes();
+        let is_replaced = rolled_up.contains(subject);
+        let rollup = headers::iter(message.headers).find(|(name, _)| *name == b"Nats-Rollup");
+        match rollup
+            .map(|(_, value)| value.to_ascii_lowercase())
+            .as_deref()
+        {
+            Some(b"sub") => drop(rolled_up.insert(subject.into())),
+            Some(b"all") => self.first = self.first.max(sequence),
+            _ => {}
+        }
+        is_replaced
     }
 
     /// Counts one more message of a subject. Returns whether its limit allows that.
