@@ -160,6 +160,9 @@ impl Transfer {
     pub fn replace(&self, directory: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
         let (root, brand) = (directory.join(STORE), self.brand());
         let shown = root.display();
+        if root.is_dir() && !self.is_dry_run {
+            staging::settle(directory)?;
+        }
         if root.is_dir() && directory::is_store(&root) != self.is_export {
             let is_done = !self.is_export || directory::is_of_nats_server(&root).unwrap_or(false);
             if is_done {

@@ -3,7 +3,7 @@
 //! Invariant: `jetstream.unfinished` never has the only copy of anything. So it is removed after a
 //! failure, and by the next run after a kill.
 
-use super::{STORE, failure};
+use super::{STORE, directory, failure};
 use crate::runtime::clock::unix_seconds;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -14,6 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 const UNFINISHED: &str = "jetstream.unfinished";
+const EXCHANGING: &str = ".exchanging";
 const LOCK: &str = "lock";
 
 /// No file of a store lies deeper, and links may form a loop.
@@ -60,6 +61,37 @@ pub(super) fn check_movable(parent: &Path) -> Result<(), String> {
             root.display()
         )),
     }
+}
+
+/// Clears up after a kill. The directory of an exchange has the old store, which gets its name, or
+/// a new one that no server has used, which is removed.
+pub(super) fn settle(parent: &Path) -> Result<(), String> {
+    if parent.join(UNFINISHED).is_dir() {
+        drop(Staging::create(parent)?);
+    }
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let (name, path) = (entry.file_name(), entry.path());
+        let Some(kept) = name.to_str().and_then(|it| it.strip_suffix(EXCHANGING)) else {
+            continue;
+        };
+        let was_ours = match kept.split_once('-') {
+            Some(("jetstream.trunkline", _)) => true,
+            Some(("jetstream.nats", _)) => false,
+            _ => continue,
+        };
+        let _lock = Staging::create(parent)?;
+        let is_unused = match was_ours {
+            true => directory::is_of_nats_server(&path).map_err(failure(&path))?,
+            false => directory::is_store(&path),
+        };
+        let settled = match is_unused {
+            // In one step, so that another kill leaves no part of it under this name.
+            true => fs::rename(&path, parent.join(UNFINISHED).join(STORE)),
+            false => fs::rename(&path, parent.join(kept)),
+        };
+        settled.map_err(failure(&path))?;
+    }
+    Ok(())
 }
 
 impl Staging {
@@ -159,7 +191,7 @@ pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
     // Not from the staging directory: the old files must never be in there. And not from `kept`,
     // which a kill would leave with the wrong files.
     let mut between = kept.as_os_str().to_owned();
-    between.push(".exchanging");
+    between.push(EXCHANGING);
     fs::rename(new, &between)?;
     let Err(error) = renameat_with(CWD, &between, CWD, old, RenameFlags::EXCHANGE) else {
         return fs::rename(between, kept);
