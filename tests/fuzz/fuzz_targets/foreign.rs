@@ -1,0 +1,147 @@
+//! The readers of nats-server's files and of archives get any bytes, also behind good checksums and
+//! good compression. There is no panic and no endless loop, and what is read can be written and
+//! read again. The first byte chooses the reader.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use trunkline::config::{StoreCipher, StoreKeys};
+use trunkline::jetstream::archive::{self, Next};
+use trunkline::jetstream::config::StreamConfig;
+use trunkline::jetstream::consumer::config::ConsumerConfig;
+use trunkline::jetstream::foreign::block::{self, Content, Records};
+use trunkline::jetstream::foreign::index::Index;
+use trunkline::jetstream::foreign::sealing::{Owner, Seed};
+use trunkline::jetstream::foreign::survey::Survey;
+use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
+use trunkline::jetstream::stream::SourcePositions;
+use trunkline::wire::s2::S2;
+
+fn packed(plain: &[u8]) -> Vec<u8> {
+    let mut packed = Vec::new();
+    S2::new(true).wrap([plain].into_iter(), &mut packed);
+    packed
+}
+
+/// Gives each record of a block the checksum that fits it.
+fn sign(mut rest: &mut [u8]) -> Option<()> {
+    loop {
+        let word = u32::from_le_bytes(*rest.first_chunk()?);
+        let record = rest.split_off_mut(..(word & !(1 << 31)) as usize)?;
+        let (record, sum) = record.split_last_chunk_mut()?;
+        let (head, content) = record.split_at_checked(22)?;
+        let subject_bytes = u16::from_le_bytes(*head.last_chunk()?);
+        let (subject, content) = content.split_at_checked(subject_bytes.into())?;
+        let content = content.get(4 * (word >> 31) as usize..)?;
+        *sum = block::checksum("S", 1).of(&[&head[4..20], subject, content]);
+    }
+}
+
+fn read_block(file: Vec<u8>) {
+    let Ok(mut plain) = block::unpack(file) else {
+        return;
+    };
+    sign(&mut plain);
+    let checksum = block::checksum("S", 1);
+    let mut survey = Survey::new(&StreamConfig {
+        max_msgs: 3,
+        max_bytes: 500,
+        max_msgs_per_subject: 2,
+        allow_rollup: true,
+        ..StreamConfig::default()
+    });
+    let mut records = Records::new(&plain, checksum.clone());
+    survey.add_block(records.by_ref());
+    records.is_torn();
+    for record in Records::new(&plain, checksum.clone()) {
+        survey.is_alive(record.sequence);
+        if let Content::Message(message) = record.content {
+            let mut written = Vec::new();
+            block::write_message(&mut written, &checksum, record.sequence, &message).unwrap();
+            let again = Records::new(&written, checksum.clone()).next();
+            assert_eq!(format!("{again:?}"), format!("{:?}", Some(record)));
+        }
+    }
+}
+
+fn read_index(content: &[u8]) -> Option<()> {
+    let file = [content, &Checksum::named("S").of(&[content])].concat();
+    let index = Index::read(&file, "S", None)?;
+    for block in index.blocks.values() {
+        assert!(block.last <= index.last);
+        assert!(!block.is_alive(block.last + 1));
+        block.is_alive(block.first);
+        block.is_alive(block.last);
+    }
+    Some(())
+}
+
+fn read_progress(file: &[u8]) -> Option<()> {
+    let mut read = progress::read(file)?;
+    read.fit(&ConsumerConfig::default(), 100);
+    assert_eq!(progress::read(&progress::write(&read, 3)), Some(read));
+    Some(())
+}
+
+fn read_sources(file: &[u8]) {
+    let mut positions = sources::read(file).map_or_else(SourcePositions::default, |read| read.0);
+    sources::follow(&mut positions, file);
+    let written = sources::write(&positions, 7);
+    assert_eq!(sources::read(&written), Some((positions, 8)));
+}
+
+/// A line with the configuration of the stream `S`, and one with that of its consumer `C`.
+fn read_meta(lines: &[u8]) -> Option<()> {
+    let mut lines = lines.split(|byte| *byte == b'\n');
+    let stream = meta::read_stream("S", lines.next()?, &mut Vec::new()).ok()?;
+    meta::read_stream("S", &meta::write_stream(&stream), &mut Vec::new()).unwrap();
+    let consumer = meta::read_consumer("C", lines.next()?, &stream.config).ok()?;
+    meta::read_consumer("C", &meta::write_consumer("C", &consumer), &stream.config).unwrap();
+    Some(())
+}
+
+fn read_sealed(file: &[u8]) {
+    for cipher in [StoreCipher::ChaCha, StoreCipher::Aes] {
+        let keys = StoreKeys {
+            key: Some("key".to_owned()),
+            previous: None,
+            cipher,
+        };
+        let owner = Owner::Stream("S");
+        let (seed, _) = Seed::create(&keys, "A", owner, ([1; 32], [2; 24])).unwrap();
+        assert!(Seed::read(file, &keys, "A", owner).is_none() && seed.open(file).is_none());
+    }
+}
+
+/// The entries and files of an archive that comes in pieces, and whether it is whole.
+fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
+    let (mut reader, mut pieces) = (archive::Reader::default(), archive.chunks(piece));
+    let mut all = Vec::new();
+    loop {
+        match reader.next(1 << 20) {
+            Ok(found @ (Next::Entry(_) | Next::File(..))) => all.push(format!("{found:?}")),
+            Ok(Next::Unpacked(_)) => {}
+            Ok(Next::Hungry) if pieces.len() > 0 => reader.take(pieces.next().unwrap()),
+            end => return (all, end == Ok(Next::End)),
+        }
+    }
+}
+
+fuzz_target!(|input: &[u8]| {
+    let Some((reader, bytes)) = input.split_first() else {
+        return;
+    };
+    match reader % 10 {
+        0 => read_block(bytes.to_vec()),
+        1 => read_block([b"cmp\x01\x7f\xff\x06\0\0S2sTwO", bytes].concat()),
+        2 => drop(read_index(bytes)),
+        3 => drop(read_progress(bytes)),
+        4 => read_sources(bytes),
+        5 => drop(read_meta(bytes)),
+        6 => read_sealed(bytes),
+        7 => drop(entries(bytes, 64)),
+        _ => {
+            let archive = packed(bytes);
+            assert_eq!(entries(&archive, 7), entries(&archive, usize::MAX));
+        }
+    }
+});
