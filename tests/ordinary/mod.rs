@@ -7,6 +7,7 @@ mod copies;
 mod disks;
 mod listeners;
 mod logins;
+mod migration;
 mod origins;
 mod routes;
 mod streams;

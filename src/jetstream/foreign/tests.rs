@@ -1,5 +1,5 @@
 //! What is written is read again, and no bytes make a reader panic. Files of the real nats-server
-//! are in `tests/migration`.
+//! are in `tests/ordinary/migration`.
 
 use super::block::{self, Content, Record, Records};
 use super::index::Index;

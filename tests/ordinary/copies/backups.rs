@@ -11,7 +11,7 @@ use std::time::Duration;
 on_both_servers!(a_backup_comes_back, mistaken_requests_are_refused);
 
 /// The answer to a snapshot, which is the body of a restore, and the archive.
-fn back_up(client: &mut ApiClient, stream: &str) -> (Value, Vec<u8>) {
+pub(crate) fn back_up(client: &mut ApiClient, stream: &str) -> (Value, Vec<u8>) {
     let subject = format!("backup.{stream}");
     let body = json!({"deliver_subject": subject, "chunk_size": 4096, "window_size": 16384});
     let answer = client.must(&format!("STREAM.SNAPSHOT.{stream}"), &body.to_string());
@@ -48,7 +48,7 @@ fn begin_restore(client: &mut ApiClient, request: &Value) -> String {
 }
 
 /// Returns the first answer that is not empty.
-fn restore(client: &mut ApiClient, request: &Value, archive: &[u8]) -> Value {
+pub(crate) fn restore(client: &mut ApiClient, request: &Value, archive: &[u8]) -> Value {
     let subject = begin_restore(client, request);
     let chunks = archive.chunks(10_000).chain([&b""[..]]);
     let mut answers = chunks.map(|chunk| client.request(&subject, &[], chunk));

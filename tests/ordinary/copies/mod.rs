@@ -1,6 +1,6 @@
 //! Copies of streams: mirrors, sources and backups.
 
-mod backups;
+pub(super) mod backups;
 mod mirrors;
 mod refusals;
 mod sources;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long a test waits for something that must happen. nats-server is slow to try again.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A server with the stream `O` on `o.*`.
 fn start(launch: Launch, fields: Value) -> (StoringServer, ApiClient) {
@@ -35,7 +35,7 @@ fn configure(client: &mut ApiClient, verb: &str, name: &str, fields: Value) -> V
     client.api(&format!("STREAM.{verb}.{name}"), &config.to_string())
 }
 
-fn add(client: &mut ApiClient, name: &str, fields: Value) -> Value {
+pub(super) fn add(client: &mut ApiClient, name: &str, fields: Value) -> Value {
     let answer = configure(client, "CREATE", name, fields);
     assert!(answer["error"].is_null(), "{answer}");
     answer
@@ -46,7 +46,7 @@ fn update(client: &mut ApiClient, name: &str, fields: Value) {
     assert!(answer["error"].is_null(), "{answer}");
 }
 
-fn store(client: &mut ApiClient, subject: &str, headers: &[&str], body: &str) {
+pub(super) fn store(client: &mut ApiClient, subject: &str, headers: &[&str], body: &str) {
     let ack = client.request(subject, headers, body.as_bytes()).json();
     assert!(ack["error"].is_null(), "{ack}");
 }
@@ -66,7 +66,11 @@ fn store_numbers(
 }
 
 /// Waits until the info of a stream suits.
-fn await_info(client: &mut ApiClient, stream: &str, suits: impl Fn(&Value) -> bool) -> Value {
+pub(super) fn await_info(
+    client: &mut ApiClient,
+    stream: &str,
+    suits: impl Fn(&Value) -> bool,
+) -> Value {
     let mut info = Value::Null;
     let is_there = wait_until(PATIENCE, || {
         info = client.api(&format!("STREAM.INFO.{stream}"), "");
@@ -76,7 +80,7 @@ fn await_info(client: &mut ApiClient, stream: &str, suits: impl Fn(&Value) -> bo
     info
 }
 
-fn await_count(client: &mut ApiClient, stream: &str, count: u64) -> Value {
+pub(super) fn await_count(client: &mut ApiClient, stream: &str, count: u64) -> Value {
     await_info(client, stream, |info| info["state"]["messages"] == count)
 }
 
@@ -121,13 +125,13 @@ fn messages(client: &mut ApiClient, stream: &str) -> Vec<Stored> {
     }
 }
 
-fn data(client: &mut ApiClient, stream: &str) -> Vec<String> {
+pub(super) fn data(client: &mut ApiClient, stream: &str) -> Vec<String> {
     messages(client, stream)
         .into_iter()
         .map(|it| it.data)
         .collect()
 }
 
-fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
+pub(super) fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
