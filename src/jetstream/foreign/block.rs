@@ -52,6 +52,8 @@ pub enum Content<'a> {
 pub struct Records<'a> {
     rest: &'a [u8],
     checksum: Checksum,
+    /// The bytes whose checksums [`Records::skip_damage`] has computed.
+    searched: usize,
 }
 
 /// The checksum of the records in a block.
@@ -81,8 +83,11 @@ pub fn unpack(block: Vec<u8>) -> Result<Vec<u8>, &'static str> {
 
 impl<'a> Records<'a> {
     pub fn new(plain: &'a [u8], checksum: Checksum) -> Records<'a> {
-        let rest = plain;
-        Records { rest, checksum }
+        Records {
+            rest: plain,
+            checksum,
+            searched: 0,
+        }
     }
 
     /// The bytes that were not read. After the last record, they are bad.
@@ -103,6 +108,36 @@ impl<'a> Records<'a> {
         !later.any(|record| {
             searched += record.len();
             searched > SEARCHED_BYTES_MAX || read(record, &self.checksum).is_some()
+        })
+    }
+
+    /// Goes on to the next good record behind a bad one. Returns the bytes between them, or `None`
+    /// if there is no such record.
+    ///
+    /// It trusts the lengths if they lead to a good record or to the end, because a payload may
+    /// look like records. Otherwise it tries each byte.
+    pub fn skip_damage(&mut self) -> Option<usize> {
+        let rest = self.rest;
+        let behind = |at: &usize| first(&rest[*at..]).map(|record| at + record.len());
+        let mut places = std::iter::successors(behind(&0), behind).chain(1..rest.len());
+        let at = places.find(|at| {
+            let record = first(&rest[*at..]);
+            self.searched += record.map_or(0, <[u8]>::len) + 1;
+            *at == rest.len()
+                || self.searched > SEARCHED_BYTES_MAX
+                || record.is_some_and(|record| read(record, &self.checksum).is_some())
+        })?;
+        (at < rest.len() && self.searched <= SEARCHED_BYTES_MAX).then(|| {
+            self.rest = &rest[at..];
+            at
+        })
+    }
+
+    /// All good records, also those behind bad ones.
+    pub fn intact(mut self) -> impl Iterator<Item = Record<'a>> {
+        std::iter::from_fn(move || {
+            self.next()
+                .or_else(|| self.skip_damage().and_then(|_| self.next()))
         })
     }
 }

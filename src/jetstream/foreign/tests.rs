@@ -59,6 +59,34 @@ fn a_torn_end_is_told_from_damage() {
 }
 
 #[test]
+fn any_damaged_byte_costs_one_record() {
+    let whole = three_messages();
+    for at in 0..whole.len() {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 0x10;
+        let records = Records::new(&damaged, block::checksum("S", 1)).intact();
+        let found: Vec<u64> = records.map(|it| it.sequence).collect();
+        let others = (1..=3).filter(|it| *it != at as u64 / 54 + 1);
+        // No checksum covers the length of the headers.
+        if !(23..27).contains(&(at % 54)) {
+            assert_eq!(found, others.collect::<Vec<_>>(), "{at}");
+        }
+    }
+}
+
+#[test]
+fn a_record_in_a_damaged_payload_is_no_record() {
+    let (checksum, payload, mut bytes) = (block::checksum("S", 1), &three_messages(), Vec::new());
+    let outer = NewMessage {
+        payload,
+        ..message("a")
+    };
+    block::write_message(&mut bytes, &checksum, 7, &outer).unwrap();
+    bytes[12] ^= 1;
+    assert_eq!(Records::new(&bytes, checksum).intact().count(), 0);
+}
+
+#[test]
 fn what_nats_server_cannot_store_is_refused() {
     let (checksum, mut out) = (block::checksum("S", 1), Vec::new());
     let payload = &vec![0; 32 << 20];
@@ -163,6 +191,7 @@ proptest! {
     fn no_bytes_make_a_reader_panic(bytes: Vec<u8>, version in 1..=4_u8) {
         let behind = |start: &[u8]| [start, &bytes].concat();
         outcome(&bytes);
+        Records::new(&bytes, block::checksum("S", 1)).intact().for_each(drop);
         let _ = block::unpack(behind(b"cmp\x01\x7f\xff\x06\0\0S2sTwO"));
         let index = behind(&[11, version]);
         Index::read(&[&index, &Checksum::named("S").of(&[&index])[..]].concat(), "S", None);

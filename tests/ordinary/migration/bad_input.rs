@@ -70,6 +70,24 @@ fn a_cut_or_damaged_block_moves_only_if_the_loss_is_accepted() {
 }
 
 #[test]
+fn the_messages_behind_a_damaged_one_move() {
+    for (signal, which) in [
+        ("INT", "1 of its messages (3)"),
+        ("KILL", "behind message 2"),
+    ] {
+        let (site, _) = small_store("", signal);
+        change(&site, "msgs/1.blk", |block| {
+            let middle = block.len() / 2;
+            block[middle] ^= 1;
+        });
+        assert_refused(&site, which);
+        site.run(&["migrate", "--accept-loss"], 0);
+        let server = site.start(trunkline());
+        assert_eq!(data(&mut client(&server, "a"), "S"), ["0", "1", "3", "4"]);
+    }
+}
+
+#[test]
 fn a_write_that_a_crash_has_cut_is_no_damage() {
     let (site, expected) = small_store("", "KILL");
     change(&site, "msgs/1.blk", |block| block.extend_from_within(..20));

@@ -7,10 +7,10 @@ mod ways;
 use crate::support::jetstream::ApiClient;
 use crate::support::{Folder, Launch, Server};
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
-use std::{env, fs};
 
 /// The minor version of the program `nats-server`.
 const LATEST: u32 = 15;
@@ -113,8 +113,8 @@ impl Site {
 
     /// `trunkline WORDS -c FILE`.
     fn command(&self, words: &[&str]) -> Command {
-        let program = env::var_os("TRUNKLINE");
-        let mut command = Command::new(program.unwrap_or(env!("CARGO_BIN_EXE_trunkline").into()));
+        let program = trunkline().command();
+        let mut command = Command::new(program.get_program());
         command.args(words).arg("-c").arg(&self.config);
         command
     }

@@ -14,7 +14,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::foreign::block::{self, Content, Records};
-use trunkline_jetstream::foreign::index::Index;
+use trunkline_jetstream::foreign::index::{Index, IndexedBlock};
 use trunkline_jetstream::foreign::sealing::{Owner, Seed};
 use trunkline_jetstream::foreign::survey::Survey;
 use trunkline_jetstream::foreign::{meta, progress, sources};
@@ -155,21 +155,22 @@ impl<'a> NatsReader<'a> {
                 // Expiry removes a block without a write that would outdate the index.
                 continue;
             }
-            let (mut missing, mut why) = (indexed.messages, "it is damaged".to_owned());
+            let (mut passed, mut why) = (Vec::new(), "it is damaged".to_owned());
             let plain = self.files.read_block(*number)?;
             let plain = plain.map_err(|own| why = own).unwrap_or_default();
-            for record in self.files.records(*number, &plain) {
+            for record in self.files.records(*number, &plain).intact() {
                 if let Content::Message(message) = record.content
                     && indexed.is_alive(record.sequence)
                     && self.pass_on(record.sequence, &message, each)?
                 {
-                    missing = missing.saturating_sub(1);
+                    passed.push(record.sequence);
                 }
             }
+            let missing = indexed.messages.saturating_sub(passed.len() as u64);
             if missing > 0 {
-                let (first, last) = (indexed.first, indexed.last);
+                let which = lacking(indexed, &passed);
                 findings.lose(format_args!(
-                    "msgs/{number}.blk lacks {missing} of the messages {first} to {last}: {why}"
+                    "msgs/{number}.blk lacks {missing} of its messages ({which}): {why}"
                 ))?;
             }
         }
@@ -188,7 +189,7 @@ impl<'a> NatsReader<'a> {
         if let Some(survey) = &mut survey {
             for number in blocks.iter().rev() {
                 let plain = self.files.read_block(*number)?.unwrap_or_default();
-                survey.add_block(self.files.records(*number, &plain));
+                survey.add_block(self.files.records(*number, &plain).intact());
             }
         }
         for number in &blocks {
@@ -200,7 +201,17 @@ impl<'a> NatsReader<'a> {
                 }
             };
             let mut records = self.files.records(*number, &plain);
-            for record in &mut records {
+            loop {
+                let Some(record) = records.next() else {
+                    let Some(bad) = records.skip_damage() else {
+                        break;
+                    };
+                    findings.lose(format_args!(
+                        "msgs/{number}.blk is damaged in {bad} bytes behind message {}",
+                        self.stream.last
+                    ))?;
+                    continue;
+                };
                 let sequence = record.sequence;
                 if sequence >= self.stream.last && record.time > 0 {
                     self.stream.last_time = record.time;
@@ -379,6 +390,23 @@ impl<'a> Files<'a> {
     fn records<'b>(&self, number: u32, plain: &'b [u8]) -> Records<'b> {
         Records::new(plain, block::checksum(&self.entry.name, number))
     }
+}
+
+/// The sequences that are alive in a block and not among `found`, which ascends.
+fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
+    const RANGES_MAX: usize = 20;
+    let starts = std::iter::once(block.first).chain(found.iter().map(|it| it + 1));
+    let ends = found.iter().copied().chain([block.last + 1]);
+    let mut ranges = starts.zip(ends).filter_map(|(start, end)| {
+        let mut alive = (start..end).filter(|it| block.is_alive(*it));
+        Some(match (alive.next()?, alive.next_back()) {
+            (first, Some(last)) => format!("{first} to {last}"),
+            (only, None) => only.to_string(),
+        })
+    });
+    let mut shown: Vec<String> = ranges.by_ref().take(RANGES_MAX).collect();
+    shown.extend(ranges.next().map(|_| "and more".to_owned()));
+    shown.join(", ")
 }
 
 /// What is in a directory, in order. Nothing, if there is no such directory.
