@@ -383,10 +383,23 @@ fn open_when_read(pipe: &Path) -> File {
     opened.expect("the broker opens the file")
 }
 
+/// How many threads of a process wait for the other end of a pipe that they open. One that waits
+/// for the disk has another state.
+fn waiting_opens(process: &Child) -> usize {
+    let threads = fs::read_dir(format!("/proc/{}/task", process.id())).expect("a process");
+    let waits = |thread: &fs::DirEntry| {
+        let read = |name| fs::read_to_string(thread.path().join(name)).unwrap_or_default();
+        read("syscall").starts_with(&format!("{} ", libc::SYS_openat))
+            && read("status").contains("State:\tS")
+    };
+    threads.flatten().filter(waits).count()
+}
+
 /// A broker whose start waits for the checkpoint of each stream.
 struct SlowStart {
     child: Child,
-    pipes: Vec<File>,
+    /// Other names of the pipes that the broker tries to open.
+    pipes: Vec<PathBuf>,
     store: StoringServer,
     folder: Folder,
 }
@@ -400,11 +413,13 @@ impl SlowStart {
         store.stop("INT");
         let checkpoints = stream_directories(store.store()).map(|stream| stream.join("checkpoint"));
         let checkpoints: Vec<PathBuf> = checkpoints.collect();
-        for checkpoint in &checkpoints {
-            drop(fs::remove_file(checkpoint));
-            make_pipe(checkpoint);
-        }
         let folder = Folder::create().expect("a folder");
+        let pipes = STREAMS.map(|name| folder.path().join(name));
+        for (checkpoint, pipe) in checkpoints.iter().zip(&pipes) {
+            drop(fs::remove_file(checkpoint));
+            make_pipe(pipe);
+            fs::hard_link(pipe, checkpoint).expect("a link");
+        }
         let [file, log, pid] = ["conf", "log", "pid"].map(|name| folder.path().join(name));
         let http = match config.contains("https:") {
             true => "",
@@ -418,14 +433,15 @@ impl SlowStart {
         fs::write(&file, config).expect("the file is written");
         let log = File::create(log).expect("a log");
         let child = launch.command().arg("-c").arg(file).stderr(log).spawn();
-        let mut start = SlowStart {
+        let start = SlowStart {
             child: child.expect("the server starts"),
-            pipes: Vec::new(),
+            pipes: pipes.into(),
             store,
             folder,
         };
+        let is_held_up = || waiting_opens(&start.child) == STREAMS.len();
+        assert!(wait_until(TEST_TIMEOUT, is_held_up));
         for checkpoint in &checkpoints {
-            start.pipes.push(open_when_read(checkpoint));
             fs::remove_file(checkpoint).expect("a pipe");
         }
         start
@@ -433,11 +449,13 @@ impl SlowStart {
 
     /// Lets the broker go on with one stream.
     fn release_one(&mut self) {
-        self.pipes.pop().expect("a stream that waits");
+        open_when_read(&self.pipes.pop().expect("a stream that waits"));
     }
 
     fn finish(&mut self) {
-        self.pipes.clear();
+        while !self.pipes.is_empty() {
+            self.release_one();
+        }
         self.wait_for_log("Server is ready");
     }
 
