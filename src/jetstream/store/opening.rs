@@ -65,6 +65,8 @@ pub struct Opening {
     next_before_head: Option<Sequence>,
     /// The present segment is a copy.
     is_copy: bool,
+    /// The segments without a head, each with the first sequence that a record of it names.
+    headless: BTreeMap<FileNumber, Option<Sequence>>,
     /// The present segment has damage.
     is_damaged: bool,
     /// What the last clean stop has written.
@@ -246,6 +248,7 @@ impl Opening {
             first_alive: 0,
             next_before_head: None,
             is_copy: false,
+            headless: BTreeMap::new(),
             is_damaged: false,
             end_mark: None,
             has_end_mark_file: false,
@@ -597,6 +600,8 @@ impl Opening {
         }
         self.is_copy = file.head.is_some_and(|head| head.is_copy);
         self.is_damaged = file.head.is_none();
+        self.headless
+            .extend(self.is_damaged.then_some((file.number, None)));
     }
 
     /// Takes in some records.
@@ -752,6 +757,12 @@ impl Opening {
     /// The first record with a sequence after a head overrules it. A head may count sequences that
     /// only a torn first wave has skipped. The log has gone on below them then.
     fn confirm_head(&mut self, sequence: Sequence) {
+        if self.is_damaged
+            && let Some((file, _)) = self.starts.last()
+            && let Some(first) = self.headless.get_mut(file)
+        {
+            first.get_or_insert(sequence);
+        }
         let (Some(least), Some(log)) = (self.next_before_head.take(), &mut self.log) else {
             return;
         };
@@ -908,6 +919,7 @@ impl Opening {
             self.report.missing.push(*number);
             self.doubts.gaps.push((number.0, 0));
             let base = log.segments.get(index).map_or(0, |segment| segment.base);
+            let base = self.headless.get(next).copied().flatten().unwrap_or(base);
             if !self.report.lost.iter().any(|lost| lost.contains(start)) {
                 self.report.add_lost(*start, base);
             }

@@ -24,7 +24,8 @@ fn stopped(count: usize, lines: &str) -> StoringServer {
     }
     client.must("STREAM.MSG.DELETE.S", r#"{"seq":50,"no_erase":true}"#);
     for _ in 0..2 {
-        let delivery = client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", &[], b"");
+        client.pull("S", "C", "");
+        let delivery = client.next();
         client.ack(&delivery, "+ACK");
     }
     server.stop("INT");
