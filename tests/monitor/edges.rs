@@ -26,6 +26,7 @@ const LEFT_OUT: &[&str] = &[
     "remote_version",
     "id",
     "urls",
+    "compression",
     "subscriptions",
     "num_subs",
     "num_subscriptions",
@@ -171,6 +172,10 @@ fn comparable(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|name, _| !LEFT_OUT.contains(&name.as_str()));
+            if fields.contains_key("sid") {
+                // Trunkline counts no messages for the subscriptions of links.
+                fields.remove("msgs");
+            }
             if fields.get("kind").is_some_and(|kind| kind == "Gateway") {
                 // Its name is the id of a server, and the system account has traffic.
                 for name in ["name", "in_msgs", "out_msgs", "in_bytes", "out_bytes"] {

@@ -48,6 +48,10 @@ impl<'a> Description<'a> {
         self.user.profile.user()
     }
 
+    pub fn is_leaf(self) -> bool {
+        self.user.endpoint.kind.is_leaf()
+    }
+
     pub fn has_nkey(self) -> bool {
         self.user.profile.has_nkey()
     }
@@ -124,7 +128,7 @@ impl<'a> Description<'a> {
             id: self.id(),
             number: self.number(),
             origin: self.address().clone(),
-            is_leaf: self.user.endpoint.kind.is_leaf(),
+            is_leaf: self.is_leaf(),
             protocol: self.user.endpoint.protocol(),
             account: self.account(),
             user: self.user().into(),

@@ -19,6 +19,10 @@ pub(super) struct History {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub connected: u64,
+    /// Those of them that have come to the port for leaf nodes.
+    pub connected_as_leafs: u64,
+    /// Leaf nodes that have logged in, and are no clients since.
+    pub linked: u64,
     pub slow_consumers_pending: u64,
     pub slow_consumers_deadline: u64,
     pub stale: u64,
@@ -53,6 +57,6 @@ impl Tally {
     /// Clients whose sessions are not over.
     pub(super) fn client_count(&self) -> usize {
         let came = self.connected + self.moved_here;
-        usize::try_from(came - self.ended - self.moved_away).unwrap_or(usize::MAX)
+        usize::try_from(came - self.linked - self.ended - self.moved_away).unwrap_or(usize::MAX)
     }
 }

@@ -113,8 +113,9 @@ impl Sessions {
         let id = self.slots.next_id();
         self.router.outboxes.open(id.slot);
         let session = begin(id, &mut self.context());
-        let is_client = session.describe().is_some();
-        self.history.tally.connected += u64::from(is_client);
+        let (client, tally) = (session.describe(), &mut self.history.tally);
+        tally.connected += u64::from(client.is_some());
+        tally.connected_as_leafs += u64::from(client.is_some_and(|client| client.is_leaf()));
         self.timers.set(id, session.deadline());
         self.members.join(id.slot, session.account());
         self.slots.insert(session, self.settings_number);
@@ -306,7 +307,7 @@ impl Sessions {
     fn link_leaf(&mut self, id: ConnectionId) {
         let (slots, mut context) = self.split();
         slots.convert(id, |session| session.into_link(&mut context));
-        self.history.tally.connected -= 1;
+        self.history.tally.linked += 1;
         self.effects.push(Effect::Linked(id));
         self.step(id, |session, context| session.tick(context));
     }

@@ -46,7 +46,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         name: own.map(|own| own.name.as_str()),
         host: own.map(|own| listening_host(&own.host)),
         port: state.mesh.gateway_address.map(|address| address.port()),
-        outbound_gateways: BTreeMap::new(),
+        outbound_gateways: (own.is_none() || is_wanted("")).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
         gateways_down: dials::gateways(context),
     };
@@ -59,7 +59,9 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         let entry = GatewayEntry::new(context, edge, subscriptions);
         let name = cluster_of(&edge.link);
         if is_outbound(&edge.link) {
-            page.outbound_gateways.insert(name, entry);
+            page.outbound_gateways
+                .get_or_insert_default()
+                .insert(name, entry);
         } else {
             page.inbound_gateways.entry(name).or_default().push(entry);
         }
@@ -86,7 +88,8 @@ struct Gatewayz<'a> {
     host: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     port: Option<u16>,
-    outbound_gateways: BTreeMap<&'a str, GatewayEntry<'a>>,
+    /// As in nats-server, `None` if the one that is asked for has no link.
+    outbound_gateways: Option<BTreeMap<&'a str, GatewayEntry<'a>>>,
     inbound_gateways: BTreeMap<&'a str, Vec<GatewayEntry<'a>>>,
     /// Not in nats-server.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -75,7 +75,7 @@ impl Totals {
         let snapshot = &counts.snapshot;
         let tally = &snapshot.tally;
         self.connections += snapshot.connections as u64;
-        self.connected += tally.connected;
+        self.connected += tally.connected - tally.connected_as_leafs;
         let subscriptions = (snapshot.subscriptions + snapshot.usage.remote) as u64;
         self.subscriptions += subscriptions;
         self.received.add(snapshot.routed.published);
