@@ -33,8 +33,8 @@ const LEFT_OUT: &[&str] = &[
     "sublist_stats",
 ];
 
-/// The server `hub` of the cluster `east`, the server `far` of the cluster `west`, and `shop`, which
-/// is a leaf node of `hub` in both accounts.
+/// The server `hub` of the cluster `east`, the server `far` of the cluster `west`, and `shop`,
+/// which is a leaf node of `hub` in both accounts.
 pub(crate) struct Scene {
     pub(crate) hub: Server,
     pub(crate) far: Server,
@@ -82,7 +82,7 @@ impl Scene {
         Scene::set([2, 1, 1].map(Launch::trunkline))
     }
 
-    /// Subscribers at both ends get three messages from a client of `hub`, which gets one from each.
+    /// A client of `hub` sends three messages to a client at each end, and gets one from each.
     fn talk(&self) -> [RawClient; 3] {
         let mut clients = [&self.hub, &self.far, &self.shop].map(|server| join(server, "a"));
         let [hub, far, shop] = &mut clients;

@@ -101,7 +101,9 @@ impl Sessions {
     }
 
     pub(super) fn numbered_leaf(&self, number: ClientNumber) -> Option<Description<'_>> {
-        self.route(self.numbered_link(number)?)?.describe_leaf()
+        let mut edges = self.router.links.edges_from(Slot(0));
+        let leaf = edges.find(|link| link.number == number && link.kind.is_leaf())?;
+        self.route(leaf.id)?.describe_leaf()
     }
 
     /// Closes the newest leaf nodes of an account that is above its limit, `max` at most. Returns
@@ -125,8 +127,12 @@ impl Sessions {
         newest
     }
 
+    /// A leaf node that has dialled is none of these. It has the number of a client, which a route
+    /// may have too.
     fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
+        let is_numbered = |edge: &Edge| edge.is_dialled || edge.account.is_none();
         let edges = self.router.links.edges_from(Slot(0));
+        let edges = edges.filter(|link| link.edge.as_ref().is_some_and(is_numbered));
         let mut links = self.router.links.iter().chain(edges);
         Some(links.find(|link| link.number == number)?.id)
     }
