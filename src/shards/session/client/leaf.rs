@@ -153,6 +153,10 @@ impl Client {
             .is_some_and(|it| it.compression.is_some());
         match letter.eq_ignore_ascii_case(&b'i') && !has_had_info {
             true => Ok(()),
+            false if letter == b'-' => {
+                let why = "Got -ERR before CONNECT: has a gateway dialled the leafnode port?";
+                Err(self.refuse_leaf(why, CloseReason::WrongPort, context))
+            }
             false => Err(self.user.refuse(Refusal::Credentials(""), context)),
         }
     }

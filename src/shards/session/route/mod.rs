@@ -122,6 +122,10 @@ impl Route {
         match order {
             LinkOrder::Send(line) => self.send(line, context),
             LinkOrder::Close(Dismissal::Replaced) => return Err(CloseReason::DuplicateRoute),
+            LinkOrder::Close(Dismissal::Removed) if self.kind != LinkKind::Route => {
+                self.log(Level::Info, "Removed from the configuration", context);
+                return Err(CloseReason::ClientClosed);
+            }
             LinkOrder::Close(Dismissal::Removed) => return Err(CloseReason::RouteRemoved),
             LinkOrder::Close(Dismissal::Renamed) => return Err(CloseReason::ClusterNameConflict),
             LinkOrder::Close(Dismissal::Unauthorized) => {
