@@ -42,6 +42,9 @@ pub struct ClientInfo {
     pub server: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
+    /// Other clusters. nats-server places a stream there if this one has no room.
+    #[serde(rename = "alts", skip_serializing_if = "Vec::is_empty")]
+    pub alternates: Vec<String>,
     /// When the client disconnected; RFC 3339.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop: String,

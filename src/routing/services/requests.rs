@@ -301,6 +301,7 @@ fn introduce(
     if !shares && (for_system || !is_first && import.share) {
         let full = (import_path.describe)(Detail::Full);
         (requester.server, requester.cluster) = (full.server, full.cluster);
+        requester.alternates = full.alternates;
     }
     import_path.shares_requester = import.share;
     serde_json::to_string(requester).expect("plain data turns into JSON")

@@ -358,6 +358,10 @@ impl ConnectedUser {
             None => String::new(),
         };
         let (endpoint, options) = (&self.endpoint, &self.profile.options);
+        let others = settings.options.gateway.iter().flat_map(|own| {
+            let names = own.gateways.iter().map(|other| &other.name);
+            names.filter(|name| **name != own.name).cloned()
+        });
         ClientInfo {
             start: rfc3339(status.wall.at(endpoint.started_at)),
             host: endpoint.address.host(),
@@ -368,6 +372,7 @@ impl ConnectedUser {
             version: options.version.clone(),
             server: settings.info.server_name.clone(),
             cluster: settings.info.topology.cluster.clone(),
+            alternates: others.collect(),
             jwt: self.profile.shown_token().to_owned(),
             issuer_key,
             name_tag: token_user.map_or_else(String::new, |user| user.name.to_string()),

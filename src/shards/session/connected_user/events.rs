@@ -157,6 +157,7 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
     let mut info = user.info(Detail::Full, settings, status);
     info.server.clear();
     info.cluster.clear();
+    info.alternates.clear();
     let account = settings.accounts.get(user.account());
     let name_tag = account.map_or("$G", |account| account.tag());
     info.name_tag = name_tag.to_owned();
