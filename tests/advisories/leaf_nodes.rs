@@ -1,8 +1,8 @@
 //! Leaf nodes and gateways, with the test as the other server.
 
 use crate::edges::nodes::Brand::{self, NatsServer, Trunkline};
+use crate::edges::nodes::{LEAF_PORT, SYSTEM, until_last, user};
 use crate::edges::nodes::{Node, Port, each, passing, regions, settle_all, subscribed};
-use crate::edges::nodes::{until_last, user};
 use crate::edges::peers::{Dialled, leaf, leaf_connect, with_header};
 use crate::support::peer::{greeted, last_words};
 
@@ -62,7 +62,7 @@ fn advisory_2026_16() {
         let ports =
             format!("leafnodes {{ @leaf, {LOGIN} }}\ngateway {{ name: near, @gateway, {LOGIN} }}");
         let config = format!(
-            "{ports}\nauthorization {{ users: [{{ user: a, password: p }}] }}\nno_auth_user: a"
+            "{SYSTEM}{ports}\nauthorization {{ users: [{{ user: a, password: p }}] }}\nno_auth_user: a"
         );
         let node = Node::start(brand, "near", &config);
         let mut watcher = node.subscriber(&["x", "last"]);
@@ -112,7 +112,7 @@ fn cve_2026_29785_and_33218_and_2026_19() {
 /// Control characters in a subject became lines for other servers.
 #[test]
 fn advisory_2026_22() {
-    let [east, west] = regions([Trunkline(2), Trunkline(1)], "leafnodes { @leaf }");
+    let [east, west] = regions([Trunkline(2), Trunkline(1)], LEAF_PORT);
     let shop = Node::leaf(Trunkline(1), "shop", &east);
     let _all = [&west, &shop].map(|node| node.subscriber(&[">"]));
     settle_all(&[&east, &west, &shop]);
@@ -138,11 +138,7 @@ fn advisory_2026_22() {
 #[test]
 fn weights_fixed_in_2_15_2() {
     let far = Dialled::open();
-    let node = Node::start(
-        Trunkline(2),
-        "near",
-        &(far.gateway_block() + "leafnodes { @leaf }"),
-    );
+    let node = Node::start(Trunkline(2), "near", &(far.gateway_block() + LEAF_PORT));
     let (mut gateway, before) = (far.accept_gateway(), node.server().resident_kib());
     gateway.tell("RS+ $G work q 2000000000\r\n");
     let mut leafs = ["a", "b", "c"].map(|name| leaf(&node, name, ""));

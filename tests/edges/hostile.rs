@@ -1,7 +1,7 @@
 //! Bad input from leaf nodes, hubs and gateways. The log says what is wrong, and others go on.
 
 use super::nodes::Brand::{NatsServer, Trunkline};
-use super::nodes::{Node, Port, dialling, each, gateway, settle_all, until_last, user};
+use super::nodes::{Node, Port, SYSTEM, dialling, each, gateway, settle_all, until_last, user};
 use super::peers::{Dialled, INTEREST_ONLY, gateway_connect, gateway_info, inbound_gateway};
 use super::peers::{leaf, leaf_connect};
 use crate::support::cluster::{eventually, require};
@@ -13,8 +13,8 @@ const ALL_PORTS: &str = "leafnodes { @leaf }
     gateway { name: near, @gateway }
     cluster { name: near, @route }\n";
 
-fn with_all_ports(more: &str) -> Node {
-    Node::start(Trunkline(2), "near", &format!("{ALL_PORTS}{more}"))
+fn with_all_ports(accounts: &str) -> Node {
+    Node::start(Trunkline(2), "near", &format!("{ALL_PORTS}{accounts}"))
 }
 
 /// The subjects that a subscriber of `>` has got. It must still be served.
@@ -46,7 +46,7 @@ fn await_complaint(node: &Node, before: usize) {
 
 #[test]
 fn nothing_counts_before_connect() {
-    let node = with_all_ports("");
+    let node = with_all_ports(SYSTEM);
     let mut bystander = node.subscriber(&[">"]);
     let lines = [
         "LS+ x\r\n",
@@ -74,7 +74,7 @@ fn nothing_counts_before_connect() {
 
 #[test]
 fn a_malformed_line_ends_its_link() {
-    let (node, back) = (with_all_ports(""), ClosedPort::take());
+    let (node, back) = (with_all_ports(SYSTEM), ClosedPort::take());
     let mut bystander = node.subscriber(&[">"]);
     let long = "x".repeat(100_000);
     let of_both = |message: &str, headers: &str| {
@@ -145,7 +145,9 @@ fn a_malformed_frame_of_s2_ends_its_link() {
     assert_eq!(heard(&mut bystander), [""; 0]);
 }
 
-const TWO_ACCOUNTS: &str = r#"accounts {
+const TWO_ACCOUNTS: &str = r#"system_account: SYS
+accounts {
+  SYS {}
   A { users: [
     { user: a, password: p }
     { user: shop, password: p, permissions { publish { deny: secret } } }
@@ -232,17 +234,17 @@ fn a_flood_of_interest_ends_at_a_limit() {
     let node = Node::start(
         Trunkline(2),
         "hub",
-        "leafnodes { @leaf, max_interest: 100000 }",
+        "leafnodes { @leaf, max_interest: 1MB }",
     );
     let honest = Node::leaf(Trunkline(1), "honest", &node);
     let mut peer = leaf(&node, "shop", "");
-    let flood: String = (0..20_000)
+    let flood: String = (0..40_000)
         .map(|it| format!("LS+ flood.{it}.*\r\n"))
         .collect();
     peer.tell(&flood);
     node.await_log("subscription of the remote server is ignored");
     settle_all(&[&node, &honest]);
-    let answer = honest.client().request("flood.19999.x", &[], b"");
+    let answer = honest.client().request("flood.39999.x", &[], b"");
     assert_eq!(answer.status(), Some(503));
 }
 
@@ -253,7 +255,7 @@ fn a_link_that_does_not_read_holds_up_nobody() {
         let config = far
             .gateway_block()
             .replace("name: near", "name: near, write_deadline: 300ms");
-        let config = config + "leafnodes { @leaf, write_deadline: 300ms }";
+        let config = config + SYSTEM + "leafnodes { @leaf, write_deadline: 300ms }";
         let node = Node::start(Trunkline(2), "near", &config);
         let (mut stalled, line) = match port {
             Port::Leaf => (leaf(&node, "shop", ""), "LS+ x\r\n"),
@@ -274,15 +276,18 @@ fn a_link_that_does_not_read_holds_up_nobody() {
 fn a_silent_peer_is_closed() {
     let back = ClosedPort::take();
     let hasty = "ping_interval: 200ms, ping_max: 2";
-    let (node, patient) = (with_all_ports(hasty), "authorization { timeout: 0.2 }");
+    let (node, brief) = (
+        with_all_ports(&format!("{SYSTEM}{hasty}")),
+        "authorization { timeout: 0.2 }",
+    );
     let peers = [leaf(&node, "shop", ""), inbound_gateway(&node, &back)];
     for Peer(mut socket) in peers {
         assert!(last_words(socket.leave_pings()).contains("Stale Connection"));
     }
     node.await_log("Stale");
     let config = format!(
-        "leafnodes {{ @leaf, {patient} }}\n{}",
-        gateway("near", &[], patient)
+        "{SYSTEM}leafnodes {{ @leaf, {brief} }}\n{}",
+        gateway("near", &[], brief)
     );
     let node = Node::start(Trunkline(1), "near", &config);
     for port in [Port::Leaf, Port::Gateway] {
@@ -342,7 +347,7 @@ fn each_port_refuses_the_connect_of_each_other_kind() {
         _ => "CONNECT {\"verbose\":false,\"lang\":\"go\",\"version\":\"1.0\"}\r\n".to_owned(),
     };
     each(&KINDS, |kind| {
-        let node = with_all_ports("");
+        let node = with_all_ports(SYSTEM);
         let mut bystander = node.subscriber(&[">"]);
         for port in KINDS.into_iter().filter(|port| *port != kind) {
             let message = match kind {
@@ -362,7 +367,7 @@ fn each_port_refuses_the_connect_of_each_other_kind() {
 #[test]
 fn a_server_that_dials_the_wrong_port_says_so() {
     each(&[Trunkline(1), NatsServer], |brand| {
-        let target = Node::start(brand, "near", ALL_PORTS);
+        let target = Node::start(brand, "near", &format!("{ALL_PORTS}{SYSTEM}"));
         let _service = target.subscriber(&["help"]);
         let all = KINDS[1..]
             .iter()

@@ -44,7 +44,7 @@ fn with_a_token() {
     each(&PAIRS, |[hub, leaf]| {
         let mut hub = Node::hub(hub, "authorization { token: secret }");
         hub.login = r#","auth_token":"secret""#.to_owned();
-        check(&hub, leaf, ("secret@", ""), ("secret2@", ""));
+        check(&hub, leaf, ("secret@", ""), ("wrong@", ""));
     });
 }
 
@@ -161,8 +161,9 @@ fn a_gateway_with_a_password() {
         west.run(&of_west);
         let stranger = Node::start(brands[1], "n", &of_stranger);
         settle_all(&[&east, &west]);
-        east.await_log("authentication error");
-        assert!(!east.log().contains("\"north\""));
+        stranger.await_log("Authorization Violation");
+        let _service = stranger.subscriber(&["help"]);
+        assert_eq!(east.client().request("help", &[], b"").status(), Some(503));
         assert!(
             ![&east, &west, &stranger]
                 .iter()

@@ -53,6 +53,11 @@ pub(crate) struct Node {
     earlier_logs: String,
 }
 
+/// A server with both leaf nodes and gateways needs a system account.
+pub(crate) const SYSTEM: &str = "system_account: SYS, accounts { SYS {} }\n";
+/// With it, the server of a gateway accepts leaf nodes.
+pub(crate) const LEAF_PORT: &str =
+    "system_account: SYS, accounts { SYS {} }, leafnodes { @leaf }\n";
 const LOG_LINES_SHOWN: usize = 30;
 const MOMENT: Duration = Duration::from_millis(10);
 

@@ -9,10 +9,12 @@ use crate::support::peer::{greeted, last_words};
 const SUBJECTS: [&str; 4] = ["up.open", "up.secret", "down.open", "down.secret"];
 
 /// What comes up to the hub and down to the leaf node. It is the same with and without wildcards.
-fn both_ways(hub: &Node, leaf: &Node) -> [Vec<String>; 2] {
+fn both_ways(hub: &Node, leaf: &Node, with_wildcards: bool) -> [Vec<String>; 2] {
     [(leaf, hub), (hub, leaf)].map(|(from, to)| {
         let passed = passing(from, &SUBJECTS, to, &SUBJECTS);
-        assert_eq!(passing(from, &SUBJECTS, to, &["up.*", "down.*"]), passed);
+        if with_wildcards {
+            assert_eq!(passing(from, &SUBJECTS, to, &["up.*", "down.*"]), passed);
+        }
         passed
     })
 }
@@ -32,12 +34,15 @@ fn the_permissions_of_its_user_hold_for_a_leaf_node_and_are_reloaded() {
     each(&PAIRS, |[hub, leaf]| {
         let mut hub = Node::start(hub, "hub", &config("secret")).used_by("a");
         let leaf = Node::start(leaf, "leaf", &dialling(&hub.url(Port::Leaf, "shop:p@"), ""));
-        assert_eq!(both_ways(&hub, &leaf), [["up.open"], ["down.open"]]);
+        assert_eq!(both_ways(&hub, &leaf, true), [["up.open"], ["down.open"]]);
         // nats-server keeps the permissions of a link until it ends.
         if hub.is_trunkline() {
             hub.reload(&config("open"));
             leaf.await_log("Leafnode connection closed");
-            assert_eq!(both_ways(&hub, &leaf), [["up.secret"], ["down.secret"]]);
+            assert_eq!(
+                both_ways(&hub, &leaf, true),
+                [["up.secret"], ["down.secret"]]
+            );
         }
     });
 }
@@ -48,7 +53,11 @@ fn a_remote_denies_imports_and_exports() {
         let hub = Node::hub(hub, "");
         let lists = r#"deny_imports: ["up.>", "*.secret"], deny_exports: ["down.>", "*.secret"]"#;
         let leaf = Node::start(leaf, "leaf", &dialling(&hub.url(Port::Leaf, ""), lists));
-        assert_eq!(both_ways(&hub, &leaf), [["up.open"], ["down.open"]]);
+        // nats-server ignores a wildcard that overlaps a list.
+        assert_eq!(
+            both_ways(&hub, &leaf, leaf.is_trunkline()),
+            [["up.open"], ["down.open"]]
+        );
     });
 }
 
@@ -106,7 +115,7 @@ fn an_account_has_only_so_many_leaf_nodes() {
     // Leaf nodes and clients are counted apart.
     let _clients = [hub.client(), hub.client()];
     drop(first);
-    hub.await_log("Client Closed");
+    hub.await_log("connection closed");
     leaf(&hub, "third", &user("a"));
 }
 

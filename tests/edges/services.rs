@@ -1,7 +1,7 @@
 //! Imports, mappings, latency, traces and replies across leaf nodes and gateways.
 
 use super::nodes::Brand::{NatsServer, Trunkline};
-use super::nodes::{Node, PAIRS, Port, dialling, each, passing, regions, settle_all};
+use super::nodes::{LEAF_PORT, Node, PAIRS, Port, dialling, each, passing, regions, settle_all};
 use super::nodes::{settle_as, settle_clients, subscribed};
 use super::peers::{Dialled, inbound_gateway};
 use crate::support::ClosedPort;
@@ -31,10 +31,10 @@ system_account: SYS
 "#;
 
 /// `user` and `watcher` are clients of the two accounts. `wait` lets subscriptions spread.
-fn check_imports(user: ApiClient, service: ApiClient, watcher: ApiClient, wait: impl Fn()) {
+fn check_imports(user: ApiClient, service: ApiClient, watcher: Option<ApiClient>, wait: impl Fn()) {
     let mut user = subscribed(user, &["b.news.*", "answer"]);
     let mut service = subscribed(service, &["help"]);
-    let mut watcher = subscribed(watcher, &["latency"]);
+    let watcher = watcher.map(|client| subscribed(client, &["latency"]));
     wait();
     service.send("news.1", "", &[], b"news");
     assert_eq!(user.next().subject, "b.news.1");
@@ -46,7 +46,9 @@ fn check_imports(user: ApiClient, service: ApiClient, watcher: ApiClient, wait: 
     );
     service.send(&request.reply, "", &[], b"!");
     assert_eq!(user.next().body, b"!");
-    let metric = watcher.next().json();
+    let Some(metric) = watcher.map(|mut client| client.next().json()) else {
+        return;
+    };
     assert!(
         metric["status"] == 200 && metric["requestor"]["acc"] == "A",
         "{metric}"
@@ -65,7 +67,9 @@ fn leaf_nodes_use_the_imports_and_mappings_of_the_hub() {
             )
         });
         let hub = hub.used_by("a");
-        check_imports(of_a.client(), of_b.client(), hub.client_of("b"), || {
+        // nats-server measures no service behind a leaf node.
+        let watcher = hub.is_trunkline().then(|| hub.client_of("b"));
+        check_imports(of_a.client(), of_b.client(), watcher, || {
             assert!(settle_clients(hub.client_of("b"), of_b.client()));
             assert!(settle_clients(of_b.client(), hub.client_of("b")));
             // The leaf node of the exporter hears last of the importer's subscription.
@@ -84,7 +88,7 @@ fn imports_and_their_latency_cross_gateways() {
             check_imports(
                 from.client(),
                 to.client_of("b"),
-                from.client_of("b"),
+                Some(from.client_of("b")),
                 || {
                     for name in ["sys", "a", "b"] {
                         settle_as(name, from, to);
@@ -141,7 +145,8 @@ fn check_trace(from: &Node, to: &Node, kind: u8) {
         events[0]
     );
     assert!(
-        egress["name"] == to.name && egress["hop"] == "1",
+        egress["name"] == to.name
+            && egress["hop"] == events[1]["request"]["header"]["Nats-Trace-Hop"][0],
         "{}",
         events[0]
     );
@@ -178,7 +183,7 @@ fn a_trace_follows_its_message_over_a_gateway() {
 #[test]
 fn a_reply_finds_an_inbox_that_the_other_cluster_does_not_know_yet() {
     each(&PAIRS, |brands| {
-        let nodes = regions(brands, "leafnodes { @leaf }");
+        let nodes = regions(brands, LEAF_PORT);
         let leaf = Node::leaf(brands[1], "leaf", &nodes[0]);
         for (from, to) in [
             (&nodes[0], &nodes[1]),
@@ -208,7 +213,11 @@ fn replies_are_marked_on_gateways_and_plain_for_clients() {
         let (far, back) = (Dialled::open(), ClosedPort::take());
         let node = Node::start(brand, "near", &far.gateway_block());
         let (mut outbound, mut inbound) = (far.accept_gateway(), inbound_gateway(&node, &back));
-        outbound.tell("RS+ $G there\r\n");
+        // The list of `$G` begins and ends.
+        let step = |it| {
+            format!(r#"INFO {{"gateway":"far","gateway_cmd":{it},"gateway_cmd_payload":"JEc="}}"#)
+        };
+        outbound.tell(&format!("{}\r\nRS+ $G there\r\n{}\r\n", step(2), step(3)));
         let mut client = node.subscriber(&["here"]);
         let mut next_message = || {
             let mut lines = std::iter::repeat_with(|| outbound.line());

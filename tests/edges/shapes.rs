@@ -1,8 +1,10 @@
 //! Messages, headers, requests and queue groups in each shape of a system.
 
 use super::nodes::Brand::{self, NatsServer, Older, Trunkline};
-use super::nodes::{MEMBER, Node, PAIRS, Port, check_all_reach_all, cluster, dialling, each};
-use super::nodes::{gateway, remote, settle_all, shares};
+use super::nodes::{
+    LEAF_PORT, MEMBER, Node, PAIRS, Port, check_all_reach_all, cluster, dialling, each,
+};
+use super::nodes::{SYSTEM, gateway, remote, settle_all, shares};
 
 /// Also checks that one member of a group gets each message, wherever it is published.
 fn check(nodes: &[&Node]) {
@@ -76,10 +78,16 @@ fn three_clusters_find_each_other() {
     ];
     each(&cases, |[first, second, third]| {
         let mut seeds = planned(["a0", "a1"], [first; 2]);
-        let config = cluster("a", &seeds) + &gateway("a", &[], "") + "leafnodes { @leaf }";
+        let config = cluster("a", &seeds) + &gateway("a", &[], "") + LEAF_PORT;
         seeds.iter_mut().for_each(|seed| seed.run(&config));
         settle_all(&[&seeds[0], &seeds[1]]);
-        let start = |brand, name| Node::start(brand, name, &gateway(name, &[("a", &seeds[0])], ""));
+        let start = |brand, name| {
+            Node::start(
+                brand,
+                name,
+                &(gateway(name, &[("a", &seeds[0])], "") + SYSTEM),
+            )
+        };
         let (second, leaf) = (start(second, "b"), Node::leaf(third, "leaf", &seeds[1]));
         settle_all(&[&seeds[0], &seeds[1], &second]);
         check(&[&leaf, &seeds[0], &seeds[1], &second, &start(third, "c")]);

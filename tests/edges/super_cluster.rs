@@ -9,7 +9,7 @@ use crate::support::{Folder, Launch, wait_until};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const JETSTREAM: &str = "jetstream { @store, domain: world }
+const JETSTREAM: &str = "jetstream { @store, domain: world }, system_account: \"$SYS\"
     accounts { \"$SYS\" { users: [{ user: sys, password: p }] } }\n";
 
 fn planned<const N: usize>(brand: Brand, prefix: &str) -> [Node; N] {

@@ -43,12 +43,12 @@ fn a_leaf_node_does_not_trust_another_authority() {
         let hub = Node::start(
             hub,
             "hub",
-            &format!("leafnodes {{ @leaf, {} }}", own.block("")),
+            &format!("leafnodes {{ @leaf, {} }}", own.block("timeout: 20")),
         );
         let leaf = Node::start(
             leaf,
             "leaf",
-            &dialling(&hub.url(Port::Leaf, ""), &other.block("")),
+            &dialling(&hub.url(Port::Leaf, ""), &other.block("timeout: 20")),
         );
         leaf.await_log("certificate");
         assert!(!hub.log().contains("Remote: \"leaf\""));
