@@ -267,7 +267,7 @@ impl Subscribers {
                 elsewhere.clone().filter(|(_, weight)| *weight != FAR),
             );
             let far_shard = elsewhere.clone().find(|(_, weight)| *weight == FAR);
-            merged.far_shard = merged.far_shard.or(far_shard.map(|(shard, _)| shard));
+            merged.far_shard = merged.far_shard.or_else(|| Some(far_shard?.0));
             let links = group.links.iter().copied();
             let near = links
                 .clone()

@@ -301,7 +301,7 @@ impl Settings {
         let own = self.websocket(kind);
         let own = own.and_then(|websocket| websocket.auth_timeout);
         let leafs = self.options.leafnodes.as_ref().filter(|_| kind.is_leaf());
-        own.or(leafs.map(|own| own.auth_timeout))
+        own.or_else(|| Some(leafs?.auth_timeout))
             .unwrap_or(self.options.auth_timeout)
     }
 

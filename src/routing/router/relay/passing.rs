@@ -39,7 +39,7 @@ impl Links {
         let is_routed = routing.scope.audience() == Audience::ROUTED;
         let kind = sender
             .map(|it| it.kind)
-            .or(is_routed.then_some(LinkKind::Route));
+            .or_else(|| is_routed.then_some(LinkKind::Route));
         let origin = match kind.map(LinkKind::family) {
             Some(Family::Routes) => &relay.passing.origin,
             Some(Family::Leafs) => sender.map_or(&[][..], OpenLink::origin),
@@ -143,7 +143,7 @@ impl<W: Watch> Delivering<'_, W> {
             }
             link.is_some() && gateway.is_none()
         });
-        let slot = leaf.or(nearest.map(|(_, slot)| slot));
+        let slot = leaf.or_else(|| Some(nearest?.1));
         self.scratch
             .link_picks
             .extend(slot.map(|slot| (slot, index)));

@@ -21,10 +21,12 @@ use trunkline_protocols::protocol::route::writer;
 pub struct Relayed {
     kind: LinkKind,
     origin: Arc<[u8]>,
-    /// By account, name and tag. On a route, the tag is the origin. On the link of a leaf node it
-    /// is empty, or the pattern for which a stream import has made this one.
-    weights: BTreeMap<(AccountId, Box<[u8]>, Box<[u8]>), u32>,
+    weights: BTreeMap<Tagged, u32>,
 }
+
+/// An account, a name and a tag. On a route, the tag is the origin. On the link of a leaf node it
+/// is empty, or the pattern for which a stream import has made this one.
+type Tagged = (AccountId, Box<[u8]>, Box<[u8]>);
 
 /// How far the list of a link has come.
 #[derive(Clone, Debug, Default)]

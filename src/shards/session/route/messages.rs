@@ -115,7 +115,7 @@ impl Route {
         let (mark, reply) = Mark::split(message.reply()).unzip();
         let (subject, reply) = (
             subject.unwrap_or(message.subject),
-            reply.unwrap_or(message.reply()),
+            reply.unwrap_or_else(|| message.reply()),
         );
         if may_be_marked(subject) || may_be_marked(reply) {
             router.counters.dropped_no_interest += 1;
