@@ -207,3 +207,106 @@ impl Book {
         next
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    const NAMES: [&[u8]; 3] = [b"a", b"b", b"$LDS.x"];
+    const ORIGINS: [&[u8]; 3] = [b"x", b"y", b"z"];
+
+    fn listeners() -> impl Iterator<Item = Listener<'static>> {
+        let leafs = ORIGINS.into_iter().flat_map(|origin| {
+            let both = |kind| [(kind, origin, false), (kind, origin, true)];
+            [both(LinkKind::Spoke), both(LinkKind::Hub)].concat()
+        });
+        let all = leafs.chain([(LinkKind::GatewayIn, ORIGINS[0], false)]);
+        all.map(|(kind, origin, is_isolated)| Listener {
+            kind,
+            origin,
+            is_isolated,
+        })
+    }
+
+    fn note(book: &mut Book, name: &[u8], source: Source, origin: &[u8], both: [u32; 2]) -> bool {
+        let origin = Arc::from(origin);
+        book.note(&Shift {
+            name,
+            source,
+            origin: Some(&origin).filter(|_| source.is_leaf()),
+            before: both[0],
+            after: both[1],
+        })
+    }
+
+    #[test]
+    fn a_leaf_node_hears_nothing_of_its_own_origin_and_an_isolated_one_of_none() {
+        let mut book = Book::default();
+        let name = name_of(b"a", b"q");
+        assert_eq!(split(&name), (&b"a"[..], &b"q"[..]));
+        for (source, origin, weight) in [
+            (Source::Clients, "", 1),
+            (Source::Gateway, "", 2),
+            (Source::Spoke, "x", 4),
+            (Source::RoutedSpoke, "x", 8),
+            (Source::Spoke, "y", 16),
+            (Source::Hub, "z", 32),
+        ] {
+            note(&mut book, &name, source, origin.as_bytes(), [0, weight]);
+        }
+        for (kind, origin, is_isolated, weight) in [
+            (LinkKind::Spoke, "x", false, 1 + 2 + 16 + 32),
+            (LinkKind::Spoke, "x", true, 1 + 2),
+            (LinkKind::Hub, "z", false, 1 + 4 + 16),
+            (LinkKind::GatewayIn, "x", false, 1 + 4 + 8 + 16),
+        ] {
+            let listener = Listener {
+                kind,
+                origin: origin.as_bytes(),
+                is_isolated,
+            };
+            assert_eq!(book.weight(&name, listener), weight, "{listener:?}");
+        }
+        let spokes: Vec<_> = book.spokes(&name).collect();
+        assert_eq!(spokes, [(ORIGINS[0], 4), (ORIGINS[1], 16)]);
+        assert_eq!(
+            (book.of_clients(&name), book.of_spokes(&name, b"x")),
+            (1, 4)
+        );
+    }
+
+    proptest! {
+        /// Each change begins or ends one plain subscription: its name, source and origin.
+        #[test]
+        fn no_link_misses_a_change_or_a_name_and_nothing_stays(
+            changes in prop::collection::vec((0..2_usize, 0..7_usize, 0..3_usize), 0..40),
+            first_name in 0..2_usize,
+        ) {
+            let (mut book, mut held) = (Book::default(), BTreeSet::new());
+            let sources = [&INNER[..], &LEAFS[..]].concat();
+            let heard = |book: &Book, name| -> Vec<bool> {
+                listeners().map(|it| book.weight(name, it) > 0).collect()
+            };
+            for change @ (name, source, origin) in changes {
+                let both = if held.remove(&change) { [1, 0] } else { [0, 1] };
+                held.extend((both[1] > 0).then_some(change));
+                let name = NAMES[first_name + name];
+                let before = heard(&book, name);
+                let is_covered = note(&mut book, name, sources[source], ORIGINS[origin], both);
+                prop_assert!(!is_covered || heard(&book, name) == before);
+            }
+            for listener in listeners() {
+                let mut place = Place::default();
+                let listed: Vec<_> = std::iter::from_fn(|| book.next(&mut place, listener)).collect();
+                let is_missing = |name| book.weight(name, listener) > 0 && !listed.contains(&name);
+                prop_assert!(!NAMES.into_iter().any(is_missing));
+            }
+            for (name, source, origin) in held {
+                note(&mut book, NAMES[first_name + name], sources[source], ORIGINS[origin], [1, 0]);
+            }
+            prop_assert!(book.is_empty());
+        }
+    }
+}

@@ -1,6 +1,7 @@
 //! The parser for routes: each form of each line, and what the writer writes.
 
 use super::*;
+use crate::protocol::route::greeting::RouteInfo;
 use crate::protocol::route::writer;
 use proptest::prelude::*;
 
@@ -123,7 +124,118 @@ fn a_line_has_a_limit() {
     assert_eq!(parse(&longer, &POOLED), Err(RouteError::LineTooLong));
 }
 
+/// `origin account subject [groups] tail`, or `origin account pattern queue weight`.
+fn shown_as(bytes: &[u8], limits: &RouteLimits, is_leaf: bool) -> Result<String, RouteError> {
+    let RouteStep::Op(op, len) = parse_as(bytes, limits, is_leaf)? else {
+        panic!("{} is unfinished", bytes.escape_ascii());
+    };
+    assert_eq!(len, bytes.len());
+    let (text, mut scratch) = (String::from_utf8_lossy, Vec::new());
+    let (origin, account, groups, message) = match op {
+        RouteOp::Messages { account, run } => (&b""[..], account, Groups::default(), run.first),
+        RouteOp::LooseMessage {
+            origin,
+            account,
+            groups,
+            message,
+        } => (origin, account, groups, message.tighten(&mut scratch)),
+        RouteOp::Interest(it) => {
+            let words = [it.origin, it.account, it.pattern, it.queue].join(&b'/');
+            return Ok(format!("{} {}", String::from_utf8_lossy(&words), it.weight));
+        }
+        other => panic!("{other:?}"),
+    };
+    let groups: Vec<_> = groups.names().map(text).collect();
+    let [origin, account, subject, tail] =
+        [origin, account, message.subject, message.tail].map(text);
+    Ok(format!(
+        "{origin}/{account}/{subject} [{}] {tail}",
+        groups.join(",")
+    ))
+}
+
+#[test]
+fn the_lines_of_a_leaf_node_have_no_origin_and_no_account() {
+    for (line, expected) in [
+        ("LS+ s\r\n", Ok("//s/ 1")),
+        ("ls+ s q 3\r\n", Ok("//s/q 3")),
+        ("LS- s q\r\n", Ok("//s/q 0")),
+        ("LMSG s 2\r\nhi\r\n", Ok("//s [] 2\r\nhi\r\n")),
+        ("LMSG s 0 2\r\nhi\r\n", Ok("//s [] 0 2\r\nhi\r\n")),
+        ("LMSG s | q p 2\r\nhi\r\n", Ok("//s [q,p] 2\r\nhi\r\n")),
+        ("HMSG s + r q 1 2\r\nhi\r\n", Ok("//s [q] r 1 2\r\nhi\r\n")),
+        ("LS+ origin A s q 1\r\n", Err(RouteError::BadArguments)),
+        ("LMSG origin A s 0 2\r\n", Err(RouteError::BadArguments)),
+        ("LMSG s 1001\r\n", Err(RouteError::PayloadTooLarge)),
+        ("RS+ s\r\n", Err(RouteError::UnknownOperation)),
+        ("RS- s\r\n", Err(RouteError::UnknownOperation)),
+        ("RMSG s 2\r\n", Err(RouteError::UnknownOperation)),
+    ] {
+        let shown = shown_as(line.as_bytes(), &PINNED, true);
+        assert_eq!(shown, expected.map(str::to_owned), "{line}");
+    }
+}
+
+#[test]
+fn the_interest_of_leaf_nodes_is_written_for_leaf_nodes_and_for_routes() {
+    for (names, queue, weight, expected) in [
+        (["", ""], "", 1, "LS+ s\r\n"),
+        (["", ""], "q", u32::MAX, "LS+ s q 999999999\r\n"),
+        (["", ""], "q", 0, "LS- s q\r\n"),
+        (["shop", "A"], "q", 2, "LS+ shop A s q 2\r\n"),
+        (["shop", ""], "", 0, "LS- shop s\r\n"),
+    ] {
+        let (names, mut line) = (names.map(str::as_bytes), Vec::new());
+        writer::write_leaf_interest(names, b"s", queue.as_bytes(), weight, &mut line);
+        assert_eq!(String::from_utf8_lossy(&line), expected);
+    }
+}
+
+#[test]
+fn an_empty_list_names_its_account_at_its_beginning_and_its_end() {
+    let mut bytes = Vec::new();
+    writer::write_empty_list("e\"st", "$G", &mut bytes);
+    let commands = bytes.split_inclusive(|byte| *byte == b'\n').map(|line| {
+        let RouteOp::Info(json) = op(line, &POOLED) else {
+            panic!("no INFO");
+        };
+        let info: RouteInfo = serde_json::from_slice(json).expect("JSON");
+        assert_eq!([info.gateway, info.gateway_cmd_payload], ["e\"st", "JEc="]);
+        info.gateway_cmd
+    });
+    assert_eq!(commands.collect::<Vec<_>>(), [2, 3]);
+}
+
 proptest! {
+    #[test]
+    fn messages_for_leaf_nodes_and_with_origins_are_read_back(
+        reply in "[a-z0+|]{0,3}",
+        headers in "(NATS/1.0\r\n\r\n)?",
+        payload in "[a-z\r\n]{0,9}",
+        groups in proptest::collection::vec("[a-z+|]{1,3}", 0..3),
+        keeps_headers: bool,
+        is_leaf: bool,
+    ) {
+        let (mut tail, mut kept_tail, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        let [reply, headers, payload] = [&reply, &headers, &payload].map(|part| part.as_bytes());
+        let message = Message::write(b"s", reply, headers, payload, &mut tail);
+        let headers = if keeps_headers { headers } else { b"" };
+        let kept = Message::write(b"s", reply, headers, payload, &mut kept_tail);
+        let names = groups.iter().map(String::as_bytes);
+        let (limits, head) = if is_leaf {
+            writer::write_leaf_head(&message, keeps_headers, &mut bytes);
+            writer::write_line_end(&message, keeps_headers, names, &mut bytes);
+            (PINNED, "//s")
+        } else {
+            writer::write_origin_head(b"shop", b"A", &message, &mut bytes);
+            writer::write_origin_line_end(&message, keeps_headers, names, &mut bytes);
+            (POOLED, "shop/A/s")
+        };
+        bytes.extend_from_slice(kept.body());
+        let expected = format!("{head} [{}] {}", groups.join(","), String::from_utf8_lossy(kept.tail));
+        prop_assert_eq!(shown_as(&bytes, &limits, is_leaf), Ok(expected));
+    }
+
     #[test]
     fn written_messages_are_read_back_from_any_cut(
         reply in "[a-z+|]{0,3}",
