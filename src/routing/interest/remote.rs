@@ -21,8 +21,8 @@ use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::base::slab::Slab;
 use trunkline_configuration::subject::Pattern;
 
-/// In the weight of a link: its members are leaf nodes or in other clusters. They get a message only
-/// if no member in this cluster does.
+/// In the weight of a link: its members are leaf nodes or in other clusters. They get a message
+/// only if no member in this cluster does.
 pub const FAR: u32 = 1 << 31;
 
 /// The links that want each pattern, apart from queue groups.

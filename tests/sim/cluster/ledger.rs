@@ -137,7 +137,7 @@ impl Ledger {
         self.judged = self.messages.len();
     }
 
-    /// Checks the messages since then. Returns how many have missed a group that still has a member.
+    /// Checks the messages since then. Returns how many have missed a group with members.
     pub(super) fn judge(&self, map: &Map, excuses: Excuses) -> Result<u64, Violation> {
         let mut missed_groups = BTreeSet::new();
         for (number, message) in self.messages.iter().enumerate().skip(self.judged) {

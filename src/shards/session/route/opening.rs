@@ -24,8 +24,8 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::router::{Edge, OpenLink, Traffic};
 
 impl Route {
-    /// A link whose outbox is open. It begins with its first [`Role::tick`], which fails if the link
-    /// may not be. `client` has logged in for a leaf node that has dialled.
+    /// A link whose outbox is open. It begins with its first [`Role::tick`], which fails if the
+    /// link may not be. `client` has logged in for a leaf node that has dialled.
     ///
     /// [`Role::tick`]: crate::session::role::Role::tick
     pub(in crate::session) fn new(
