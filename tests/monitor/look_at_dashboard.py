@@ -530,7 +530,7 @@ async def look_at_a_cluster(browser):
 
 async def look_at_edges(browser: Browser) -> None:
     """A hub with a leaf node that has a hostile name, and with a gateway that is down."""
-    config = 'leafnodes { listen: "127.0.0.1:-1" }\ngateway { name: C, listen: "127.0.0.1:-1", gateways: [{name: west, url: "nats://127.0.0.1:%d"}] }'
+    config = 'accounts { SYS {} }\nsystem_account: SYS\nleafnodes { listen: "127.0.0.1:-1" }\ngateway { name: C, listen: "127.0.0.1:-1", gateways: [{name: west, url: "nats://127.0.0.1:%d"}] }'
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         nobody = stack.enter_context(socket.socket())
         nobody.bind(("127.0.0.1", 0))
