@@ -102,8 +102,14 @@ impl Profile {
     /// The user that the client says it is, for the log.
     pub(super) fn claimed_user(&self) -> Option<String> {
         let options = &self.options;
+        // A leaf node sends a name without a password as a token, too.
+        let user = Some(&*options.user).filter(|user| *user != options.token.expose());
         Some(
-            match (&*options.nkey, &*options.user, options.token.is_empty()) {
+            match (
+                &*options.nkey,
+                user.unwrap_or_default(),
+                options.token.is_empty(),
+            ) {
                 ("", "", true) => return None,
                 ("", "", false) => "Token \"[REDACTED]\"".to_owned(),
                 ("", user, _) => format!("User {}", quoted(user.as_bytes())),
