@@ -337,6 +337,12 @@ fn a_hub_that_talks_nonsense_is_dialled_again() {
 
 const KINDS: [Port; 4] = [Port::Client, Port::Route, Port::Leaf, Port::Gateway];
 
+/// Each of these kinds of peers, with each port that is not for it.
+fn wrong_ports(kinds: &[Port]) -> Vec<(Port, Port)> {
+    let all = kinds.iter().flat_map(|it| KINDS.map(|port| (*it, port)));
+    all.filter(|(kind, port)| kind != port).collect()
+}
+
 #[test]
 fn each_port_refuses_the_connect_of_each_other_kind() {
     let back = ClosedPort::take();
@@ -346,20 +352,19 @@ fn each_port_refuses_the_connect_of_each_other_kind() {
         Port::Gateway => gateway_connect("") + &gateway_info(back.address(), INTEREST_ONLY),
         _ => "CONNECT {\"verbose\":false,\"lang\":\"go\",\"version\":\"1.0\"}\r\n".to_owned(),
     };
-    each(&KINDS, |kind| {
+    // Each case has a server, since the log leaves out refusals that follow each other closely.
+    each(&wrong_ports(&KINDS), |(kind, port)| {
         let node = with_all_ports(SYSTEM);
         let mut bystander = node.subscriber(&[">"]);
-        for port in KINDS.into_iter().filter(|port| *port != kind) {
-            let message = match kind {
-                Port::Client => "PUB x 0\r\n\r\n",
-                Port::Leaf => "LMSG x 0\r\n\r\n",
-                _ => "RMSG $G x 0\r\n\r\n",
-            };
-            let (before, said) = (complaints(&node), connect(kind) + message);
-            let answer = refused(greeted(node.address(port)), said);
-            assert!(answer.contains("-ERR"), "{port:?}: {answer}");
-            await_complaint(&node, before);
-        }
+        let message = match kind {
+            Port::Client => "PUB x 0\r\n\r\n",
+            Port::Leaf => "LMSG x 0\r\n\r\n",
+            _ => "RMSG $G x 0\r\n\r\n",
+        };
+        let (before, said) = (complaints(&node), connect(kind) + message);
+        let answer = refused(greeted(node.address(port)), said);
+        assert!(answer.contains("-ERR"), "{answer}");
+        await_complaint(&node, before);
         assert_eq!(heard(&mut bystander), [""; 0]);
     });
 }
@@ -369,11 +374,7 @@ fn a_server_that_dials_the_wrong_port_says_so() {
     each(&[Trunkline(1), NatsServer], |brand| {
         let target = Node::start(brand, "near", &format!("{ALL_PORTS}{SYSTEM}"));
         let _service = target.subscriber(&["help"]);
-        let all = KINDS[1..]
-            .iter()
-            .flat_map(|kind| KINDS.map(|port| (*kind, port)));
-        let wrong: Vec<_> = all.filter(|(kind, port)| kind != port).collect();
-        each(&wrong, |(kind, port)| {
+        each(&wrong_ports(&KINDS[1..]), |(kind, port)| {
             let url = target.url(port, "");
             let config = match kind {
                 Port::Route => format!("cluster {{ name: near, @route, routes: [{url:?}] }}"),
