@@ -330,7 +330,7 @@ pub(crate) fn check_all_reach_all(nodes: &[&Node]) {
     let mut clients: Vec<ApiClient> = nodes.iter().map(own).collect();
     settle_all(nodes);
     let large: Vec<u8> = (0..100_000_u32)
-        .map(|it| (it.wrapping_mul(it) >> 8) as u8)
+        .map(|it| it.wrapping_mul(it).to_le_bytes()[1])
         .collect();
     for (from, node) in nodes.iter().enumerate() {
         let subject = format!("all.{}", node.name);
