@@ -10,10 +10,11 @@ pub mod trace;
 
 use crate::protocol::info::ServerInfo;
 use serde::Serialize;
-use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_configuration::config::Labels;
+
+pub use crate::protocol::route::marks::server_hash;
 
 /// The server that sends an event.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -91,13 +92,6 @@ pub struct Heading<'a> {
 /// Followed by a [`server_hash`], the subject on which a server gets the other half of the latency
 /// of a service.
 pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
-
-/// Stands for the name of a server in subjects (nats-server `getHash`).
-pub fn server_hash(name: &str) -> String {
-    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
-    Sha256::digest(name).iter().take(8).map(digit).collect()
-}
 
 /// A time since the Unix epoch, as the JSON of events has it.
 pub fn rfc3339(since_epoch: Duration) -> String {

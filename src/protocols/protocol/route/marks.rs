@@ -1,7 +1,7 @@
 //! The mark in front of a reply subject between clusters: `_GR_.<cluster>.<server>.`. It leads the
 //! reply to the server of the requester, even if no other server knows the subscription yet.
 
-use crate::events::server_hash;
+use sha2::{Digest, Sha256};
 
 const PREFIX: &[u8] = b"_GR_.";
 const HASH_BYTES: usize = 6;
@@ -14,6 +14,13 @@ pub type NameHash = [u8; HASH_BYTES];
 pub struct Mark {
     cluster: NameHash,
     server: NameHash,
+}
+
+/// Stands for the name of a server in subjects (nats-server `getHash`).
+pub fn server_hash(name: &str) -> String {
+    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
+    Sha256::digest(name).iter().take(8).map(digit).collect()
 }
 
 pub fn hash_of(name: &str) -> NameHash {
