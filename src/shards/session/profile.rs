@@ -33,12 +33,20 @@ impl Profile {
         }
     }
 
+    /// The `user` of its `CONNECT`. A leaf node sends its token there too.
+    fn said_user(&self) -> &str {
+        match self.options.user == self.options.token.expose() {
+            true => "",
+            false => &self.options.user,
+        }
+    }
+
     /// The user that its `CONNECT` names, without any secret.
     pub(super) fn named_user(&self) -> &str {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
         }
-        match (self.options.user.as_str(), self.options.token.is_empty()) {
+        match (self.said_user(), self.options.token.is_empty()) {
             ("", true) => "",
             ("", false) => "[REDACTED]",
             (user, _) => user,
@@ -102,14 +110,8 @@ impl Profile {
     /// The user that the client says it is, for the log.
     pub(super) fn claimed_user(&self) -> Option<String> {
         let options = &self.options;
-        // A leaf node sends a name without a password as a token, too.
-        let user = Some(&*options.user).filter(|user| *user != options.token.expose());
         Some(
-            match (
-                &*options.nkey,
-                user.unwrap_or_default(),
-                options.token.is_empty(),
-            ) {
+            match (&*options.nkey, self.said_user(), options.token.is_empty()) {
                 ("", "", true) => return None,
                 ("", "", false) => "Token \"[REDACTED]\"".to_owned(),
                 ("", user, _) => format!("User {}", quoted(user.as_bytes())),
@@ -137,7 +139,7 @@ impl Profile {
     pub(super) fn party(&self, accounts: &Accounts) -> Party {
         let options = &self.options;
         let program = options.label();
-        let (kind, user) = match (&self.identity.name, &*options.nkey, &*options.user) {
+        let (kind, user) = match (&self.identity.name, &*options.nkey, self.said_user()) {
             (Some(Name::User(name)), ..) => ("user:", name.to_string()),
             (Some(Name::Nkey(key)), ..) => ("nkey:", key.to_string()),
             (Some(Name::Token(user)), ..) if user.is_delegated => {
