@@ -70,7 +70,6 @@ DIFFERS = [
         "COUNT",
         "nats-server counts its own subscriptions to `$SYS` subjects",
     ),
-    (r"(?<=hosted at level )\d|(?<=API Support Level: )\d", "LEVEL", "some features of the last levels are missing"),
     (r"(?<=Always sync writes to disk: ).*", "", "what is acknowledged is on the disk"),
     (r"(?<=Cluster Message Compression: ).*", "", "there are no clusters yet"),
     (r"(?<=^│ SYS ).*", "", "the answers of `$SYS`, which this row counts, are shorter"),
