@@ -131,7 +131,7 @@ impl Default for Leafnodes {
             isolates: false,
             write_deadline: None,
             max_pending: 64 << 20,
-            max_interest: 256 << 20,
+            max_interest: 512 << 20,
             reconnect: SECOND,
             remotes: Vec::new(),
         }

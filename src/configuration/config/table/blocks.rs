@@ -513,7 +513,7 @@ pub static BLOCKS: &[Row] = &[
     part(LEAFNODES, &["leafnodes.write_deadline"], DURATION, "Time that a leaf node may take no byte before it is closed (default: the server's)"),
     part(LEAFNODES, &["leafnodes.write_timeout"], TEXT, "No effect: a leaf node stays while it takes bytes"),
     part(LEAFNODES, &["leafnodes.max_pending"], SIZE, "Bytes that may wait for one leaf node; only Trunkline has it").default("64MB"),
-    part(LEAFNODES, &["leafnodes.max_interest"], SIZE, "Memory for the subscriptions that one leaf node announces; only Trunkline has it").default("256MB"),
+    part(LEAFNODES, &["leafnodes.max_interest"], SIZE, "Memory for the subscriptions that one leaf node announces; only Trunkline has it").default("512MB"),
     part(LEAFNODES, &["leafnodes.remotes"], LIST, "Servers to dial as a leaf node; their keys are below"),
     part(LEAFNODES, &["leafnodes.reconnect", "leafnodes.reconnect_delay", "leafnodes.reconnect_interval"], DURATION,
         "Shortest pause between dials of a remote. While dials fail, it grows to 30 times as much, up to 30s").default("1s"),

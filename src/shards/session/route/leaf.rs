@@ -17,6 +17,7 @@ use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::log::Level;
 use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_configuration::subject::{Mapped, Pattern};
 use trunkline_protocols::events::server_hash;
@@ -171,6 +172,13 @@ impl Route {
             return;
         };
         let (account, accounts) = (leaf.account(), &context.settings.accounts);
+        let (own, theirs) = (&context.settings.info, self.facts.edge.as_ref());
+        let has_same_domain = theirs.is_some_and(|edge| edge.domain == own.domain);
+        if account == accounts.system() && own.jetstream && has_same_domain {
+            let text = "JetStream is not extended over a leaf node: this server keeps its own \
+                        streams. To reach those of the other side, give each side its own domain";
+            self.log(Level::Warn, text, context);
+        }
         if !self.facts.is_dialled {
             let granted = leaf
                 .user()
