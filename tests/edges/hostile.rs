@@ -219,7 +219,7 @@ fn a_forged_mark_opens_no_way() {
     assert_eq!(heard(&mut bystander), ["secret"]);
     assert!(!outbound.tell("").iter().any(|line| line.contains("MSG A ")));
 
-    // A reply for another cluster, or with half a mark, is for nobody here.
+    // A reply for another cluster, or with half a mark, reaches no client here.
     let back = ClosedPort::take();
     let mut inbound = inbound_gateway(&node, &back);
     inbound.tell(&format!(

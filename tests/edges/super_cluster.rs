@@ -129,7 +129,7 @@ fn streams_are_placed_and_moved_by_cluster() {
         );
     }
 
-    // A stream grows within its cluster, whoever asks.
+    // A stream grows within its cluster, also when a client of another one asks.
     near.must("STREAM.UPDATE.OWN", r#"{"name":"OWN","num_replicas":3}"#);
     await_place(&mut near, "OWN", "west", 3);
 

@@ -1,7 +1,7 @@
 //! How started servers are joined: by routes, as a leaf node and its hub, or by gateways.
 //!
 //! Leaf nodes and gateways have no flags, so their blocks go into a configuration file. The first
-//! server dials the last one, which starts first and needs to know nobody.
+//! server dials the last one, which starts first and has no address of another.
 
 use super::cluster::Member;
 use serde::{Deserialize, Serialize};

@@ -135,12 +135,12 @@ impl RouteUrl {
     /// Reads a URL with any scheme, as nats-server does.
     ///
     /// # Errors
-    /// What is wrong. The text does not repeat the URL, which may have a password.
+    /// The reason why it is no URL. It does not repeat the text, which may have a password.
     pub fn parse(text: &str) -> Result<RouteUrl, &'static str> {
         RouteUrl::parse_with(text, ROUTE_PORT)
     }
 
-    /// The same for a URL whose default port is `port`.
+    /// Reads a URL whose default port is `port`.
     ///
     /// # Errors
     /// As [`RouteUrl::parse`].

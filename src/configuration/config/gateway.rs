@@ -22,7 +22,7 @@ pub struct Gateway {
     pub port: u16,
     /// The address under which other clusters reach the port.
     pub advertise: Option<HostPort>,
-    /// What other clusters must log in with. `None` lets every server in.
+    /// The login that other clusters must give. `None` lets every server in.
     pub login: Option<Login>,
     /// Instead of the default of [`Cluster::auth_timeout`].
     pub auth_timeout: Option<Duration>,

@@ -173,7 +173,7 @@ impl LeafUrl {
     /// Reads a URL with any scheme. `tls`, `ws` and `wss` have their meanings.
     ///
     /// # Errors
-    /// What is wrong. The text does not repeat the URL, which may have a password.
+    /// The reason why it is no URL. It does not repeat the text, which may have a password.
     pub fn parse(text: &str) -> Result<LeafUrl, &'static str> {
         let expected = "expected a URL such as nats-leaf://host:7422";
         let (scheme, rest) = text.trim().split_once("://").ok_or(expected)?;

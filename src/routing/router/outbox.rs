@@ -205,11 +205,11 @@ impl Outboxes {
         result
     }
 
-    /// Sets the time for all that follows in this turn.
     pub(super) fn now(&self) -> Now {
         self.now
     }
 
+    /// Sets the time for all that follows in this turn.
     pub fn set_now(&mut self, now: Now) {
         self.now = now;
     }

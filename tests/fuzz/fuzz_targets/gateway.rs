@@ -1,5 +1,5 @@
 //! Gateways of both directions and a route send any lines and bytes to a shard, with marked replies
-//! among them. There is no panic, everybody gets valid lines only, the client sees no mark, no
+//! among them. There is no panic, all written lines are valid, the client sees no mark, no
 //! message goes to an inbound gateway, and no interest is left when the links end.
 #![no_main]
 

@@ -1,5 +1,5 @@
 //! Leaf nodes send any lines and bytes to a shard, before and after their `CONNECT`, and so does a
-//! hub. There is no panic, everybody gets valid lines only, a denied subject passes no leaf link in
+//! hub. There is no panic, all written lines are valid, a denied subject passes no leaf link in
 //! either direction, and no interest is left when the links end.
 #![no_main]
 

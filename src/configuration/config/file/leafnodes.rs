@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Older versions do not tell their version.
 const MIN_VERSION_MIN: [u32; 3] = [2, 8, 0];
 
-/// What names accounts, which the file may define later.
+/// The parts of the block that name accounts, which the file may define later.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     /// Each with the name of its account.

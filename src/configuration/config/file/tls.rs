@@ -41,7 +41,7 @@ pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) ->
     read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
-/// The same for dials, which need no certificate.
+/// Reads a block `tls` for dials, which need no certificate.
 pub(super) fn for_dials<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_parts(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }

@@ -58,7 +58,7 @@ impl Coordinator {
         placement::choose(config, count, kept, &self.candidates(&[]), &rules)
     }
 
-    /// The same for `count` servers, of which the new ones are up, and not `excluded`.
+    /// Chooses `count` servers for a stream. The new ones are up, and not `excluded`.
     pub(super) fn place_some(
         &self,
         config: &StreamConfig,
@@ -167,7 +167,7 @@ impl Coordinator {
         self.without_in(stream, config, peer, &[own])
     }
 
-    /// The same in the first of `clusters` that has room.
+    /// Replaces `peer` in a stream by a server of the first of `clusters` that has room.
     pub(super) fn without_in(
         &self,
         stream: &Assignment,

@@ -63,7 +63,7 @@ pub(super) struct Clustered {
 #[derive(Debug)]
 pub(super) struct Duty {
     assignment: Arc<Assignment>,
-    /// The names of its mirrors.
+    /// Its mirrors.
     mirrors: Vec<Arc<Assignment>>,
     /// When the wanted servers have last changed.
     reshaped_at: Option<Time>,

@@ -22,7 +22,7 @@ impl Host {
         self.describe_at(duty, self.responder.time.now)
     }
 
-    /// The same with its mirrors, for a client of `server`. Those in that cluster come first.
+    /// Describes a group and its mirrors. Those in the cluster of `server` come first.
     pub(super) fn describe_for(&self, duty: &Duty, server: Peer) -> Cluster {
         let roster = self.roster();
         let alternate = |stream: &Arc<Assignment>| Alternate {
