@@ -2,8 +2,8 @@
 
 use super::metrics::{families, samples};
 use super::parity::compare;
+pub(crate) use crate::cluster::mesh::page;
 use crate::support::cluster::{PATIENCE, eventually, require};
-use crate::support::http::get;
 use crate::support::{ClosedPort, Launch, RawClient, Server};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -132,10 +132,6 @@ pub(crate) fn join(server: &Server, user: &str) -> RawClient {
     let mut client = server.join(&connect.to_string());
     client.patience(PATIENCE);
     client
-}
-
-pub(crate) fn page(server: &Server, path: &str) -> Value {
-    get(server.monitor(), path).expect("it answers").json()
 }
 
 #[track_caller]

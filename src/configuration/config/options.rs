@@ -20,6 +20,11 @@ impl Options {
         self.jetstream.is_some() && self.cluster.is_some()
     }
 
+    /// Whether the server may have links to others.
+    pub fn has_peers(&self) -> bool {
+        self.cluster.is_some() || self.has_edges()
+    }
+
     /// Whether the server may have leaf nodes or gateways.
     pub fn has_edges(&self) -> bool {
         self.leafnodes.is_some() || self.gateway.is_some()

@@ -100,8 +100,6 @@ pub struct MeshStatus {
     pub leaf_remotes: Vec<DialStatus>,
     /// The other clusters, configured and learnt, in the order of their names.
     pub gateways: Vec<DialStatus>,
-    /// The gateway ports of this cluster as `host:port`, the own one first.
-    pub gateway_urls: Vec<String>,
     /// Where this server listens for leaf nodes and for gateways.
     pub leaf_address: Option<SocketAddr>,
     pub gateway_address: Option<SocketAddr>,

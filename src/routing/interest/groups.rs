@@ -198,7 +198,7 @@ impl Group {
 }
 
 /// The members of all these shards or links.
-pub(super) fn sum<K>(weights: &[(K, u32)]) -> u32 {
+pub(crate) fn sum<K>(weights: &[(K, u32)]) -> u32 {
     let weights = weights.iter().map(|(_, weight)| *weight);
     weights.fold(0, u32::saturating_add)
 }

@@ -65,6 +65,7 @@ pub use answering::Known;
 pub use cache::Memo;
 pub use changes::{TooMuch, Wants, Wish};
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
+pub(crate) use groups::sum as sum_of_weights;
 pub use ledger::{Cursor, Entry};
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;

@@ -12,7 +12,8 @@ use super::sharing::Shares;
 use super::watch::{Miss, Watch};
 use super::{Counters, Links, Outboxes};
 use crate::interest::{
-    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
+    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies,
+    Target, sum_of_weights,
 };
 use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
@@ -574,10 +575,7 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
 
 /// Picks one of the other shards that have members, by the number of these. Far members come last.
 pub(super) fn pick_shard(group: &GroupFanout, rng: &mut Rng) -> Option<ShardId> {
-    let sum = group
-        .elsewhere
-        .iter()
-        .fold(0u32, |sum, (_, weight)| sum.saturating_add(*weight));
+    let sum = sum_of_weights(&group.elsewhere);
     if sum == 0 {
         return group.far_shard;
     }

@@ -20,6 +20,7 @@ use trunkline_configuration::subject::tokens;
 use trunkline_protocols::events::client_info::{Detail, FAST_BATCH_SUFFIX, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, write_tail};
+use trunkline_protocols::protocol::route::delivery::is_ack;
 
 /// A request is refused, because the responses that are awaited have reached a limit of `replies`.
 #[derive(Debug)]
@@ -82,6 +83,8 @@ impl Services {
         };
         let reply = match awaited {
             Some(key) => self.replies.subject(key),
+            // The subject of an ack says which message it is for, so it stays as it is in all
+            // accounts. The operator imports the service `$JS.ACK.>` for it.
             None if is_ack(message.reply()) => message.reply().to_vec(),
             None => Vec::new(),
         };
@@ -234,12 +237,6 @@ impl Services {
             }
         }
     }
-}
-
-/// Whether an answer is an acknowledgement for a stream. Its subject says which message it is for,
-/// so it stays as it is in all accounts. The operator imports the service `$JS.ACK.>` for it.
-pub(super) fn is_ack(reply: &[u8]) -> bool {
-    reply.starts_with(b"$JS.ACK.")
 }
 
 /// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where

@@ -5,7 +5,6 @@ use super::import_path::ImportPath;
 use super::latency::{Failure, Measured, Outcome};
 use super::remote_latency::Responder;
 use super::replies::Awaited;
-use super::requests::is_ack;
 use crate::interest::Scope;
 use crate::lanes::Carried;
 use crate::router::{Router, Sender};
@@ -18,6 +17,7 @@ use trunkline_configuration::model::ResponseKind;
 use trunkline_protocols::events::client_info::{ClientInfo, Describe, Detail};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::unanswered_subject;
+use trunkline_protocols::protocol::route::delivery::is_ack;
 
 impl Services {
     /// Tells the other shards who publishes the response that comes next: the shard of the

@@ -75,7 +75,12 @@ impl Shared {
             }
             let Some(why) = why else { continue };
             match family {
-                Family::Routes => self.change(|all, now| all.lock_out(&credentials, why, now)),
+                Family::Routes => {
+                    let now = self.clock.now();
+                    self.membership()
+                        .borrow_mut()
+                        .lock_out(&credentials, why, now);
+                }
                 _ => self.gateways().borrow_mut().lock_out(&credentials, why),
             }
             self.settle();

@@ -455,7 +455,6 @@ impl Shared {
         status.leaf_remotes = self.hubs.borrow().status();
         if let Some(gateways) = self.gateways.as_ref().map(RefCell::borrow) {
             status.gateways = gateways.status();
-            status.gateway_urls = gateways.own_info().gateway_urls;
         }
         (topology, status)
     }

@@ -164,7 +164,7 @@ impl Broker<'_> {
     /// When the thread cannot be started.
     pub(super) fn follow_peers(&mut self) -> Result<(), String> {
         let (settings, peers) = (&self.running.settings, &mut self.peers);
-        if settings.options.cluster.is_none() && !settings.options.has_edges() {
+        if !settings.options.has_peers() {
             return Ok(());
         }
         if let Some(mode) = &mut self.operator_mode {

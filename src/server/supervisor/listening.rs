@@ -235,9 +235,9 @@ impl OpenListeners {
                 ListenerAddress::Port { host, port } => open_port(name, host, port)?,
                 ListenerAddress::UnixSocket(address) => open_unix_socket(name, address, start)?,
             };
-            socket.callers = match name {
-                LEAFS => Callers::Leafs,
-                WEBSOCKET if options.leaf_port().is_some() => Callers::Both,
+            socket.callers = match &listener.policy.websocket {
+                _ if listener.policy.is_for_leafs => Callers::Leafs,
+                Some(websocket) if websocket.takes_leafs => Callers::Both,
                 _ => Callers::Clients,
             };
             sockets.push(socket);

@@ -17,7 +17,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::config::Options;
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 
@@ -103,7 +102,7 @@ impl Cluster {
         context: &MonitorContext,
     ) -> bool {
         let state = context.server_state();
-        let is_taken = has_peers(&state.options) && message.reply.starts_with(COUNTS_INBOX);
+        let is_taken = state.options.has_peers() && message.reply.starts_with(COUNTS_INBOX);
         let name = account_in(&message.subject).filter(|_| is_taken);
         let account = name.and_then(|name| state.accounts.named(name.as_bytes()));
         self.to_tell.extend(account);
@@ -116,7 +115,7 @@ impl Cluster {
         if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
             self.find_crowded(old, &state.accounts);
         }
-        if !has_peers(&state.options) {
+        if !state.options.has_peers() {
             return;
         }
         self.peers.link(&state.mesh.server_ids, context.clock());
@@ -272,11 +271,6 @@ impl Cluster {
             }
         }
     }
-}
-
-/// Whether the server may have links to others.
-pub(super) fn has_peers(options: &Options) -> bool {
-    options.cluster.is_some() || options.has_edges()
 }
 
 fn is_over_limit(account: &Account) -> bool {

@@ -4,7 +4,6 @@
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
-use super::cluster::has_peers;
 use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
@@ -125,7 +124,7 @@ impl RequestHandler {
     /// Adds the services for other servers if a reload has brought the first remote. Returns their
     /// subjects.
     pub(super) fn add_services(&mut self, before: &MonitorContext) -> Vec<String> {
-        let may_link = |context: &MonitorContext| has_peers(&context.server_state().options);
+        let may_link = |context: &MonitorContext| context.server_state().options.has_peers();
         if may_link(before) || !may_link(&self.context) {
             return Vec::new();
         }
@@ -596,7 +595,7 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
         ((*subject).to_owned(), service)
     }));
     // These come last, because a reload may add them with the first remote.
-    if has_peers(&state.options) {
+    if state.options.has_peers() {
         let info = &state.info;
         all.extend(catalogue::of_cluster(&info.server_id, &info.server_name));
         all.push(("$SYS.REQ.FLUSH.*".to_owned(), Service::Flush));

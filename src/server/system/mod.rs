@@ -53,7 +53,7 @@ use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::{OfAccount, Service};
 pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
-use cluster::{Cluster, has_peers};
+use cluster::Cluster;
 use envelope::EnvelopeWriter;
 use futures_lite::future::{or, yield_now};
 use handler::{Publication, RequestHandler};
@@ -294,7 +294,7 @@ impl SystemService {
                     // In a cluster every login is an event. A storm of them must not keep the
                     // service from its requests.
                     let options = &self.handler.context.server_state().options;
-                    if has_peers(options) {
+                    if options.has_peers() {
                         self.events_before_changes = EVENTS_AT_ONCE;
                     }
                     let changes = self.account_changes.take();
@@ -353,7 +353,7 @@ impl SystemService {
             let context = &self.handler.context;
             let options = &context.server_state().options;
             // New links and new tokens bring work of their own.
-            let is_followed = has_peers(options) || options.trust().is_some();
+            let is_followed = options.has_peers() || options.trust().is_some();
             if self.is_busy[Asker::Operator as usize] || !is_followed {
                 std::future::pending::<()>().await;
             }

@@ -9,7 +9,6 @@
 //! - The tokens that wait are limited in bytes. Further ones come again in the next round.
 
 use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
-use super::cluster::has_peers;
 use super::handler::{Publication, RequestHandler};
 use crate::runtime::files::token_files;
 use nkeys::KeyPairType;
@@ -78,7 +77,7 @@ impl TokenSync {
         }
         let offered = std::mem::take(&mut self.offered);
         self.offered_bytes = 0;
-        let trust = options.trust().filter(|_| has_peers(options));
+        let trust = options.trust().filter(|_| options.has_peers());
         let Some(Resolver::Full { interval, .. }) = trust.map(|trust| &trust.resolver) else {
             self.asks_at = Now::NEVER;
             return None;

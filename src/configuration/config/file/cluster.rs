@@ -153,10 +153,32 @@ fn routes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RouteUrl> {
 }
 
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut Cluster) {
+    let other = |reader: &mut Reader<'a>, part: &Field<'a>| match part.name() {
+        "timeout" => cluster.auth_timeout = span(reader, part),
+        "permissions" => {
+            let text = "invalid use of field \"authorization\": setting \"permissions\" within \
+                        cluster authorization block is deprecated";
+            reader.warn(field.position(), text);
+            let permissions = import_and_export(reader, part);
+            cluster.permissions.get_or_insert(permissions);
+        }
+        _ => part.misshapen(),
+    };
+    cluster.login = login(reader, field, ("cluster_authorization", "Cluster"), other);
+}
+
+/// Reads the one user of a block `authorization` between servers. Faults begin with `noun`, and
+/// `other` reads the parts that are no credentials.
+pub(super) fn login<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    (section, noun): (&str, &str),
+    mut other: impl FnMut(&mut Reader<'a>, &Field<'a>),
+) -> Option<Login> {
     let mut login = Login::default();
-    for part in reader.parts("cluster_authorization", field.map()) {
+    for part in reader.parts(section, field.map()) {
         let mut refuse = |what: &str| {
-            let reason = format!("Cluster authorization does not {what}");
+            let reason = format!("{noun} authorization does not {what}");
             reader.fault(field.position(), reason);
         };
         match part.name() {
@@ -165,21 +187,13 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
             "auth_callout" => refuse("support callouts"),
             "user" => part.text().clone_into(&mut login.user),
             "password" => login.password = Secret::new(part.text()),
-            "timeout" => cluster.auth_timeout = span(reader, &part),
-            "permissions" => {
-                let text = "invalid use of field \"authorization\": setting \"permissions\" within \
-                            cluster authorization block is deprecated";
-                reader.warn(field.position(), text);
-                let permissions = import_and_export(reader, &part);
-                cluster.permissions.get_or_insert(permissions);
-            }
-            _ => part.misshapen(),
+            _ => other(reader, &part),
         }
     }
     if login.user.is_empty() && !login.password.is_empty() {
         reader.fault(field.position(), "a password needs a user");
     }
-    cluster.login = Some(login).filter(|login| !login.user.is_empty());
+    Some(login).filter(|login| !login.user.is_empty())
 }
 
 fn import_and_export<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {

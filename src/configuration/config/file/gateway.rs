@@ -3,13 +3,12 @@
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
 use super::addresses::{advertise, listen, port};
-use super::cluster::{connect_retries, mutual, span, write_timeout};
+use super::cluster::{connect_retries, login, mutual, span, write_timeout};
 use super::unused::why_without_effect;
 use super::values::shown;
 use super::{Field, Placed, Reader, tls};
-use crate::config::cluster::{Login, RouteUrl};
+use crate::config::cluster::RouteUrl;
 use crate::config::gateway::{GATEWAY_PORT, Gateway, RemoteGateway};
-use crate::model::Secret;
 
 /// `gateway`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
@@ -60,26 +59,11 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 }
 
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut Gateway) {
-    let mut login = Login::default();
-    for part in reader.parts("gateway_authorization", field.map()) {
-        let mut refuse = |what: &str| {
-            let reason = format!("Gateway authorization does not {what}");
-            reader.fault(field.position(), reason);
-        };
-        match part.name() {
-            "users" => refuse("allow multiple users"),
-            "token" => refuse("support tokens"),
-            "auth_callout" => refuse("support callouts"),
-            "user" => part.text().clone_into(&mut login.user),
-            "password" => login.password = Secret::new(part.text()),
-            "timeout" => gateway.auth_timeout = span(reader, &part),
-            _ => part.misshapen(),
-        }
-    }
-    if login.user.is_empty() && !login.password.is_empty() {
-        reader.fault(field.position(), "a password needs a user");
-    }
-    gateway.login = Some(login).filter(|login| !login.user.is_empty());
+    let other = |reader: &mut Reader<'a>, part: &Field<'a>| match part.name() {
+        "timeout" => gateway.auth_timeout = span(reader, part),
+        _ => part.misshapen(),
+    };
+    gateway.login = login(reader, field, ("gateway_authorization", "Gateway"), other);
 }
 
 /// Of two entries with one name the last counts, as in nats-server.

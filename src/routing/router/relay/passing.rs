@@ -4,7 +4,7 @@
 use super::{Links, OpenLink};
 use crate::account::Accounts;
 use crate::cluster::{Family, LinkKind};
-use crate::interest::{Audience, Fanout, GroupFanout};
+use crate::interest::{Audience, Fanout, GroupFanout, sum_of_weights};
 use crate::lanes::{Origin, Routing};
 use crate::router::delivering::{Copy, Delivering};
 use crate::router::forwarding::{HANDED_ON, from_number};
@@ -128,12 +128,9 @@ impl<W: Watch> Delivering<'_, W> {
         if group.far.is_empty() {
             return false;
         }
-        let sum = group
-            .far
-            .iter()
-            .fold(0_u32, |sum, (_, weight)| sum.saturating_add(*weight));
+
         let mut nearest: Option<(Duration, Slot)> = None;
-        let number = self.rng.below(sum);
+        let number = self.rng.below(sum_of_weights(&group.far));
         let leaf = from_number(&group.far, number).find(|slot| {
             let link = self.taking_link(copy, fanout, group, *slot);
             let gateway = link.filter(|link| link.kind == LinkKind::GatewayOut);
@@ -174,10 +171,10 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
         let of_subject = self.links.way_back(slot, account, first.subject);
-        let sender = self
-            .links
-            .sender_of(&copy.routing)
-            .filter(|_| link.kind == LinkKind::Route);
+        let sender = match link.kind {
+            LinkKind::Route => self.links.sender_of(&copy.routing),
+            _ => None,
+        };
         let edge = sender
             .filter(|it| it.kind.is_leaf())
             .and_then(|it| it.edge.as_ref());

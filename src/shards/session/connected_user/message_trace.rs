@@ -214,8 +214,7 @@ impl ConnectedUser {
 /// Whether another server could find a destination in a message that this one does not trace. That
 /// destination has not been checked against the permissions of the publisher.
 fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
-    let options = &context.settings.options;
-    (options.cluster.is_some() || options.has_edges()) && headers::has(block, DESTINATION)
+    context.settings.options.has_peers() && headers::has(block, DESTINATION)
 }
 
 /// Where an account wants to hear of messages with a trace context, and whether this one is

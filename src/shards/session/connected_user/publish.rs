@@ -12,6 +12,8 @@ use trunkline_configuration::subject::{self, Mapped};
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
+use trunkline_protocols::protocol::route::delivery::is_ack;
+use trunkline_protocols::protocol::route::marks::may_be_marked;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::router::{Published, Publisher, Router};
 use trunkline_routing::services;
@@ -222,8 +224,7 @@ impl ConnectedUser {
             return true;
         }
         let reply = message.reply();
-        let is_reserved =
-            reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK.") || is_gateway_reply(reply);
+        let is_reserved = reply.starts_with(b"_R_.") || is_ack(reply) || may_be_marked(reply);
         if is_reserved {
             let text = format!("Publish Violation - Reply {}", quoted(reply));
             self.endpoint.log_seldom(&text, context);
@@ -291,8 +292,4 @@ fn trace_mapping(endpoint: &Endpoint, from: &[u8], to: &[u8], context: &mut Cont
         let [from, to] = [from, to].map(String::from_utf8_lossy);
         endpoint.line(&format!("<<- [MAPPING {from} -> {to}]"))
     });
-}
-
-fn is_gateway_reply(subject: &[u8]) -> bool {
-    subject.starts_with(b"_GR_.") || subject.starts_with(b"$GR.")
 }
