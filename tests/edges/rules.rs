@@ -153,3 +153,28 @@ fn each_account_of_a_leaf_node_has_its_own_link() {
         assert_eq!(subscriber.next().body, b"own");
     });
 }
+
+#[test]
+fn a_reload_of_what_routes_import_holds_for_leaf_nodes() {
+    let mut hubs = ["a", "b"].map(|name| Node::plan(Trunkline(1), name));
+    let open = cluster("hub", &hubs) + "leafnodes { @leaf }";
+    hubs.iter_mut().for_each(|hub| hub.run(&open));
+    let leaf = Node::leaf(Trunkline(1), "leaf", &hubs[0]);
+    let mut subscriber = leaf.subscriber(&["down.open", "down.secret", "last"]);
+    let mut heard_from = |hub: &Node| -> Vec<String> {
+        settle(hub, &leaf);
+        let mut publisher = hub.client();
+        for subject in ["down.open", "down.secret", "last"] {
+            publisher.raw.publish(subject, b"");
+        }
+        let messages = until_last(&mut subscriber).into_iter();
+        messages.map(|message| message.subject).collect()
+    };
+    assert_eq!(heard_from(&hubs[1]), ["down.open", "down.secret"]);
+
+    let denial = "@route, permissions { import { deny: down.secret } }";
+    hubs[0].reload(&open.replace("@route", denial));
+    assert_eq!(heard_from(&hubs[1]), ["down.open"]);
+    hubs[0].reload(&open);
+    assert_eq!(heard_from(&hubs[1]), ["down.open", "down.secret"]);
+}

@@ -8,7 +8,7 @@ use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::cluster::{LinkKind, Source};
 use crate::interest::Entry;
-use crate::router::Outboxes;
+use crate::router::{LinkTerms, Outboxes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_configuration::base::budget::price;
@@ -262,8 +262,14 @@ impl Router {
         self.charge(steps);
     }
 
-    /// Tells a link of the next name in the books. Returns `false` at the end.
-    pub fn tell_relayed_next(&mut self, slot: Slot, cursor: &mut RelayCursor) -> bool {
+    /// Tells a link of the next name in the books. Takes it back if only the permissions `before`
+    /// have imported it. Returns `false` at the end.
+    pub fn tell_relayed_next(
+        &mut self,
+        slot: Slot,
+        cursor: &mut RelayCursor,
+        before: Option<&LinkTerms>,
+    ) -> bool {
         let Some(relay) = self.links.relay.take() else {
             return false;
         };
@@ -273,7 +279,7 @@ impl Router {
             gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
             steps: price::LOOK_UP,
         };
-        let has_more = telling.list_next(&relay.books, &mut self.links, slot, cursor);
+        let has_more = telling.list_next(&relay.books, &mut self.links, slot, cursor, before);
         let steps = telling.steps;
         self.links.relay = Some(relay);
         self.charge(steps);
@@ -305,6 +311,7 @@ impl Telling<'_> {
         links: &mut Links,
         slot: Slot,
         cursor: &mut RelayCursor,
+        before: Option<&LinkTerms>,
     ) -> Option<()> {
         let link = links
             .get_mut(slot)
@@ -324,8 +331,15 @@ impl Telling<'_> {
         };
         let entry = entry_of(*account, name);
         if link.kind == LinkKind::Route {
+            let imports = |terms: &LinkTerms| terms.imports(entry.account, entry.pattern);
+            let is_withdrawn = before.is_some_and(imports) && !imports(&link.terms);
             for (origin, weight) in book.spokes(name) {
-                self.tell_route(link, entry, origin, weight);
+                if is_withdrawn {
+                    self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+                    link.tell(entry, origin, 0, self.accounts, self.outboxes);
+                } else {
+                    self.tell_route(link, entry, origin, weight);
+                }
             }
         } else if let weight @ 1.. = book.weight(name, link.listener()) {
             self.tell(link, entry, weight);

@@ -75,7 +75,7 @@ impl Listing {
     /// Tells the link of the next pattern. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
-            return router.tell_relayed_next(slot, cursor);
+            return router.tell_relayed_next(slot, cursor, self.before.as_ref());
         }
         let (before, mut steps) = (self.before.as_ref(), 0);
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
