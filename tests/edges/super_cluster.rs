@@ -2,7 +2,7 @@
 
 use super::domains::{await_copy, use_streams};
 use super::nodes::Brand::{self, Trunkline};
-use super::nodes::{Node, PAIRS, Port, cluster, dialling, each, gateway, settle_all};
+use super::nodes::{Node, PAIRS, Port, await_log, cluster, dialling, each, gateway, settle_all};
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
 use crate::support::{Folder, Launch, wait_until};
@@ -230,4 +230,37 @@ fn jetstream_with_a_gateway_needs_routes() {
         refusal.contains("JetStream cluster requires configured routes"),
         "{refusal}"
     );
+}
+
+/// Those that are up are more than the routes of one cluster.
+#[test]
+fn the_adoption_of_a_stream_waits_for_the_servers_of_all_clusters() {
+    let (mut east, mut west) = (
+        planned::<2>(Trunkline(1), "e"),
+        planned::<2>(Trunkline(1), "w"),
+    );
+    for (node, count) in west.iter_mut().zip([2, 5]) {
+        node.run(JETSTREAM);
+        let mut client = node.client();
+        client.add_stream("S", r#""subjects":["s"]"#);
+        (0..count).for_each(|_| drop(client.store("s", b"")));
+        node.kill();
+    }
+    let config = |name: &str, own: &[Node], other: &str, [first, second]: &[Node; 2]| {
+        let urls = [first, second].map(|it| it.url(Port::Gateway, ""));
+        let remote = format!("{{ name: {other}, urls: {urls:?} }}");
+        let gateway = format!("gateway {{ name: {name}, @gateway, gateways: [{remote}] }}\n");
+        cluster(name, own) + &gateway + JETSTREAM
+    };
+    let of_east = config("east", &east, "west", &west);
+    let of_west = config("west", &west, "east", &east);
+    east.iter_mut().for_each(|node| node.run(&of_east));
+    west[0].run(&of_west);
+    await_log(&[&east[0], &east[1], &west[0]], "Streams are adopted when");
+
+    west[1].run(&of_west);
+    let mut client = east[0].client();
+    await_catalog(&[&east[0], &east[1], &west[0], &west[1]]);
+    await_place(&mut client, "S", "west", 1);
+    assert_eq!(client.state("S")["last_seq"], 5);
 }

@@ -193,8 +193,9 @@ impl Coordinator {
         let others = others.filter(|(_, beat)| [0, self.roster.cluster].contains(&beat.cluster));
         let mut up: Vec<_> = others.map(|(peer, beat)| (peer, beat.offers)).collect();
         up.push((self.roster.me, self.own_offers()));
+        let expected = self.servers_expected();
         let lead = self.lead.as_mut().expect("it leads");
-        lead.offers.review(&up, self.setup.routes, self.time.now);
+        lead.offers.review(&up, expected, self.time.now);
     }
 
     fn follow_offer(
