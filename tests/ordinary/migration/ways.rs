@@ -5,7 +5,10 @@ use super::{LATEST, Site, client, files, nats, stop, trunkline};
 use crate::ordinary::copies::backups::{back_up, restore};
 use crate::ordinary::copies::{await_info, data, store};
 use crate::support::{Launch, Server};
+use std::convert::identity;
 use std::time::Duration;
+use trunkline::jetstream::archive::{Next, Reader};
+use trunkline::wire::s2::S2;
 
 const CHACHA: &str = "key: secret";
 const AES: &str = "key: secret, cipher: aes";
@@ -126,14 +129,14 @@ fn import_and_export_after_kills(minor: u32, keys: &str) {
 }
 
 /// Takes all streams to another server by their archives.
-fn move_by_archives(from: &Server, to: &Server) {
+fn move_by_archives(from: &Server, to: &Server, changed: fn(Vec<u8>) -> Vec<u8>) {
     // A restored stream is new, so a source would copy it again. These two stay behind.
     let stays = |name: &str| name.contains("SOURCING") || name.contains("MIRROR");
     for user in ["a", "b"] {
         let (from, to) = (&mut client(from, user), &mut client(to, user));
         for stream in streams(from).iter().filter(|name| !stays(name)) {
             let (request, archive) = back_up(from, stream);
-            let answer = restore(to, &request, &archive);
+            let answer = restore(to, &request, &changed(archive));
             assert!(answer["error"].is_null(), "{stream}: {answer}");
         }
     }
@@ -153,11 +156,46 @@ fn restore_there_and_back(minor: u32) {
     // Older versions archive the files of consumers, which they save late, but always at a stop.
     stop(server, "INT");
     let ours = sites[1].start(trunkline());
-    move_by_archives(&sites[0].start(nats(minor)), &ours);
+    move_by_archives(&sites[0].start(nats(minor)), &ours, identity);
     // nats-server forgets the ids in a restore, also from its own archives.
     let again = client(&ours, "a").request("gaps.0", &["Nats-Msg-Id: 6"], b"");
     assert_eq!(again.json()["duplicate"], true);
-    move_by_archives(&ours, &sites[2].start(nats(LATEST)));
+    move_by_archives(&ours, &sites[2].start(nats(LATEST)), identity);
+}
+
+/// Moves the index of a tar archive before the blocks, where early versions of 2.10 have it.
+fn with_index_first(archive: Vec<u8>) -> Vec<u8> {
+    let (mut reader, mut files) = (Reader::default(), Vec::new());
+    reader.take(&archive);
+    loop {
+        match reader.next(u64::from(u32::MAX)).expect("it is whole") {
+            Next::File(name, bytes) => files.push((name, bytes)),
+            Next::Unpacked(_) => {}
+            Next::End => break,
+            other => panic!("no part of a tar archive: {other:?}"),
+        }
+    }
+    files.sort_by_key(|(name, _)| (name.contains('/'), name != "msgs/index.db"));
+    let mut tar = tar::Builder::new(Vec::new());
+    for (name, bytes) in files {
+        let mut header = tar::Header::new_ustar();
+        header.set_size(bytes.len() as u64);
+        tar.append_data(&mut header, name, &bytes[..])
+            .expect("memory takes it");
+    }
+    let (plain, mut packed) = (tar.into_inner().expect("memory takes it"), Vec::new());
+    S2::new(true).wrap(std::iter::once(&plain[..]), &mut packed);
+    packed
+}
+
+#[test]
+fn the_index_of_an_archive_may_come_before_its_blocks() {
+    let sites = [(); 2].map(|()| Site::new(""));
+    let server = sites[0].start(nats(10));
+    fill(&server, 10);
+    stop(server, "INT");
+    let (theirs, ours) = (sites[0].start(nats(10)), sites[1].start(trunkline()));
+    move_by_archives(&theirs, &ours, with_index_first);
 }
 
 /// Timers that one server has begun end on the other.

@@ -1,5 +1,6 @@
 //! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory:
-//! its configuration, its blocks in order, its index, and then its consumers.
+//! its configuration, its blocks in order, its index, and then its consumers. Early versions of
+//! 2.10 have the index before the blocks.
 //!
 //! Tombstones remove messages as they come. The index then removes those that have left no trace.
 //! One that is newer than the blocks does not: the archive lacks what has replaced its messages.
@@ -75,8 +76,7 @@ impl Older {
             }
             (["msgs", "index.db"], Some(name)) => {
                 self.index = Index::read(&bytes, name, None);
-                let usable = self.index.as_ref().filter(|it| it.last <= self.last.0);
-                self.sweep = usable.map(|_| (1, 0));
+                self.sweep = Some((1, 0));
             }
             (["msgs", file], _) if file.strip_suffix(".idx").is_some() => {
                 return Err(failure(
@@ -124,7 +124,13 @@ impl Older {
     }
 
     pub(super) fn has_records(&self) -> bool {
-        self.read < self.block.len() || self.sweep.is_some()
+        self.read < self.block.len() || self.due_sweep().is_some()
+    }
+
+    /// The sweep waits until the blocks have reached the last sequence of the index.
+    fn due_sweep(&self) -> Option<(Sequence, u32)> {
+        let index = self.index.as_ref()?;
+        self.sweep.filter(|_| index.last <= self.last.0)
     }
 
     /// Removes the next message if the index does not have it.
@@ -154,7 +160,7 @@ impl Older {
         content: &mut Content,
         stream: &mut Stream,
     ) -> Result<Rest, ApiError> {
-        if let Some(place) = self.sweep {
+        if let Some(place) = self.due_sweep() {
             return Ok(self.sweep_on(stream, place));
         }
         let (number, slice) = (self.number, stream.log.slice());
