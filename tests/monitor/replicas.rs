@@ -80,6 +80,8 @@ fn look_at(launch: Launch) -> BTreeSet<String> {
     let (cluster, leader) = scene(launch);
     let meta_leader = cluster.catalog_leader();
     let (stream, catalog) = (&cluster[leader], &cluster[meta_leader]);
+    // It joins early: nats-server drops an answer if the inbox has not crossed the route yet.
+    let mut client = ApiClient::join(stream.server(), "");
     for (index, member) in cluster.members.iter().enumerate() {
         let page = member.page("/jsz?streams=1&raft=1&stream-leader-only=1");
         let meta = &page["meta_cluster"];
@@ -124,7 +126,6 @@ fn look_at(launch: Launch) -> BTreeSet<String> {
         "groups": [group, meta_group],
     });
     // Tools tell streams apart by their groups, also those with one replica.
-    let mut client = ApiClient::join(stream.server(), "");
     for name in ["A", "B"] {
         client.add_stream(name, r#""num_replicas":1"#);
     }
