@@ -15,10 +15,10 @@
 //! - A piece that was read for a client stays until the client has got it, or until a lap for
 //!   [`Shortage::None`]. So readers make progress with a cache of any size.
 
-use super::Log;
 use super::content::PIECE_BYTES;
 use super::files::Purpose;
 use super::orders::FileNumber;
+use super::{Log, Sequence};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -96,6 +96,12 @@ impl Cache {
     pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
         self.bytes += bytes_of(&range);
         self.pieces.push_back((file, range));
+    }
+
+    fn remove(&mut self, place: usize) {
+        let (_, range) = self.pieces.remove(place).expect("the caller has found it");
+        self.unvisited -= usize::from(place < self.unvisited);
+        self.bytes -= bytes_of(&range);
     }
 
     /// Nothing of these files is in memory any more.
@@ -219,13 +225,33 @@ impl Log {
                 }
                 // The first visit only takes back that it was used.
                 if (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1))) {
-                    cache.pieces.remove(place);
-                    cache.unvisited -= usize::from(place < cache.unvisited);
-                    cache.bytes -= bytes_of(range);
+                    cache.remove(place);
                 }
             }
             cache.written.pop_front();
             cache.written_bytes -= bytes_of(range);
+        }
+    }
+
+    /// Frees the piece of a message, which was read for a reader that will not come back. So a
+    /// backup neither grows the cache nor pushes out what others use.
+    pub fn free_passed(&mut self, sequence: Sequence) {
+        let (Some(files), Some(index)) = (&mut self.files, self.segments.index_of(sequence)) else {
+            return;
+        };
+        let (cache, segment) = (&mut files.cache, &mut self.segments[index]);
+        let (number, offset) = (
+            segment.number(),
+            segment.entry(sequence).map(|it| it.offset),
+        );
+        let durable = segment.file.as_ref().map_or(0, |file| file.durable);
+        let newest = cache.pieces.iter().enumerate().rev().take(FREES_A_SLICE);
+        let mut own = newest.filter(|(_, (file, range))| *file == number && range.end <= durable);
+        let found = own.find(|(_, (_, range))| offset.is_some_and(|at| range.contains(&at)));
+        if let Some((place, range)) = found.map(|(place, (_, range))| (place, range.clone()))
+            && (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1)))
+        {
+            cache.remove(place);
         }
     }
 

@@ -5,8 +5,8 @@ use super::super::segment::Segment;
 use super::crashes::Run;
 use super::model::Message;
 
-/// How many reads these messages take, of a log of 2 MB that is not in memory, and their bytes.
-fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
+/// A log of 2 MB that is not in memory.
+fn on_disk() -> Run {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(8 << 20);
     run.cache_bytes_max = 0;
@@ -18,7 +18,12 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
     run.settle();
     assert_eq!(run.log.cache_bytes(), 0);
     run.cache_bytes_max = u64::MAX;
-    let mut reads = 0;
+    run
+}
+
+/// How many reads these messages take, and their bytes.
+fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
+    let (mut run, mut reads) = (on_disk(), 0);
     for sequence in sequences {
         reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
         run.settle();
@@ -42,6 +47,26 @@ fn whole_pieces_are_read_for_consumers() {
     assert!(
         read((1..500).flat_map(|one| [one, one + 1000])).0 <= 8,
         "two at once"
+    );
+}
+
+#[test]
+fn a_reader_that_does_not_come_back_leaves_one_piece() {
+    let (mut run, mut awaited) = (on_disk(), None);
+    for sequence in 1..=2000 {
+        if matches!(run.log.get(sequence), Lookup::Reading) {
+            awaited
+                .replace(sequence)
+                .into_iter()
+                .for_each(|it| run.log.free_passed(it));
+            run.settle();
+            assert!(matches!(run.log.get(sequence), Lookup::Ready(_)));
+        }
+    }
+    assert!(
+        run.log.cache_bytes() < 600 << 10,
+        "{}",
+        run.log.cache_bytes()
     );
 }
 

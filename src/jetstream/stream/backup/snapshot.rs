@@ -31,6 +31,8 @@ pub(super) struct Snapshot {
     consumers: Vec<(ConsumerConfig, Vec<u8>)>,
     /// The next message, and the last one. `None`: all is written.
     left: Option<(Sequence, Sequence)>,
+    /// The last message that it had to wait for.
+    awaited: Option<Sequence>,
     chunk_bytes: usize,
     /// Chunks that may leave without an ack, now and at most.
     window: (usize, usize),
@@ -128,6 +130,7 @@ impl Stream {
             writer,
             consumers,
             left: Some((state.first, state.last)),
+            awaited: None,
             chunk_bytes,
             window: (window, window),
             sent: 0,
@@ -335,7 +338,12 @@ impl Snapshot {
             return Ok(true);
         };
         let bytes = match stream.log.get(sequence) {
-            Lookup::Reading => return Ok(false),
+            Lookup::Reading => {
+                if let Some(passed) = self.awaited.replace(sequence).filter(|it| *it != sequence) {
+                    stream.log.free_passed(passed);
+                }
+                return Ok(false);
+            }
             Lookup::Damaged => return Err(format!("500 message {sequence} is damaged")),
             Lookup::Gone => 0,
             Lookup::Ready(stored) => {

@@ -26,12 +26,14 @@ mod staging;
 use super::directory::{self, StoreDirectory};
 use crate::runtime::files::ownership;
 use crate::runtime::machine::capacity;
+use foldhash::quality::FixedState;
 use nats_reader::NatsReader;
 use nats_writer::NatsWriter;
 use own::OwnStore;
 use report::{Findings, Status, megabytes};
 use rustix::rand::{GetRandomFlags, getrandom};
 use staging::{Fingerprint, Staging};
+use std::hash::BuildHasher;
 use std::io;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
@@ -101,7 +103,7 @@ struct Tally {
     first: Option<Sequence>,
     messages: u64,
     bytes: u64,
-    digest: u32,
+    digest: u64,
 }
 
 impl Transfer {
@@ -299,7 +301,7 @@ impl Transfer {
                 &self.keys,
             )?)?),
         };
-        Status::show_during(entries.len(), |status| {
+        let mut copy = |status: &Status| {
             for entry in entries {
                 status.begin_stream(entry);
                 match self.copy_stream(source, entry, Some(&target), status) {
@@ -314,6 +316,12 @@ impl Transfer {
                 }
             }
             status.begin_flush();
+            Ok(true)
+        };
+        Status::show_during(entries.len(), |status| {
+            if !staging.flush_during(|| copy(status))?? {
+                return Ok(false);
+            }
             staging.make_durable().map(|()| true)
         })
     }
@@ -476,11 +484,8 @@ impl Entry {
 impl Tally {
     /// Returns the count of messages.
     fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
-        let (subject, headers) = (message.subject.as_bytes(), message.headers);
-        let lengths = (subject.len() as u64) << 32 | headers.len() as u64;
-        let numbers = [sequence, message.time, lengths].map(u64::to_le_bytes);
-        let parts = [numbers.as_flattened(), subject, headers, message.payload];
-        self.digest = parts.into_iter().fold(self.digest, crc32c::crc32c_append);
+        let parts = [message.subject.as_bytes(), message.headers, message.payload];
+        self.digest = FixedState::default().hash_one((self.digest, sequence, message.time, parts));
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
         self.messages += 1;

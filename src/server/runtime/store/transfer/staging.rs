@@ -12,10 +12,14 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 const UNFINISHED: &str = "jetstream.unfinished";
 const EXCHANGING: &str = ".exchanging";
 const LOCK: &str = "lock";
+const FLUSH_EVERY: Duration = Duration::from_millis(100);
 
 /// No file of a store lies deeper, and links may form a loop.
 const DEPTH_MAX: usize = 6;
@@ -131,6 +135,27 @@ impl Staging {
         let root = self.path.join(STORE);
         create_directories(&root).map_err(failure(&root))?;
         Ok(root)
+    }
+
+    /// Lets the disk write while `work` goes on, so that little is left for the last flush.
+    ///
+    /// # Errors
+    /// If a flush has failed. The kernel may not say so a second time.
+    pub(super) fn flush_during<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
+        let directory = File::open(&self.path).map_err(failure(&self.path))?;
+        let (is_running, end) = mpsc::channel::<()>();
+        thread::scope(|scope| {
+            let flusher = scope.spawn(move || -> io::Result<()> {
+                while end.recv_timeout(FLUSH_EVERY) == Err(RecvTimeoutError::Timeout) {
+                    rustix::fs::syncfs(&directory)?;
+                }
+                Ok(())
+            });
+            let result = work();
+            drop(is_running);
+            let flushed = flusher.join().expect("a flush does not panic");
+            flushed.map(|()| result).map_err(failure(&self.path))
+        })
     }
 
     /// Flushes the new store. If root has written it, it gets the owner of the directory that it
