@@ -14,6 +14,7 @@ use super::groups::{Group, GroupId};
 use super::patterns::Key;
 use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
+use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::{AccountId, Slot};
 use trunkline_configuration::base::key_map::KeyMap;
 use trunkline_configuration::base::key_table::KeyTable;
@@ -48,7 +49,20 @@ pub struct LinkInterest {
     link: Slot,
     plain: KeyTable,
     groups: KeyTable,
+    /// Stands for `plain` while very many patterns end.
+    sweep: Sweep,
 }
+
+/// Ends the patterns of a link in the order of their numbers, which is that of their memory. In the
+/// order of a hash table, each would cost several cache misses.
+#[derive(Debug, Default)]
+struct Sweep {
+    next: PatternId,
+    left: usize,
+}
+
+/// A sweep visits all patterns. It begins for a link that has at least this part of them.
+const SWEPT_PART: usize = 8;
 
 /// Subscriptions of one kind on another server.
 #[derive(Clone, Copy, Debug)]
@@ -86,11 +100,14 @@ impl Remote {
     }
 
     /// Appends the links of the list that begins at `at`.
-    pub(super) fn add_links(&self, mut at: u32, links: &mut Vec<Slot>) {
-        while let Some((link, next)) = self.entries.get(at) {
-            links.push(*link);
-            at = *next;
-        }
+    pub(super) fn add_links(&self, at: u32, links: &mut Vec<Slot>) {
+        links.extend(self.links(at));
+    }
+
+    fn links(&self, at: u32) -> impl Iterator<Item = Slot> {
+        let listed =
+            std::iter::successors(self.entries.get(at), |(_, next)| self.entries.get(*next));
+        listed.map(|(link, _)| *link)
     }
 
     /// Takes a link out of the list that begins at `first`. Returns the new beginning.
@@ -125,12 +142,13 @@ impl LinkInterest {
             link,
             plain: KeyTable::new(),
             groups: KeyTable::new(),
+            sweep: Sweep::default(),
         }
     }
 
     /// How many patterns and queue groups it has.
     pub fn len(&self) -> usize {
-        self.plain.len() + self.groups.len()
+        self.plain.len() + self.groups.len() + self.sweep.left
     }
 
     pub fn is_empty(&self) -> bool {
@@ -194,7 +212,8 @@ impl LinkInterest {
         Ok(was_listed)
     }
 
-    /// Ends one pattern or queue group. Returns whether there was one.
+    /// Does one step of ending all that it has. Returns whether there was something left. Once this
+    /// has begun, the link must announce nothing more.
     pub fn end_one(
         &mut self,
         interest: &mut Interest,
@@ -204,7 +223,29 @@ impl LinkInterest {
             let account = interest.patterns[pattern].layer().account();
             interest.remote.count_ended(account);
         };
-        if let Some(pattern) = self.plain.pop() {
+        let all = (interest.remote.announced).max(interest.patterns.bound() as usize);
+        if !self.plain.is_empty() && self.plain.len() * SWEPT_PART >= all {
+            self.sweep.left = std::mem::take(&mut self.plain).len();
+        }
+        if self.sweep.left > 0 {
+            let pattern = self.sweep.next;
+            assert!(
+                pattern < interest.patterns.bound(),
+                "what is left is still to come"
+            );
+            self.sweep.next += 1;
+            let wanted = interest
+                .patterns
+                .get(pattern)
+                .filter(|it| it.layer().is_links());
+            let first = wanted.map_or(NONE, |it| it.plain);
+            interest.budget.charge(price::NODE);
+            if interest.remote.links(first).any(|link| link == self.link) {
+                self.sweep.left -= 1;
+                count(interest, pattern);
+                self.list(interest, pattern, false, announce);
+            }
+        } else if let Some(pattern) = self.plain.pop() {
             count(interest, pattern);
             self.list(interest, pattern, false, announce);
         } else if let Some(group) = self.groups.pop() {
