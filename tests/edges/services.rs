@@ -217,7 +217,8 @@ fn replies_are_marked_on_gateways_and_plain_for_clients() {
         let step = |it| {
             format!(r#"INFO {{"gateway":"far","gateway_cmd":{it},"gateway_cmd_payload":"JEc="}}"#)
         };
-        outbound.tell(&format!("{}\r\nRS+ $G there\r\n{}\r\n", step(2), step(3)));
+        let list = "RS+ $G there\r\nRS+ $G wild.>";
+        outbound.tell(&format!("{}\r\n{list}\r\n{}\r\n", step(2), step(3)));
         let mut client = node.subscriber(&["here"]);
         let mut next_message = || {
             let mut lines = std::iter::repeat_with(|| outbound.line());
@@ -246,5 +247,26 @@ fn replies_are_marked_on_gateways_and_plain_for_clients() {
         assert_eq!(client.next().reply, "theirs");
         client.send("theirs", "", &[], b"");
         assert_eq!(next_message(), format!("RMSG $G {mark}.theirs 0"));
+
+        // The wildcard may be of another client, on another server than the requester's.
+        inbound.say(&format!("RMSG $G here {mark}.wild.1 0\r\n\r\n"));
+        assert_eq!(client.next().reply, "wild.1");
+        client.send("wild.1", "", &[], b"");
+        assert_eq!(next_message(), format!("RMSG $G {mark}.wild.1 0"));
+    });
+}
+
+#[test]
+fn the_subscriptions_of_leaf_nodes_are_counted() {
+    const SYSTEM: &str = "accounts { \"$SYS\" { users: [{ user: sys, password: p }] } }";
+    each(&[Trunkline(2), NatsServer], |brand| {
+        let hub = Node::hub(brand, SYSTEM);
+        let leaf = Node::leaf(Trunkline(1), "leaf", &hub);
+        let _subscribers = [&hub, &leaf].map(|node| node.subscriber(&["orders.*", "other"]));
+        settle_all(&[&hub, &leaf]);
+        let mut system = subscribed(hub.client_of("sys"), &["answer"]);
+        let body = br#"{"acc": "$G", "subject": "orders.1"}"#;
+        system.send("$SYS.REQ.ACCOUNT.NSUBS", "answer", &[], body);
+        assert_eq!(system.next().payload(), b"2");
     });
 }

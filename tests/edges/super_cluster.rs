@@ -1,7 +1,7 @@
 //! JetStream across gateways: one catalog, and each stream in one cluster.
 
 use super::domains::{await_copy, use_streams};
-use super::nodes::Brand::{self, Trunkline};
+use super::nodes::Brand::{self, NatsServer, Trunkline};
 use super::nodes::{Node, PAIRS, Port, await_log, cluster, dialling, each, gateway, settle_all};
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
@@ -215,6 +215,17 @@ fn a_cluster_without_jetstream_uses_the_streams_of_another_one() {
         });
         use_streams(west.client(), "$JS.API", "", "S", wait);
     });
+}
+
+#[test]
+fn the_log_tells_of_the_other_brand_with_jetstream_behind_a_gateway() {
+    let (mut east, mut west) = (
+        planned::<2>(Trunkline(1), "e"),
+        planned::<2>(NatsServer, "w"),
+    );
+    run("east", &mut east, ("west", &west[0]), "");
+    run("west", &mut west, ("east", &east[0]), "");
+    east[0].await_log("A nats-server with JetStream is behind this gateway");
 }
 
 #[test]

@@ -423,6 +423,18 @@ mod tests {
     }
 
     #[test]
+    fn each_new_reason_for_a_failure_is_logged() {
+        use trunkline_configuration::base::log::Level;
+        let mut hubs = hubs(&["nats://a"]);
+        let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|why| {
+            let (dial, _) = next(&mut hubs);
+            hubs.dial_failed(&dial, why, Now::ZERO);
+            matches!(&hubs.take_effects()[..], [Effect::Log(it)] if it.level == Level::Error)
+        });
+        assert_eq!(logged, [true, false, true, false]);
+    }
+
+    #[test]
     fn a_lame_duck_dials_no_more() {
         let mut hubs = hubs(&["nats://a"]);
         hubs.enter_lame_duck();

@@ -8,6 +8,8 @@ use trunkline_configuration::base::log::Level;
 
 /// The log repeats a failure so seldom.
 const LOGGED_EVERY: Duration = Duration::from_secs(60);
+/// So many different reasons are logged in that time.
+const LOGGED_REASONS_MAX: usize = 4;
 /// A link that ends sooner counts as a dial that has failed.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Another server may have written the text of a failure.
@@ -56,6 +58,8 @@ pub(super) struct Retries {
     not_before: Now,
     last_error: Option<String>,
     logged_at: Option<Now>,
+    /// The reasons that the log has had since then.
+    logged: Vec<String>,
 }
 
 impl Retries {
@@ -67,6 +71,7 @@ impl Retries {
             not_before: Now::ZERO,
             last_error: None,
             logged_at: None,
+            logged: Vec::new(),
         }
     }
 
@@ -105,11 +110,19 @@ impl Retries {
         self.mark_refused(why, wait, now);
         self.attempts = self.attempts.saturating_add(1);
         let why = self.last_error.clone().unwrap_or_default();
-        let is_news = |at| now.since(at) >= LOGGED_EVERY || !wait.is_zero();
-        if !self.logged_at.is_none_or(is_news) {
+        if self
+            .logged_at
+            .is_none_or(|at| now.since(at) >= LOGGED_EVERY)
+        {
+            self.logged_at = Some(now);
+            self.logged.clear();
+        }
+        let is_news = self.logged.len() < LOGGED_REASONS_MAX && !self.logged.contains(&why);
+        if is_news {
+            self.logged.push(why.clone());
+        } else if wait.is_zero() {
             return (Level::Debug, why);
         }
-        self.logged_at = Some(now);
         (Level::Error, why)
     }
 

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ClientNumber, ShardId};
 use trunkline_jetstream::home::Purging;
-use trunkline_routing::cluster::EDGE_SHARD;
+use trunkline_routing::cluster::{EDGE_SHARD, Family, LinkKind};
 use trunkline_shards::session::moving::Immovable;
 use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::survey::WantedSubscriptions;
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, WantedSubscriptions};
 
 /// A page that has an answer in the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,6 +166,19 @@ impl MonitorContext {
             let found = scan.subscriptions(shard, &wanted, 0, 0).await;
             count += found.map_err(text_of)?.1;
         }
+        let leafs = WantedEdges {
+            account: wanted.account,
+            detail: EdgeDetail::Listed,
+            ..WantedEdges::all(Family::Leafs)
+        };
+        let leafs = scan.edges(leafs).await.map_err(text_of)?;
+        let spokes = leafs
+            .iter()
+            .filter(|it| it.link.facts.kind() == LinkKind::Spoke);
+        let theirs = spokes.flat_map(EdgeRecord::subscriptions);
+        count += theirs
+            .filter(|it| wanted.takes(&it.pattern, &it.queue))
+            .count();
         Ok(count)
     }
 

@@ -38,7 +38,7 @@ use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_routing::cluster::Family;
-use trunkline_routing::interest::{Interest, Listed, SubscriptionId};
+use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 
@@ -276,6 +276,19 @@ pub struct WantedSubscriptions {
 }
 
 impl WantedSubscriptions {
+    /// Whether the conditions on the pattern and the queue group hold.
+    pub fn takes(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        let holds = |wanted: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
+            wanted.as_ref().is_none_or(|wanted| relation(wanted))
+        };
+        holds(&self.subject, &|subject| reaches(pattern, subject))
+            && holds(&self.within, &|outer| covers(outer, pattern))
+            && holds(&self.meeting, &|other| {
+                intersection(other, pattern).is_some()
+            })
+            && holds(&self.queue, &|wanted| wanted == queue)
+    }
+
     /// The bytes that are read to compare a subscription to this pattern.
     fn compared_bytes(&self, pattern: &[u8]) -> usize {
         let texts = [&self.subject, &self.within, &self.meeting].into_iter();
@@ -520,6 +533,7 @@ impl<'a> Survey<'a> {
     }
 
     fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &WantedSubscriptions) -> bool {
+        let interest = self.sessions.router.interest();
         let is_of = |owner: Description<'_>| {
             let account = wanted.account;
             account.is_none_or(|account| account == owner.account())
@@ -529,25 +543,7 @@ impl<'a> Survey<'a> {
             .as_ref()
             .is_none_or(|slots| slots.contains(&slot))
             && self.sessions.slots.client_in(slot).is_some_and(is_of)
-            && wanted
-                .subject
-                .as_ref()
-                .is_none_or(|subject| reaches(self.sessions.router.interest(), id, subject))
-            && self.is_related(id, wanted)
-    }
-
-    /// Whether the pattern and the queue group of a subscription are wanted.
-    fn is_related(&self, id: SubscriptionId, wanted: &WantedSubscriptions) -> bool {
-        let interest = self.sessions.router.interest();
-        let pattern = interest.wish_of(id).1;
-        let holds = |wanted: &Option<Box<[u8]>>, relation: &dyn Fn(&[u8]) -> bool| {
-            wanted.as_ref().is_none_or(|wanted| relation(wanted))
-        };
-        holds(&wanted.within, &|outer| covers(outer, pattern))
-            && holds(&wanted.meeting, &|other| {
-                intersection(other, pattern).is_some()
-            })
-            && holds(&wanted.queue, &|queue| *interest.queue_of(id) == *queue)
+            && wanted.takes(interest.wish_of(id).1, &interest.queue_of(id))
     }
 }
 
@@ -576,8 +572,8 @@ impl Sums {
     }
 }
 
-fn reaches(interest: &Interest, id: SubscriptionId, subject: &[u8]) -> bool {
-    match (Pattern::new(interest.wish_of(id).1), Subject::new(subject)) {
+fn reaches(pattern: &[u8], subject: &[u8]) -> bool {
+    match (Pattern::new(pattern), Subject::new(subject)) {
         (Some(pattern), Some(subject)) => pattern.matches(subject),
         _ => false,
     }

@@ -68,7 +68,7 @@ impl Router {
             .find(|link| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster());
         // A leaf node must not lead replies to a cluster of its choice.
         let leaf = self.links.get(from).filter(|link| link.kind.is_leaf());
-        let link = leaf.or(gateway);
+        let (link, is_gateway) = (leaf.or(gateway), leaf.is_none());
         let publishes_anew = link.is_some_and(|link| !link.is_trunkline && !link.kind.is_leaf());
         let pattern = Pattern::new(reply).filter(|pattern| pattern.is_literal());
         let (Some(slot), Some(pattern)) = (link.map(|link| link.id.slot), pattern) else {
@@ -78,12 +78,22 @@ impl Router {
             .interest
             .answer(Scope::published(account), reply, &mut Memo::default());
         let recipients = known.map(|known| known.answer.recipients());
-        if matches!(recipients, Some(Recipients::Many(all)) if all.links.contains(&slot)) {
-            return;
-        }
-        let has_others = !matches!(recipients, None | Some(Recipients::None));
+        // A wildcard that is known may be of another client than the requester.
+        let (is_covered, has_others) = match recipients {
+            None | Some(Recipients::None) => (false, false),
+            Some(Recipients::Many(all)) if all.links.contains(&slot) => {
+                let is_alone = all.targets.is_empty() && all.groups.is_empty();
+                (
+                    true,
+                    !is_alone || !all.shards.is_empty() || all.links.len() > 1,
+                )
+            }
+            Some(_) => (false, true),
+        };
         let mark = Some(mark).filter(|_| !(publishes_anew && has_others));
-        let Some(relay) = &mut self.links.relay else {
+        let is_needed =
+            !is_covered || mark.is_some() && is_gateway && !self.interest.is_linked(account, reply);
+        let Some(relay) = self.links.relay.as_mut().filter(|_| is_needed) else {
             return;
         };
         let WaysBack { links, ends } = &mut relay.ways_back;

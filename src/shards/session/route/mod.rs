@@ -272,6 +272,11 @@ impl Route {
         }
         // The JetStream of another cluster of nats-servers is no part of this one.
         if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
+            if announced.weight > 0 && account.is_some() && account == terms.replicates_in {
+                let text = "A nats-server with JetStream is behind this gateway. Only one brand may \
+                            run JetStream in a super-cluster: turn it off on one side";
+                self.endpoint.log_seldom(text, context);
+            }
             return;
         }
         // An account that is not loaded yet is not the system account.
