@@ -10,6 +10,7 @@
 //! | `cluster` | the catalog of a cluster, and the coordinator of each server |
 //! | `replica` | keeps a log in step with those on other servers |
 //! | `consensus` | Raft groups |
+//! | `mqtt` | the keeper of MQTT sessions, retained messages and wills |
 //! | `foreign` | the files of nats-server, for import and export |
 //! | `codec` | numbers and strings in entries and frames |
 //! | `account_directory` | the name of an account's directory |
@@ -44,6 +45,7 @@ pub mod errors;
 pub mod foreign;
 pub mod home;
 pub mod json;
+pub mod mqtt;
 mod patterns;
 pub mod replica;
 pub mod schedule;

@@ -30,6 +30,7 @@ mod labels;
 mod leaf_remotes;
 mod leafnodes;
 mod mappings;
+mod mqtt;
 mod operators;
 mod permissions;
 mod proxies;

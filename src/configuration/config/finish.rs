@@ -323,10 +323,31 @@ fn check(options: &Options) -> Result<(), Contradiction> {
         return contradiction(&["websocket"], format!("{text} {}", go_quote(cookie)));
     }
     check_replication(options)?;
+    check_mqtt(options)?;
     check_callout(options)?;
     check_certificates_count(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
+}
+
+/// The texts are nats-server's.
+fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
+    let Some(mqtt) = &options.mqtt else {
+        return Ok(());
+    };
+    let has_name = options
+        .server_name
+        .as_ref()
+        .is_some_and(|name| !name.is_empty());
+    let text = if !has_name && (options.cluster.is_some() || options.gateway.is_some()) {
+        "mqtt requires server name to be explicitly set"
+    } else if options.jetstream.is_none() && !options.has_peers() {
+        "mqtt requires JetStream to be enabled if running in standalone mode"
+    } else {
+        return check_default_user(options, mqtt.no_auth_user.as_deref(), &["mqtt"]);
+    };
+    let (keys, text) = (&["mqtt"], text.to_owned());
+    Err(Contradiction { keys, text })
 }
 
 /// What JetStream needs in a cluster. The first three texts are nats-server's.

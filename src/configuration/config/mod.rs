@@ -24,6 +24,7 @@ pub mod language;
 pub mod leafnodes;
 pub mod log;
 pub mod memory;
+pub mod mqtt;
 mod options;
 pub mod pin;
 pub mod placement;

@@ -88,12 +88,29 @@ impl Options {
     }
 
     fn certified_ways(&self) -> CertifiedWays {
-        use ConnectionType::{Http, Leafnode, Standard, Websocket};
-        let maps = |kind: &ConnectionType| self.tls_of(*kind).is_some_and(|tls| tls.map);
+        use ConnectionType::{Http, Leafnode, Mqtt, MqttWebsocket, Standard, Websocket};
+        let maps = |kind: &ConnectionType| self.maps_certificates(*kind);
         let shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
         let leaf = Some(Leafnode).filter(|_| shares_users);
-        let ways = [Some(Standard), Some(Websocket), Some(Http), leaf];
+        let ways = [
+            Some(Standard),
+            Some(Websocket),
+            Some(Http),
+            leaf,
+            Some(Mqtt),
+            Some(MqttWebsocket),
+        ];
         CertifiedWays(ways.map(|kind| kind.filter(maps)))
+    }
+
+    /// As in nats-server, the block `mqtt` also decides for MQTT over WebSocket.
+    fn maps_certificates(&self, kind: ConnectionType) -> bool {
+        let kind = if kind.is_mqtt() {
+            ConnectionType::Mqtt
+        } else {
+            kind
+        };
+        self.tls_of(kind).is_some_and(|tls| tls.map)
     }
 
     /// The operators, in operator mode.
@@ -119,6 +136,11 @@ impl Options {
             .http_gateway
             .as_ref()
             .map(|_| (ConnectionType::Http, None, None));
+        let mqtt = self.mqtt.iter().flat_map(|own| {
+            let auth = own.auth.as_ref().filter(|_| self.trust().is_none());
+            [ConnectionType::Mqtt, ConnectionType::MqttWebsocket]
+                .map(|kind| (kind, auth, own.no_auth_user.as_deref()))
+        });
         let usual = self.access();
         let of_leafs = self.leaf_port().into_iter().flat_map(|leaf| {
             [ConnectionType::Leafnode, ConnectionType::LeafnodeWebsocket]
@@ -127,8 +149,9 @@ impl Options {
         websocket
             .into_iter()
             .chain(gateway)
+            .chain(mqtt)
             .filter_map(move |(kind, auth, no_auth_user)| {
-                let maps_certificates = self.tls_of(kind).is_some_and(|tls| tls.map);
+                let maps_certificates = self.maps_certificates(kind);
                 let is_usual = auth.is_none()
                     && no_auth_user.is_none()
                     && maps_certificates == usual.maps_certificates;
@@ -147,9 +170,10 @@ impl Options {
     pub fn tls_of(&self, kind: ConnectionType) -> Option<&Tls> {
         match kind {
             ConnectionType::Leafnode => self.leaf_port()?.tls.as_ref(),
-            ConnectionType::Websocket | ConnectionType::LeafnodeWebsocket => {
-                self.websocket.as_ref()?.tls.as_ref()
-            }
+            ConnectionType::Mqtt => self.mqtt.as_ref()?.tls.as_ref(),
+            ConnectionType::Websocket
+            | ConnectionType::LeafnodeWebsocket
+            | ConnectionType::MqttWebsocket => self.websocket.as_ref()?.tls.as_ref(),
             ConnectionType::Http => self.http_gateway.as_ref()?.tls.as_ref(),
             _ => self.tls.as_ref(),
         }

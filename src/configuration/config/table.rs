@@ -30,6 +30,7 @@ use super::labels::Labels;
 use super::leafnodes::Leafnodes;
 use super::log::{LogFormat, RemoteSyslog};
 use super::memory::MemoryBudget;
+use super::mqtt::Mqtt;
 use super::pin::Pin;
 use super::placement::Placement;
 use super::source::ConfigFile;
@@ -432,6 +433,11 @@ options! {
         websocket: Option<Websocket> = block(MAP) {
             help: "WebSocket for clients; its keys are below",
             keys: &["websocket", "ws"], reload: Compared("Websocket", Effect::Refused, compare::websocket),
+        }
+        // `None` without a port for MQTT.
+        mqtt: Option<Mqtt> = block(MAP) {
+            help: "MQTT 3.1.1 and 5 for devices; its keys are below",
+            keys: &["mqtt"], reload: Compared("MQTT", Effect::Applied, compare::mqtt),
         }
         http_gateway: Option<HttpGateway> = block(MAP) {
             help: "Publishing, requests and subscriptions over plain HTTP; its keys are below",

@@ -119,6 +119,11 @@ impl ConnectionType {
         )
     }
 
+    #[inline]
+    pub fn is_mqtt(self) -> bool {
+        matches!(self, ConnectionType::Mqtt | ConnectionType::MqttWebsocket)
+    }
+
     /// All types with their names in configurations and tokens.
     pub const NAMES: [(&str, ConnectionType); 8] = [
         ("STANDARD", ConnectionType::Standard),

@@ -96,7 +96,8 @@ impl Held {
         };
         let log = log
             .min(self.stream.feeds_next_time())
-            .min(self.stream.transfers_next_time());
+            .min(self.stream.transfers_next_time())
+            .min(self.stream.keeper_next_time(time));
         stream.min(consumers).max(earliest).min(log)
     }
 

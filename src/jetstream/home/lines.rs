@@ -1,5 +1,5 @@
-//! What a host does for mirrors, sources and backups: their subscriptions and their messages. *Hot
-//! path* of such streams.
+//! What a host does for mirrors, sources, backups and MQTT: their subscriptions and their messages.
+//! *Hot path* of such streams.
 
 use super::Home;
 use super::host::Host;
@@ -21,6 +21,8 @@ impl Host {
                 room.account = cluster.room(&self.limits, held.stream.config());
             }
             held.stream.take_from_origin(id, message, &room, time);
+        } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
+            held.stream.take_for_keeper(message.payload, time);
         } else {
             held.stream.take_for_transfer(line, message, time);
         }
@@ -36,6 +38,7 @@ impl Host {
         let mut rest = Rest::Idle;
         if is_serving {
             rest = stream.run_feeds(&self.responder.account, &room, time);
+            rest = rest.or(stream.run_keeper(&room, time));
         } else {
             // A cluster counts only the streams that serve.
             room.account = room.account.saturating_sub(stream.log().bytes());
@@ -50,6 +53,7 @@ impl Host {
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.stop_feeds(is_for_good);
             held.stream.stop_transfers();
+            held.stream.stop_keeper();
             self.serve_lines(key);
         }
     }

@@ -145,6 +145,7 @@ impl Host {
             !held.stream.log().wants_retry()
                 && !held.stream.config().has_origins()
                 && !held.stream.has_transfers()
+                && !held.stream.has_keeper()
         };
         (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
             && !self.damaged.contains(&slot.name)

@@ -24,7 +24,7 @@ pub enum Rest {
 
 impl Rest {
     /// Why a search of the log has ended without a result.
-    pub(super) fn of_search(log: &Log) -> Rest {
+    pub(crate) fn of_search(log: &Log) -> Rest {
         match log.awaits_index() {
             true => Rest::Reading,
             false => Rest::More,

@@ -16,6 +16,7 @@
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
 //! - `sourcing` copies the messages of other streams, and `backup` sends and takes archives.
+//! - `keeping` runs the keeper of MQTT sessions.
 //! - `following` makes it one of several replicas.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
@@ -32,6 +33,7 @@ mod disk;
 mod following;
 mod ids;
 mod job;
+mod keeping;
 mod memo;
 mod mending;
 mod outgoing;
@@ -63,6 +65,7 @@ use admission::Admission;
 use backup::Backups;
 use damage::Damage;
 use job::Jobs;
+use keeping::Keeping;
 use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
@@ -125,6 +128,8 @@ pub struct Stream {
     /// `None` if it has never had an origin.
     sourcing: Option<Box<Sourcing>>,
     backups: Option<Box<Backups>>,
+    /// `None` unless it is the stream of MQTT clients.
+    keeping: Option<Box<Keeping>>,
     /// It is filled from an archive, and not whole yet.
     is_restoring: bool,
     replies: Replies,
@@ -163,6 +168,7 @@ impl Stream {
     ) -> Stream {
         let mut stream = Stream {
             admission: Admission::new(&config, &server, seed),
+            keeping: Keeping::of_stream(&config.name),
             server,
             account: AccountLimits::default(),
             random: Secrets::from_seed(seed),
@@ -241,7 +247,10 @@ impl Stream {
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
         let queued = self.sourcing.as_ref().map_or(0, |own| own.bytes());
-        self.log.memory().index + (self.admission.ids_bytes() + self.timers.bytes() + queued) as u64
+        let of_sessions = self.keeper().map_or(0, |keeper| keeper.bytes().0);
+        of_sessions
+            + self.log.memory().index
+            + (self.admission.ids_bytes() + self.timers.bytes() + queued) as u64
     }
 
     /// About the memory for the stream itself and its consumers.
@@ -249,6 +258,7 @@ impl Stream {
         (self.config_bytes + self.consumers.bytes()) as u64
             + self.log.memory().removed_states
             + self.log.states_bytes()
+            + self.keeper().map_or(0, |keeper| keeper.bytes().1)
     }
 
     /// Says how much more memory the stream and its consumers may take. Without any, consumers go

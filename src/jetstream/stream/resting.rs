@@ -52,6 +52,7 @@ impl Resting {
         if !is_empty && have_times
             || is_restoring
             || config.has_origins()
+            || config.name == crate::mqtt::STREAM
             || has_open_damage(states)
         {
             return None;

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `.` | the configuration of the stream |
 //! | `.sources` | how far its sources are |
+//! | `.mqtt7` | the MQTT session with the number 7 |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
@@ -21,6 +22,7 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
+use crate::mqtt;
 use crate::store::{Applied, CONFIG_STATE, Doubt, FileOp, Log, MARK_STATE, SavedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -193,7 +195,7 @@ impl Stream {
         let Some(name) = self.log.outdated_state() else {
             return false;
         };
-        if self.role != Role::Leading || *name == *MARK_STATE {
+        if self.role != Role::Leading || *name == *MARK_STATE || mqtt::is_state(&name) {
             self.log.rewrite_state(&name);
             return true;
         }
@@ -229,6 +231,9 @@ impl Stream {
                 is_restoring: self.is_restoring,
             }));
         }
+        if mqtt::is_state(name) {
+            return self.keeper()?.whole_state(name);
+        }
         if name == POSITIONS {
             return self.sourcing.as_ref().map(|own| own.saved());
         }
@@ -257,6 +262,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
         None if name == POSITIONS => are_positions(saved),
+        None if mqtt::is_state(name) => mqtt::is_readable(saved),
         None => name == MARK_STATE || progress(saved).is_some(),
     }
 }

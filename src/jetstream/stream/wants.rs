@@ -11,6 +11,9 @@ pub enum Line {
     /// The acks of the snapshot with this number.
     Snapshot(u8),
     Restore,
+    /// The frames for a keeper, under its own subject and under that of the domain.
+    Agents,
+    AgentsOfDomain,
 }
 
 /// What the host must do, in this order.
@@ -44,7 +47,7 @@ impl Stream {
     /// Whether it may have a [`Want`].
     #[inline]
     pub fn has_lines(&self) -> bool {
-        self.sourcing.is_some() || self.backups.is_some()
+        self.sourcing.is_some() || self.backups.is_some() || self.keeping.is_some()
     }
 
     pub fn next_want(&mut self) -> Option<Want> {
@@ -52,6 +55,8 @@ impl Stream {
             .sourcing
             .as_mut()
             .and_then(|own| own.next_want(&self.log));
-        of_feeds.or_else(|| self.backups.as_mut()?.wants.pop_front())
+        of_feeds
+            .or_else(|| self.backups.as_mut()?.wants.pop_front())
+            .or_else(|| self.keeping.as_mut()?.next_want())
     }
 }

@@ -64,6 +64,9 @@ pub struct ClientInfo {
     pub kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_type: String,
+    /// Of an MQTT client.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub client_id: String,
     /// For a message of a fast batch: its own reply subject, which tells the stream what it is.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,

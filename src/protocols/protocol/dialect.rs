@@ -24,6 +24,8 @@ pub enum Dialect {
     /// The same for the server's own sessions, but always with the subject by which a message was
     /// routed. They act on it, and only that one has passed permissions and exports.
     Internal,
+    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here give the form for the log.
+    Mqtt,
 }
 
 impl Dialect {
@@ -33,6 +35,7 @@ impl Dialect {
         match self {
             Dialect::Msg => message.header_len.is_none(),
             Dialect::Hmsg | Dialect::Internal => true,
+            Dialect::Mqtt => false,
         }
     }
 
@@ -40,7 +43,7 @@ impl Dialect {
     pub fn write(self, head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> usize {
         match self {
             Dialect::Msg => client::write_without_headers(head, message, into),
-            Dialect::Hmsg | Dialect::Internal => client::write(head, message, into),
+            Dialect::Hmsg | Dialect::Internal | Dialect::Mqtt => client::write(head, message, into),
         }
     }
 
@@ -48,6 +51,7 @@ impl Dialect {
     pub fn read_line(self, line: &[u8]) -> Option<Line<'_>> {
         match self {
             Dialect::Msg | Dialect::Hmsg | Dialect::Internal => client::read_line(line),
+            Dialect::Mqtt => None,
         }
     }
 }

@@ -30,6 +30,8 @@ pub struct ServerInfo {
     pub is_for_websocket: bool,
     /// The host and port that clients of a WebSocket get, if the server has any.
     pub websocket: Option<(String, u16)>,
+    /// For the monitor.
+    pub mqtt_port: Option<u16>,
     /// Lame duck mode: the server will stop soon, and clients should reconnect to another one.
     pub ldm: bool,
     pub jetstream: bool,
@@ -165,6 +167,7 @@ impl ServerInfo {
             topology: Arc::default(),
             is_for_websocket: false,
             websocket: None,
+            mqtt_port: None,
             ldm: false,
             jetstream: options.jetstream.is_some(),
             domain: options

@@ -12,12 +12,14 @@
 //! | [`info`] | the JSON of `INFO` |
 //! | [`headers`] | header blocks |
 //! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
+//! | [`mqtt`] | MQTT 3.1.1 and 5 |
 
 pub mod connect;
 pub mod dialect;
 pub mod headers;
 pub mod info;
 pub mod message;
+pub mod mqtt;
 pub mod op;
 pub mod parser;
 pub mod refused;

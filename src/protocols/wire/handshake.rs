@@ -49,6 +49,8 @@ pub struct Greeting {
     pub is_leaf: bool,
     /// That leaf node is offered no S2.
     pub keeps_frames: bool,
+    /// The request for a WebSocket is that of an MQTT client, which gets no `INFO`.
+    pub is_mqtt: bool,
 }
 
 impl Greeting {
@@ -59,6 +61,7 @@ impl Greeting {
         names_client: true,
         is_leaf: false,
         keeps_frames: false,
+        is_mqtt: false,
     };
 }
 

@@ -33,6 +33,8 @@ pub struct ListenerPolicy {
     pub gateway: Option<Arc<HttpGateway>>,
     /// The connections are those of leaf nodes.
     pub is_for_leafs: bool,
+    /// The connections speak MQTT.
+    pub is_for_mqtt: bool,
 }
 
 /// What the clients of a listener learn about TLS before they use it.
@@ -58,7 +60,11 @@ impl TlsOffer {
 impl ListenerPolicy {
     /// Whether there is a stage between the sockets and the sessions of this listener.
     pub fn has_stages(&self) -> bool {
-        self.proxy_protocol || self.tls.is_some() || self.websocket.is_some() || self.is_for_leafs
+        self.proxy_protocol
+            || self.tls.is_some()
+            || self.websocket.is_some()
+            || self.is_for_leafs
+            || self.is_for_mqtt
     }
 
     /// Whether the thread for HTTP accepts its connections, instead of shard 0.
@@ -72,6 +78,7 @@ impl ListenerPolicy {
             Some(_) => ConnectionType::Websocket,
             None if self.gateway.is_some() => ConnectionType::Http,
             None if self.is_for_leafs => ConnectionType::Leafnode,
+            None if self.is_for_mqtt => ConnectionType::Mqtt,
             None => ConnectionType::Standard,
         }
     }

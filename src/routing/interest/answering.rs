@@ -18,6 +18,7 @@ use std::sync::Arc;
 use trunkline_configuration::base::budget::{Budget, price};
 use trunkline_configuration::base::ids::{ShardSet, Slot};
 use trunkline_configuration::base::limits::{SCRATCH_KEPT, SHARDS_MAX};
+use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 use trunkline_configuration::subject::Subject;
 
 /// An answer, with what delivering needs beside it.
@@ -169,6 +170,9 @@ impl Interest {
             shards = remote.digest.shards_for(Layer::links(account), bytes);
             scratch.match_layer(patterns, Layer::links(account), subject, hash);
             patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
+        }
+        if bytes.starts_with(PRIVATE_PREFIX.as_bytes()) {
+            scratch.patterns.retain(|id| !patterns[*id].is_wildcard());
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
         let mut has_groups = false;

@@ -69,7 +69,7 @@ impl Wanted {
         Layer::from_number(self.layer & !WILDCARD)
     }
 
-    fn is_wildcard(&self) -> bool {
+    pub(super) fn is_wildcard(&self) -> bool {
         self.layer & WILDCARD != 0
     }
 

@@ -23,6 +23,7 @@ use trunkline_configuration::base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use trunkline_configuration::base::rng::Rng;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::mqtt::window::Taken;
 
 /// Messages with what recipients, and other shards, must know of them.
 #[derive(Clone, Copy, Debug)]
@@ -310,7 +311,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.outboxes
                 .deliver(slot, head, message.tail, copy.shared, size)
         } else {
-            self.outboxes.deliver_rewritten(slot, head, message)
+            self.deliver_rewritten(copy, slot, head)
         };
         if delivered == Delivered::No {
             return self.refused(copy, slot, id, head);
@@ -328,6 +329,21 @@ impl<W: Watch> Delivering<'_, W> {
             self.outboxes.over_share(slot, copy.routing.publisher);
         }
         true
+    }
+
+    /// Delivers to a connection that does not get the publisher's bytes.
+    #[inline(never)]
+    fn deliver_rewritten(&mut self, copy: &Copy<'_>, slot: Slot, head: &[u8]) -> Delivered {
+        let (message, publisher) = (&copy.run.first, copy.routing.publisher);
+        if self.outboxes.dialect(slot) != Dialect::Mqtt {
+            return self.outboxes.deliver_rewritten(slot, head, message);
+        }
+        let is_own = publisher.shard == self.lanes.shard() && publisher.slot() == slot;
+        let (delivered, taken) = self
+            .outboxes
+            .deliver_to_window(slot, (head, message), is_own);
+        self.counters.dropped_unfit += u64::from(taken == Taken::Unfit);
+        delivered
     }
 
     /// Delivers to a session without a socket.

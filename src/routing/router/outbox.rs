@@ -16,6 +16,7 @@ mod moving;
 mod pressure;
 mod queue;
 mod sink;
+mod windows;
 
 use super::batch::Batch;
 use crate::lanes::{Pause, Sender};
@@ -34,6 +35,7 @@ use trunkline_configuration::base::limits::{
 };
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::{COPIED_BEYOND_MAX, Message, Run};
+use windows::Windows;
 
 pub use backlog::Filler;
 use moving::Gate;
@@ -70,6 +72,7 @@ pub struct Outboxes {
     borrowing: Borrowing,
     pressure: Pressure,
     sinks: Sinks,
+    windows: Windows,
 }
 
 /// Slots whose outboxes wait for something.
@@ -107,6 +110,8 @@ struct Outbox {
     open: Batch,
     full: VecDeque<Batch>,
     pending: usize,
+    /// Bytes that wait in the window of an MQTT client.
+    held: usize,
     in_flight: bool,
     /// Bytes of the batch in flight that the kernel has not taken.
     unsent: usize,
@@ -183,6 +188,7 @@ impl Outboxes {
             borrowing: Borrowing::default(),
             pressure: Pressure::default(),
             sinks: Sinks::default(),
+            windows: Windows::default(),
         }
     }
 
@@ -242,6 +248,7 @@ impl Outboxes {
         self.forget(slot);
         self.remove_gate(slot);
         self.sinks.close(slot, &mut self.resumes);
+        self.windows.close(slot);
         let mut outbox = std::mem::take(&mut self.boxes[slot.index()]);
         self.resumes.append(&mut outbox.feeders);
         outbox
@@ -362,7 +369,6 @@ impl Outboxes {
     }
 
     /// Appends a delivery whose tail differs from that of the publisher.
-    #[inline(never)]
     pub(super) fn deliver_rewritten(
         &mut self,
         slot: Slot,
@@ -457,7 +463,9 @@ impl Outboxes {
             .is_none_or(|at| self.now.since(at) >= PAUSE);
         if outbox.credit >= PAUSE_EARNED_BY_BYTES {
             outbox.resume_below = share / 2;
-        } else if outbox.pending > nearly_full && self.now.since(outbox.progress) < STUCK_AFTER {
+        } else if outbox.pending + outbox.held > nearly_full
+            && self.now.since(outbox.progress) < STUCK_AFTER
+        {
             outbox.resume_below = nearly_full - share / 2;
         } else {
             return;
@@ -515,7 +523,7 @@ impl Outboxes {
         outbox.unsent -= bytes;
         outbox.progress = self.now;
         outbox.credit = (outbox.credit + bytes).min(CREDIT_MAX);
-        if !outbox.feeders.is_empty() && outbox.pending <= outbox.resume_below {
+        if !outbox.feeders.is_empty() && outbox.pending + outbox.held <= outbox.resume_below {
             self.resumes.append(&mut outbox.feeders);
         }
     }

@@ -13,7 +13,7 @@ const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
 
 /// Each side of a leaf node's link has a JetStream of its own, and reaches the other one by its
 /// domain only.
-const OF_JETSTREAM: [&[u8]; 3] = [b"$JS.API.", b"$KV.", b"$OBJ."];
+const OF_JETSTREAM: [&[u8]; 4] = [b"$JS.API.", b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
 const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
 /// Mirrors and sources of both brands await the answers of their origins here.
 const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";

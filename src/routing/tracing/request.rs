@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use trunkline_configuration::base::encoding::{ACCEPT_ENCODING, Encoding};
 use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
 
 /// A request to trace a message.
@@ -93,6 +94,7 @@ impl TraceRequest {
 pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
     subject.starts_with(b"_GR_.")
         || subject.starts_with(b"$GR.")
+        || subject.starts_with(PRIVATE_PREFIX.as_bytes())
         || subject.starts_with(b"$NRG.") && !is_system
 }
 

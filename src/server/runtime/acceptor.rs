@@ -46,6 +46,9 @@ pub struct ListeningSocket {
     pub callers: Callers,
 }
 
+/// From so many connections on, an MQTT client goes to the shard with the fewest.
+const PACKED_DEVICES_MAX: u64 = 256;
+
 /// Who connects to a listener. Leaf nodes must be on the shard of the links, and `max_connections`
 /// is for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +57,8 @@ pub enum Callers {
     /// Only its request shows what a WebSocket is.
     Both,
     Leafs,
+    /// MQTT clients, which never move. So they are spread as soon as they are many.
+    Devices,
 }
 
 /// What a listener's address is. It decides how the acceptor learns where a connection comes from.
@@ -281,9 +286,11 @@ impl Acceptor {
         let total: u64 = self.actives().map(|(active, _)| active).sum();
         let callers = self.listeners[usize::from(accepted.listener.0)].callers;
         let shard = match &self.loads {
-            _ if callers != Callers::Clients => EDGE_SHARD,
-            Some(loads) => loads.shard_for_new(now),
-            None => self.actives().min()?.1,
+            _ if matches!(callers, Callers::Both | Callers::Leafs) => EDGE_SHARD,
+            Some(loads) if callers == Callers::Clients || total < PACKED_DEVICES_MAX => {
+                loads.shard_for_new(now)
+            }
+            _ => self.actives().min()?.1,
         };
         self.next_number += 1;
         let number = ClientNumber(self.next_number);

@@ -29,6 +29,7 @@ const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
 const GATEWAY: &str = "http_gateway";
 const LEAFS: &str = "leafnodes";
+const MQTT: &str = "mqtt";
 
 /// The `tls` blocks of the options, ready for handshakes.
 #[derive(Debug, Default)]
@@ -38,6 +39,7 @@ pub(super) struct TlsBlocks {
     websocket: Option<Arc<Acceptor>>,
     gateway: Option<Arc<Acceptor>>,
     leafs: Option<Arc<Acceptor>>,
+    mqtt: Option<Arc<Acceptor>>,
     pub(super) peers: Certificates,
 }
 
@@ -56,6 +58,7 @@ impl TlsBlocks {
         Ok(TlsBlocks {
             peers: Certificates::load(options, &warn)?,
             leafs: of(ConnectionType::Leafnode)?,
+            mqtt: of(ConnectionType::Mqtt)?,
             clients: of(ConnectionType::Standard)?,
             websocket: of(ConnectionType::Websocket)?,
             gateway: of(ConnectionType::Http)?,
@@ -126,6 +129,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
                 options: websocket.clone(),
                 payload_max: options.max_payload as usize,
                 takes_leafs: options.leaf_port().is_some(),
+                takes_mqtt: options.mqtt.is_some(),
             })),
             ..ListenerPolicy::default()
         },
@@ -168,10 +172,27 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
         announcement: "Listening for leafnode connections on ".to_owned(),
         ports: (LEAFS, scheme_of(leaf.tls.as_ref())),
     });
+    let mqtt = options.mqtt.as_ref().map(|mqtt| {
+        let scheme = mqtt.tls.as_ref().map_or("mqtt", |_| "tls");
+        Listener {
+            address: ListenerAddress::Port {
+                host: listening_host(&mqtt.host),
+                port: mqtt.port,
+            },
+            policy: ListenerPolicy {
+                tls: tls.mqtt.clone(),
+                is_for_mqtt: true,
+                ..ListenerPolicy::default()
+            },
+            announcement: format!("Listening for MQTT clients on {scheme}://"),
+            ports: (MQTT, scheme),
+        }
+    });
     port.into_iter()
         .chain(websocket)
         .chain(gateway)
         .chain(leafs)
+        .chain(mqtt)
         .chain(unix_socket)
         .collect()
 }
@@ -237,6 +258,7 @@ impl OpenListeners {
             };
             socket.callers = match &listener.policy.websocket {
                 _ if listener.policy.is_for_leafs => Callers::Leafs,
+                _ if listener.policy.is_for_mqtt => Callers::Devices,
                 Some(websocket) if websocket.takes_leafs => Callers::Both,
                 _ => Callers::Clients,
             };
@@ -263,6 +285,11 @@ impl OpenListeners {
     /// The address of the port for leaf nodes, if there is one.
     pub(super) fn leaf_address(&self) -> Option<SocketAddr> {
         self.address_of(LEAFS)
+    }
+
+    /// The port for MQTT clients, if there is one.
+    pub(super) fn mqtt_port(&self) -> Option<u16> {
+        Some(self.address_of(MQTT)?.port())
     }
 
     fn address_of(&self, name: &str) -> Option<SocketAddr> {
@@ -333,6 +360,7 @@ fn open_port(
         };
         match name {
             WEBSOCKET => format!("Unable to listen for websocket connections: {why}"),
+            MQTT => format!("Unable to listen for MQTT connections: {why}"),
             LEAFS => format!("Error listening on leafnode port: {port} - {why}"),
             _ => format!("Error listening on port: {wanted}, {why:?}"),
         }

@@ -218,6 +218,7 @@ impl<'a> Broker<'a> {
             let address = listeners.websocket_address()?;
             Some((listening_host(&websocket.host).to_owned(), address.port()))
         });
+        info.mqtt_port = listeners.mqtt_port();
         let ports = Ports {
             clients: address,
             websocket: listeners.websocket_address(),

@@ -201,6 +201,7 @@ impl Broker<'_> {
         let lines = changes(old, &options)?;
         let mut info = server_info(&options, &settings.info.server_id, *address);
         info.websocket.clone_from(&settings.info.websocket);
+        info.mqtt_port = settings.info.mqtt_port;
         info.topology = Arc::clone(&settings.info.topology);
         let settings = settings.renewed(&options, info, *key);
         let settings = settings.map_err(|error| error.to_string())?;

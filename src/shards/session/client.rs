@@ -13,6 +13,7 @@ mod callout;
 mod info;
 mod leaf;
 mod login;
+mod mqtt;
 mod reload;
 mod role;
 mod trace;
@@ -63,6 +64,8 @@ pub struct Client {
     tls_offer: TlsOffer,
     /// While a leaf node logs in.
     leaf: Option<Box<leaf::LeafLogin>>,
+    /// If it speaks MQTT.
+    device: Option<Box<mqtt::Device>>,
 }
 
 impl Client {
@@ -90,6 +93,7 @@ impl Client {
             has_pinged: false,
             tls_offer: TlsOffer::NONE,
             leaf: None,
+            device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
         };
         if kind != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_beginning(context);
@@ -116,12 +120,16 @@ impl Client {
     /// would be no round trip.
     pub(super) fn begin(&mut self, context: &mut Context<'_>) {
         self.active_at = context.now;
-        let interval = context.settings.ping_interval(self.user.endpoint.kind);
-        self.liveness.open(context.now, interval);
+
         if self.login.stage == Stage::Unauthorized {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
             let deadline = context.now.after(timeout);
             self.login.deadline = Some(deadline);
+        }
+        let interval = context.settings.ping_interval(self.user.endpoint.kind);
+        match &mut self.device {
+            Some(device) => device.begin(context.now, self.login.deadline),
+            None => self.liveness.open(context.now, interval),
         }
     }
 
@@ -363,6 +371,9 @@ impl Client {
     fn go_on(&mut self, context: &mut Context<'_>) -> Handled {
         if self.is_admitted_leaf() || !self.intake.resume() || !self.revise(context) {
             return Ok(());
+        }
+        if self.device.is_some() {
+            return self.resume_packets(context);
         }
         if !carry::ingest_kept(self, context)? {
             self.intake.fall_behind();

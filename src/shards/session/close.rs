@@ -55,6 +55,10 @@ pub enum CloseReason {
     MinimumVersionRequired,
     /// This server does not have the account of a link that it has dialled.
     MissingAccount,
+    /// Another MQTT client has come with the same id.
+    DuplicateClientId,
+    /// The stream of MQTT sessions does not answer, or is full.
+    SessionUnavailable,
 }
 
 impl CloseReason {
@@ -99,6 +103,8 @@ impl CloseReason {
             | CloseReason::ClusterNamesIdentical
             | CloseReason::MinimumVersionRequired
             | CloseReason::MissingAccount
+            | CloseReason::DuplicateClientId
+            | CloseReason::SessionUnavailable
             | CloseReason::Kicked => None,
         }
     }
@@ -168,6 +174,8 @@ impl CloseReason {
             | CloseReason::ClusterNamesIdentical
             | CloseReason::MinimumVersionRequired
             | CloseReason::MissingAccount
+            | CloseReason::DuplicateClientId
+            | CloseReason::SessionUnavailable
             | CloseReason::ProxyRequired => 1011,
         }
     }
@@ -214,6 +222,8 @@ impl fmt::Display for CloseReason {
             CloseReason::ClusterNamesIdentical => "Cluster Names Identical",
             CloseReason::MinimumVersionRequired => "Minimum Version Required",
             CloseReason::MissingAccount => "Missing Account",
+            CloseReason::DuplicateClientId => "Duplicate Client ID",
+            CloseReason::SessionUnavailable => "MQTT Session Unavailable",
         })
     }
 }

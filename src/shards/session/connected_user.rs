@@ -3,6 +3,7 @@
 //! Roles of clients have one. It publishes and subscribes for them, with all checks.
 
 mod events;
+mod for_devices;
 mod message_trace;
 mod publish;
 mod stream_requests;
@@ -27,6 +28,8 @@ use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::auth::{Claim, Identity, Permissions, Refusal};
 use trunkline_routing::interest::{Memo, SubscriptionId};
+
+pub(super) use for_devices::{Withheld, is_reserved_reply};
 
 #[derive(Debug)]
 pub(super) struct ConnectedUser {
@@ -379,6 +382,11 @@ impl ConnectedUser {
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
             kind: endpoint.role().to_owned(),
             client_type: endpoint.protocol().to_owned(),
+            client_id: endpoint
+                .kind
+                .is_mqtt()
+                .then(|| options.name.clone())
+                .unwrap_or_default(),
             ..little
         }
     }

@@ -59,6 +59,7 @@ impl Endpoint {
         match self.kind {
             ConnectionType::Websocket => "websocket",
             ConnectionType::Http => "http",
+            ConnectionType::Mqtt | ConnectionType::MqttWebsocket => "mqtt",
             _ => "nats",
         }
     }
@@ -102,6 +103,8 @@ impl Endpoint {
             ConnectionType::LeafnodeWebsocket => "lid_ws",
             kind if kind.is_leaf() || self.link.is_some() => "lid",
             ConnectionType::Websocket => "wid",
+            ConnectionType::Mqtt => "mid",
+            ConnectionType::MqttWebsocket => "mid_ws",
             _ => "cid",
         };
         let _ = write!(line, "{address} - {label}:{number} - ");
@@ -159,6 +162,9 @@ impl Endpoint {
 
     pub(super) fn send_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
         context.router.charge(price::ERROR);
+        if self.kind.is_mqtt() {
+            return;
+        }
         context
             .log
             .trace(|| self.line(&format!("->> [-ERR {}]", error.text())));

@@ -28,6 +28,8 @@ pub(super) struct Member {
 pub(super) struct Rules {
     pub(super) account: AccountId,
     pub(super) has_mappings: bool,
+    /// Whether headers can ask for the QoS of MQTT.
+    pub(super) has_mqtt: bool,
     /// Whether messages with a trace context may have to be traced.
     pub(super) traces_contexts: bool,
     /// Bytes of headers and payload together.
@@ -108,6 +110,7 @@ impl Rules {
         Rules {
             account,
             has_mappings: of.is_some_and(|account| !account.mappings.is_empty()),
+            has_mqtt: settings.options.mqtt.is_some(),
             traces_contexts: of.is_some_and(|account| account.message_trace.is_some()),
             payload_max: lower(limits.payload_max, settings.payload_max),
             subscriptions_max: of_both.into_iter().flatten().min(),

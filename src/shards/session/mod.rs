@@ -7,9 +7,10 @@
 //!
 //! | roles | |
 //! |---|---|
-//! | `client` | a NATS client |
+//! | `client` | a NATS or MQTT client |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
+//! | `agent` | speaks for the MQTT clients of an account to their keeper |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
 //!
@@ -31,6 +32,7 @@
 //! [`ConnectionId`], those of its subscriptions, and a memo of the answer cache that may be out of
 //! date.
 
+pub(crate) mod agent;
 mod carry;
 mod client;
 mod client_event;
@@ -57,6 +59,7 @@ pub mod slow_consumer;
 pub mod status;
 mod subscriptions;
 
+use agent::Agent;
 use client::Client;
 use close::CloseReason;
 use coordinator::ClusterCoordinator;
@@ -81,6 +84,7 @@ pub enum Session {
     Home(Box<AccountHome>),
     Coordinator(Box<ClusterCoordinator>),
     Route(Box<Route>),
+    Agent(Box<Agent>),
 }
 
 /// A session that can go on on another shard. Homes cannot: their streams count references without
@@ -144,6 +148,11 @@ impl Session {
         )))
     }
 
+    /// The agent of the MQTT clients of `account`.
+    pub fn agent(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Session {
+        Session::Agent(Box::new(Agent::new(id, account, context)))
+    }
+
     /// A link to another server.
     pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
         Session::Route(Box::new(Route::new(id, facts, None, context)))
@@ -168,6 +177,7 @@ impl Session {
             Session::Client(_)
             | Session::Internal(_)
             | Session::Coordinator(_)
+            | Session::Agent(_)
             | Session::Home(_) => None,
         }
     }
@@ -178,6 +188,7 @@ impl Session {
             Session::Client(_)
             | Session::Internal(_)
             | Session::Coordinator(_)
+            | Session::Agent(_)
             | Session::Home(_) => None,
         }
     }
@@ -189,6 +200,7 @@ impl Session {
             Session::Client(_)
             | Session::Internal(_)
             | Session::Coordinator(_)
+            | Session::Agent(_)
             | Session::Route(_) => None,
         }
     }
@@ -199,6 +211,7 @@ impl Session {
             Session::Client(client) => Some(MovableSession(client)),
             Session::Internal(_)
             | Session::Coordinator(_)
+            | Session::Agent(_)
             | Session::Home(_)
             | Session::Route(_) => None,
         }
@@ -221,6 +234,7 @@ impl Session {
             Session::Home(home) => home.receive(bytes, context),
             Session::Coordinator(session) => session.receive(bytes, context),
             Session::Route(route) => route.receive(bytes, context),
+            Session::Agent(agent) => agent.receive(bytes, context),
         }
     }
 }
@@ -235,6 +249,7 @@ impl Deref for Session {
             Session::Home(home) => &**home,
             Session::Coordinator(session) => &**session,
             Session::Route(route) => &**route,
+            Session::Agent(agent) => &**agent,
         }
     }
 }
@@ -247,6 +262,7 @@ impl DerefMut for Session {
             Session::Home(home) => &mut **home,
             Session::Coordinator(session) => &mut **session,
             Session::Route(route) => &mut **route,
+            Session::Agent(agent) => &mut **agent,
         }
     }
 }

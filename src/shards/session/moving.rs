@@ -15,6 +15,8 @@ pub enum Immovable {
     /// Its messages name it by shard and slot. One that is handed on within a queue group would not
     /// know it on another shard, and reach it.
     WithoutEcho,
+    /// Its window, and its requests to the keeper, are bound to its shard.
+    Mqtt,
     /// The server is about to stop.
     Stopping,
     /// It can move as soon as it has finished something.
@@ -33,7 +35,8 @@ impl fmt::Display for Immovable {
                 "client has more than {MOVED_SUBSCRIPTIONS_MAX} subscriptions"
             ),
             Immovable::WithoutEcho => f.write_str("client has turned echo off"),
-            Immovable::Stopping => f.write_str("server is stopping"),
+            Immovable::Mqtt => f.write_str("client speaks MQTT"),
+Immovable::Stopping => f.write_str("server is stopping"),
             Immovable::Busy => f.write_str(
                 "client is busy: it is paused, does not read, has a subscription that ends by itself, \
                  or is moving already",

@@ -20,7 +20,7 @@ pub struct ConnectionRecord {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     pub is_leaf: bool,
-    /// `nats` or `websocket`.
+    /// `nats`, `websocket`, `http` or `mqtt`. The name of an MQTT client is its id.
     pub protocol: &'static str,
     pub account: AccountId,
     /// The user, in nats-server's words; empty for none.

@@ -3,6 +3,7 @@
 //! A role has a file or a folder of its own in `session`, and implements [`Role`] there. Most
 //! methods do nothing unless a role needs them.
 
+use super::agent::Uplinks;
 use super::close::CloseReason;
 use super::description::Description;
 use super::endpoint::Endpoint;
@@ -229,6 +230,8 @@ pub struct Requests {
     pub compressions: Vec<(ConnectionId, bool)>,
     /// Leaf nodes that begin the frames of S2, and whether what is sent is compressed.
     pub framings: Vec<(ConnectionId, bool)>,
+    /// What MQTT clients have for their keepers.
+    pub uplinks: Uplinks,
     /// Other sessions that are to be closed.
     pub dismissed: Vec<(ConnectionId, CloseReason)>,
     /// Sessions that have another deadline, another account, or more to do than their turn allowed.

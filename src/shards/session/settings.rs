@@ -301,7 +301,9 @@ impl Settings {
         let own = self.websocket(kind);
         let own = own.and_then(|websocket| websocket.auth_timeout);
         let leafs = self.options.leafnodes.as_ref().filter(|_| kind.is_leaf());
+        let mqtt = self.options.mqtt.as_ref().filter(|_| kind.is_mqtt());
         own.or_else(|| Some(leafs?.auth_timeout))
+            .or_else(|| mqtt?.auth_timeout)
             .unwrap_or(self.options.auth_timeout)
     }
 

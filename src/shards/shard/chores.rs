@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a session that is behind | bytes from a pause, or subscriptions that a `CONNECT` ends |
 //! | messages for a session without a socket | it stores them (`homes`) |
+//! | requests and news of MQTT clients | a keeper may have megabytes for them (`agents`) |
 //! | a session that has ended | its subscriptions: a million of them take a second |
 //! | subscriptions after their last delivery | one message can end all of its subject |
 //! | slow consumers | one message can be too much for thousands of them (`slow`) |
@@ -38,6 +39,7 @@ pub(super) struct Chores {
 impl Chores {
     pub(super) fn are_unfinished(&self, sessions: &Sessions) -> bool {
         sessions.waiting.has_work()
+            || !sessions.requests.uplinks.due.is_empty()
             || sessions.router.outboxes.has_unread()
             || sessions.router.outboxes.has_overflowed()
             || sessions.router.interest().watches.has_changed()
@@ -61,6 +63,7 @@ impl Chores {
             Some(slot) => sessions.hand_in(slot),
             None => sessions.catch_up(),
         }
+        sessions.run_uplink();
         sessions.end_subscriptions();
         sessions.router.take_back_faded();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));

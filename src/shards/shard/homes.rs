@@ -388,7 +388,11 @@ impl Sessions {
     /// Lets a session without a socket read its sink.
     pub(super) fn hand_in(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
-        if self.members.homes.coordinator != Some(id) {
+        if self
+            .slots
+            .get(id)
+            .is_some_and(|session| session.streams().is_some())
+        {
             self.members.homes.active.insert(slot);
         }
         self.step(id, |session, context| session.take_in(context));

@@ -34,11 +34,13 @@
 //! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
 //! | `homes` | the accounts whose streams live here |
+//! | `agents` | between MQTT clients and their keepers |
 //! | `routes` | links to other servers |
 //! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | what has become of connections |
 //! | `survey`, `command` | questions of the monitor, orders of the system services |
 
+mod agents;
 mod chores;
 mod closed;
 pub mod command;

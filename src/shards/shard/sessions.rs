@@ -59,7 +59,7 @@ pub(super) struct Sessions {
     pub(super) now: Now,
     /// What the driver has to do.
     pub(super) effects: Vec<Effect>,
-    requests: Requests,
+    pub(super) requests: Requests,
     /// How often everything that was packed has found room on the lanes.
     pushes: u64,
     /// Outboxes that wait for the next such push.

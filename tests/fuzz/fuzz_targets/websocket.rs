@@ -55,7 +55,7 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
             ..Websocket::default()
         },
         payload_max: 1 << 16,
-        takes_leafs: true,
+        takes_leafs: true, takes_mqtt: false,
     };
     let _ = upgrade::answer(request, false, &policy);
     let _ = dial::check_tunnel(&request[..dial::head_len(request).unwrap_or(0)]);

@@ -4,7 +4,7 @@
 
 use super::{
     Field, Reader, accounts, callout, cluster, default_domains, gateway, jetstream, labels,
-    leafnodes, mappings, operators, permissions, proxies, tls, users, websocket,
+    leafnodes, mappings, mqtt, operators, permissions, proxies, tls, users, websocket,
 };
 
 /// Reads a block.
@@ -22,6 +22,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "jetstream" => jetstream::of_server,
         "leafnodes" => leafnodes::read,
         "mappings" => mappings::of_server,
+        "mqtt" => mqtt::read,
         "operator" => operators::operators,
         "proxies" => proxies::read,
         "resolver" => operators::resolver,

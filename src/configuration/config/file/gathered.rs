@@ -133,6 +133,7 @@ impl Reader<'_> {
         self.settle_leafnodes();
         self.settle_default_domains();
         self.settle_websocket(!users.is_empty());
+        self.settle_mqtt(!users.is_empty());
         // As in nats-server, exports and imports are compared only if there is no other fault.
         if self.faults.is_empty() {
             self.settle_crossings();

@@ -8,6 +8,7 @@ use super::{Field, Placed, Reader, tls};
 use crate::config::language::{Map, Value};
 use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
+use std::time::Duration;
 
 /// `websocket`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
@@ -25,7 +26,10 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "allowed_origins" => websocket.allowed_origins = origins(reader, &part),
             "compression" => websocket.compression = part.switch(),
             "handshake_timeout" => websocket.handshake_timeout = reader.part_span(&part),
-            "authorization" => authorization(reader, &part, &mut websocket),
+            "authorization" => {
+                (websocket.auth, websocket.auth_timeout) =
+                    single_login(reader, &part, "websocket_authorization");
+            }
             "no_auth_user" => websocket.no_auth_user = text(&part),
             "jwt_cookie" => part.text().clone_into(&mut websocket.cookies.jwt),
             "user_cookie" => part.text().clone_into(&mut websocket.cookies.user),
@@ -97,30 +101,40 @@ fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {
     origins
 }
 
-/// A single user or token for WebSocket clients.
-fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, websocket: &mut Websocket) {
+/// A single user or token for the clients of one listener, and their time to log in.
+pub(super) fn single_login<'a>(
+    reader: &mut Reader<'a>,
+    field: &Field<'a>,
+    section: &'static str,
+) -> (Option<Auth>, Option<Duration>) {
+    let mut auth_timeout = None;
     let (mut user, mut password, mut token) = (String::new(), Secret::default(), Secret::default());
-    for part in reader.parts("websocket_authorization", field.map()) {
+    for part in reader.parts(section, field.map()) {
         match part.name() {
             "user" => part.text().clone_into(&mut user),
             "password" => password = Secret::new(part.text()),
             "token" => token = Secret::new(part.text()),
             "timeout" => {
                 let timeout = reader.part_span(&part);
-                websocket.auth_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
+                auth_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
             }
             _ => part.misshapen(),
         }
     }
-    websocket.auth = match (user.is_empty(), password.is_empty(), token.is_empty()) {
+    let auth = match (user.is_empty(), password.is_empty(), token.is_empty()) {
         (true, true, true) => None,
         (true, true, false) => Some(Auth::Token(token)),
         (false, _, true) => Some(Auth::UserPassword { user, password }),
         (true, false, true) => {
-            return reader.fault(field.position(), "a password needs a user");
+            reader.fault(field.position(), "a password needs a user");
+            None
         }
-        _ => return reader.fault(field.position(), "Cannot have a user/pass and token"),
+        _ => {
+            reader.fault(field.position(), "Cannot have a user/pass and token");
+            None
+        }
     };
+    (auth, auth_timeout)
 }
 
 fn headers<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Vec<(String, String)> {

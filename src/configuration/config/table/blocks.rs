@@ -152,6 +152,7 @@ pub const HEADINGS: &[&str] = &[
     JETSTREAM,
     TLS,
     WEBSOCKET,
+    MQTT,
     GATEWAY,
     CLUSTER,
     GATEWAYS,
@@ -172,12 +173,14 @@ const RESOLVER: &str = "A resolver, in `resolver`";
 const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
 const TLS: &str = "TLS, in `tls`";
 const WEBSOCKET: &str = "WebSocket, in `websocket`";
+const MQTT: &str = "MQTT, in `mqtt`";
 const CLUSTER: &str = "Cluster, in `cluster`";
 const GATEWAYS: &str = "Gateways, in `gateway`";
 const LEAFNODES: &str = "Leaf nodes, in `leafnodes`";
 const REMOTE: &str = "A remote, in `leafnodes { remotes }`";
 const PROXIES: &str = "Proxies";
 
+const NO_CONSUMERS: &str = "MQTT sessions have no consumers";
 const NO_SNAPSHOTS: &str = "the catalog of streams compacts itself";
 
 /// Every part of a block.
@@ -416,6 +419,34 @@ pub static BLOCKS: &[Row] = &[
     part(WEBSOCKET, &["websocket.token_cookie"], TEXT, "Cookie with the token").refused(),
     part(WEBSOCKET, &["websocket.headers"], MAP, "Additional headers of the response that accepts a client, with their values").refused(),
     part(WEBSOCKET, &["websocket.ping_interval"], DURATION, "Time between PINGs to a quiet WebSocket client (default: the server's)").refused(),
+
+    part(MQTT, &["mqtt.listen"], ADDRESS, "Address and port for MQTT clients in one").refused(),
+    part(MQTT, &["mqtt.host", "mqtt.net"], TEXT, "Address for MQTT clients").default("0.0.0.0").refused(),
+    part(MQTT, &["mqtt.port"], INTEGER, "Port for MQTT clients, -1 for a free one (default: none)").refused(),
+    part(MQTT, &["mqtt.tls"], MAP, "TLS of this port; its keys are above"),
+    part(MQTT, &["mqtt.authorization", "mqtt.authentication"], MAP,
+        "One user or token for MQTT clients, instead of the server's: a map with the next four keys").refused(),
+    part(MQTT, &["mqtt_authorization.user", "mqtt_authorization.username"], TEXT, "In `authorization`: name").refused(),
+    part(MQTT, &["mqtt_authorization.password", "mqtt_authorization.pass"], TEXT, "In `authorization`: password").refused(),
+    part(MQTT, &["mqtt_authorization.token"], TEXT, "In `authorization`: a token, which clients send as their password").refused(),
+    part(MQTT, &["mqtt_authorization.timeout"], SECONDS, "In `authorization`: time within which a client must log in")
+        .seconds(Seconds::Plain { unwarned_max: Duration::MAX }).refused(),
+    part(MQTT, &["mqtt.no_auth_user"], TEXT, "User of MQTT clients that connect without credentials").refused(),
+    part(MQTT, &["mqtt.ack_wait", "mqtt.ackwait"], DURATION,
+        "Time after which a persistent session of 3.1.1 gets unacknowledged messages again").default("30s"),
+    part(MQTT, &["mqtt.js_api_timeout", "mqtt.api_timeout"], DURATION, "Time that a client waits for the stream of sessions").default("5s"),
+    part(MQTT, &["mqtt.max_ack_pending", "mqtt.max_pending", "mqtt.max_inflight"], INTEGER,
+        "Unacknowledged messages of QoS 1 and 2 that a client may have").default("1024"),
+    part(MQTT, &["mqtt.js_domain"], TEXT, "Domain with the stream of sessions, for a leaf node without JetStream").refused(),
+    part(MQTT, &["mqtt.stream_replicas"], INTEGER, "Replicas of a new stream of sessions (default: one for each entry of `routes`, at most 3)"),
+    part(MQTT, &["mqtt.reject_qos2_publish"], SWITCH, "Whether a client that publishes with QoS 2 is closed").default("false"),
+    part(MQTT, &["mqtt.downgrade_qos2_subscribe"], SWITCH, "Whether subscriptions get QoS 1 at most").default("false"),
+    part(MQTT, &["mqtt.max_session_bytes"], SIZE, "Bytes in the queue of one session, beyond which its oldest messages are dropped; only Trunkline has it")
+        .default("1GB"),
+    part(MQTT, &["mqtt.max_session_expiry"], DURATION, "Longest time for which a session outlives its connection; only Trunkline has it (default: no limit)"),
+    ignored(&["mqtt.consumer_replicas"], Expected::Integer, NO_CONSUMERS),
+    ignored(&["mqtt.consumer_memory_storage"], Expected::Boolean, NO_CONSUMERS),
+    part(MQTT, &["mqtt.consumer_inactive_threshold", "mqtt.consumer_auto_cleanup"], DURATION, "Has no effect; see `max_session_expiry`"),
 
     part(GATEWAY, &["http_gateway.listen"], ADDRESS, "Address and port, or a port on all addresses; -1 for a free port").refused(),
     part(GATEWAY, &["http_gateway.tls"], MAP, "TLS of this port; its keys are above"),

@@ -14,6 +14,7 @@ use crate::claims::{Operator, Signed};
 use crate::config::cluster::Cluster;
 use crate::config::duration::GoDuration;
 use crate::config::jetstream::{Jetstream, SyncInterval, friendly_bytes};
+use crate::config::mqtt::Mqtt;
 use crate::config::tls::{HandshakeFirst, Tls};
 use crate::model::{Auth, Credentials, User, is_default_user};
 use std::fmt::Display;
@@ -159,6 +160,27 @@ pub(super) fn websocket(old: &Options, new: &Options) -> Lines {
         return Ok(Vec::new());
     }
     Err("config reload not supported for Websocket".to_owned())
+}
+
+/// What concerns sessions holds for the next connections.
+pub(super) fn mqtt(old: &Options, new: &Options) -> Lines {
+    let lasting = |options: &Options| {
+        let own = options.mqtt.clone()?;
+        let logins = (
+            own.auth,
+            own.auth_timeout,
+            own.no_auth_user,
+            own.tls.map(|tls| tls.map),
+        );
+        Some((own.host, own.port, own.js_domain, logins))
+    };
+    if lasting(old) != lasting(new) {
+        return Err("config reload not supported for MQTT".to_owned());
+    }
+    let without_tls = |options: &Options| options.mqtt.clone().map(|own| Mqtt { tls: None, ..own });
+    line(&without_tls(old), &without_tls(new), || {
+        "Reloaded: MQTT".to_owned()
+    })
 }
 
 pub(super) fn accounts(old: &Options, new: &Options) -> Lines {

@@ -12,7 +12,6 @@ pub(super) static REFUSED: &[Row] = &[
         ..of_kind(OptionKind::UnlessZero)
     },
     key(&["feature_flags"]),
-    key(&["mqtt"]),
     switch(&["ocsp"]),
     switch(&["ocsp_cache"]),
     ignored(

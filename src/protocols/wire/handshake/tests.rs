@@ -19,6 +19,7 @@ fn listener_policy(
     proxy_protocol: bool,
 ) -> Arc<ListenerPolicy> {
     Arc::new(ListenerPolicy {
+        is_for_mqtt: false,
         is_for_leafs: false,
         proxy_protocol,
         allow_non_tls,

@@ -96,6 +96,7 @@ impl Handshake {
         let framing = Framing::new(Arc::clone(policy), accepted.agreement);
         let greeting = Greeting {
             is_leaf: accepted.introduction.is_leaf,
+            is_mqtt: accepted.introduction.is_mqtt,
             keeps_frames: accepted.introduction.keeps_frames,
             ..self.greeting(true)
         };

@@ -138,6 +138,7 @@ fn masked_frames_pass_s2_in_any_pieces_and_with_any_budget() {
             options: Default::default(),
             payload_max: 0,
             takes_leafs: true,
+            takes_mqtt: false,
         };
         let (mut leaf, mut hub) = (Stages::default(), Stages::default());
         leaf.frame(Framing::dialled(Some(Secrets::from_seed(7))));

@@ -106,6 +106,7 @@ mod tests {
                 options: Websocket::default(),
                 payload_max: 1,
                 takes_leafs,
+                takes_mqtt: false,
             };
             upgrade::answer(request.head(&url).as_bytes(), false, &policy)
         };

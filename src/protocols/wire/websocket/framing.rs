@@ -37,6 +37,8 @@ pub struct Agreement {
     /// The client need not mask its frames.
     pub without_masks: bool,
     pub browser: Option<Browser>,
+    /// The response names the subprotocol `mqtt`.
+    pub names_mqtt: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +131,7 @@ impl Framing {
             options: Websocket::default(),
             payload_max: 0,
             takes_leafs: false,
+            takes_mqtt: false,
         };
         let agreement = Agreement {
             without_masks: true,

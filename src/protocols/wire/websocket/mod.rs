@@ -29,6 +29,8 @@ pub struct Policy {
     pub payload_max: usize,
     /// A path that ends with `/leafnode` is for leaf nodes.
     pub takes_leafs: bool,
+    /// A path that ends with `/mqtt` is for MQTT clients.
+    pub takes_mqtt: bool,
 }
 
 impl Policy {

@@ -34,6 +34,8 @@ pub struct Introduction {
     /// That leaf node would get no S2 from nats-server, because it asks for compressed frames. S2
     /// hides the frames from proxies that read them, so it gets none here either.
     pub keeps_frames: bool,
+    /// The request is for MQTT.
+    pub is_mqtt: bool,
 }
 
 /// A request that was accepted.
@@ -111,7 +113,14 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     let path = path.split('?').next().unwrap_or_default().to_owned();
     let headers = Headers(request.headers);
     let is_leaf = policy.takes_leafs && path.ends_with("/leafnode");
-    check(is_get, if is_leaf { "" } else { &path }, &headers)?;
+    // Many clients of MQTT have another path, but all name the subprotocol.
+    let names_mqtt = headers.lists("Sec-WebSocket-Protocol", "mqtt");
+    let is_mqtt = policy.takes_mqtt && !is_leaf && (names_mqtt || path.ends_with("/mqtt"));
+    check(
+        is_get,
+        if is_leaf || is_mqtt { "" } else { &path },
+        &headers,
+    )?;
     check_origin(&headers, is_secure, policy)?;
     if len < bytes.len() {
         return Err(refused(
@@ -133,6 +142,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
         without_masks: headers
             .first("Nats-No-Masking")
             .eq_ignore_ascii_case("true"),
+        names_mqtt: is_mqtt && names_mqtt,
         browser: headers.bytes("User-Agent").next().and_then(browser),
     };
     Ok(Some(Accepted {
@@ -143,6 +153,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
             cookies: credentials(&headers, &policy.options.cookies),
             is_leaf,
             keeps_frames: is_leaf && asks_for_deflate,
+            is_mqtt,
         },
     }))
 }
@@ -274,6 +285,9 @@ pub fn agreed_headers(agreement: Agreement, policy: &Policy) -> impl Iterator<It
         agreement
             .without_masks
             .then_some(("Nats-No-Masking", "true")),
+        agreement
+            .names_mqtt
+            .then_some(("Sec-WebSocket-Protocol", "mqtt")),
     ];
     let configured = policy
         .options
@@ -316,6 +330,7 @@ mod tests {
             options,
             payload_max: 1 << 20,
             takes_leafs: false,
+            takes_mqtt: false,
         }
     }
 
@@ -465,6 +480,7 @@ mod tests {
         );
         assert!(introduction.cookies.password.is_empty());
         let agreement = Agreement {
+            names_mqtt: false,
             compresses: true,
             without_masks: true,
             browser: Some(Browser::Safari),

@@ -2,6 +2,7 @@
 //! (`monitor.go`).
 
 mod edges;
+mod mqtt;
 
 use super::jsz::InVarz;
 use super::totals::{ByKind, Totals};
@@ -12,6 +13,7 @@ use crate::monitor::server_state::ServerState;
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::usage;
 use edges::{Gateway, Leaf};
+use mqtt::Mqtt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -30,10 +32,6 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let varz = Varz::new(context, &counts, jetstream);
     Ok(Reply::page(JSON, pretty(&varz)))
 }
-
-/// The empty object of a feature that is not used.
-#[derive(Debug, Serialize)]
-struct Absent {}
 
 /// The route port. Without one, only a server with a gateway has a name here.
 #[derive(Debug, Default, Serialize)]
@@ -207,7 +205,7 @@ pub(super) struct Varz<'a> {
     cluster: Cluster<'a>,
     gateway: Gateway<'a>,
     leaf: Leaf<'a>,
-    mqtt: Absent,
+    mqtt: Mqtt<'a>,
     websocket: Websocket<'a>,
     jetstream: InVarz,
     tls_timeout: Float,
@@ -299,7 +297,7 @@ impl<'a> Varz<'a> {
             cluster: Cluster::new(server_state),
             gateway: Gateway::new(context),
             leaf: Leaf::new(context),
-            mqtt: Absent {},
+            mqtt: Mqtt::new(options, info),
             websocket: Websocket::new(options, info),
             jetstream,
             tls_timeout: tls_timeout(options.tls.as_ref()),

@@ -203,6 +203,7 @@ impl ShardIo {
                 Greeting {
                     tls: policy.tls_offer(),
                     is_leaf: facts.introduction.as_ref().is_some_and(|it| it.is_leaf),
+                    is_mqtt: facts.introduction.as_ref().is_some_and(|it| it.is_mqtt),
                     keeps_frames: facts
                         .introduction
                         .as_ref()

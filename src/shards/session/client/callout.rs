@@ -44,6 +44,7 @@ impl Client {
                 "name_tag": shown.map(|user| &user.name),
                 "kind": endpoint.role(),
                 "type": endpoint.protocol(),
+                "mqtt_id": endpoint.kind.is_mqtt().then_some(&options.name),
                 "nonce": nonce.as_ref().map(Nonce::as_str),
             })),
             "connect_opts": without_empty(json!({

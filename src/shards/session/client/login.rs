@@ -105,7 +105,6 @@ impl Client {
         if self.is_leaf() {
             self.hear_leaf_connect(json, context)?;
         }
-        let deadline = self.login.deadline.take();
         self.active_at = context.now;
         let endpoint = &mut self.user.endpoint;
         // `CONNECT` answers the `INFO` that was sent when the connection began.
@@ -132,6 +131,12 @@ impl Client {
         };
         let slot = self.user.endpoint.id.slot;
         context.router.outboxes.set_dialect(slot, dialect);
+        self.log_in(context)
+    }
+
+    /// The client has said who it is.
+    pub(super) fn log_in(&mut self, context: &mut Context<'_>) -> Handled {
+        let deadline = self.login.deadline.take();
         self.prove(Purpose::Admission, context)?;
         if self.intake.is_checking() && self.login.deadline.is_none() {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
@@ -442,13 +447,17 @@ impl Client {
             self.admit_leaf(context);
             return Ok(());
         }
-        let interval = context.settings.ping_interval(self.user.endpoint.kind);
-        self.liveness.expect_first_ping(context.now, interval);
+
         if self.login.stage != Stage::Connected {
             self.login.stage = Stage::Connected;
             let party = self.user.profile.party(&context.settings.accounts);
             self.user.endpoint.party = Some(Arc::new(party));
         }
+        if self.device.is_some() {
+            return self.admit_device(context);
+        }
+        let interval = context.settings.ping_interval(self.user.endpoint.kind);
+        self.liveness.expect_first_ping(context.now, interval);
         let options = &self.user.profile.options;
         if !(0..=1).contains(&options.protocol) {
             return Err(self

@@ -1,6 +1,7 @@
 //! What the shard asks of a client.
 
-use super::login::Stage;
+use super::login::{Login, Stage};
+use super::mqtt::Device;
 use super::{Client, trace};
 use crate::session::carry;
 use crate::session::close::CloseReason;
@@ -12,6 +13,7 @@ use crate::session::role::{Context, Ending, Handled, Role};
 use crate::session::settings::Settings;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::info::{Occasion, ServerInfo};
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::auth::CheckResult;
@@ -46,6 +48,14 @@ impl Role for Client {
     fn greet(&mut self, how: Greeting, context: &mut Context<'_>) {
         if how.is_leaf || self.is_leaf() {
             return self.greet_leaf(how, context);
+        }
+        if how.is_mqtt {
+            self.user.endpoint.kind = ConnectionType::MqttWebsocket;
+            self.login = Login::new(context.settings.directory(ConnectionType::MqttWebsocket));
+            self.device = Some(Device::new(context.now));
+        }
+        if self.device.is_some() {
+            return;
         }
         self.tls_offer = how.tls;
         let info = &context.settings.info;
@@ -82,13 +92,20 @@ impl Role for Client {
 
     #[inline]
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        if self.device.is_some() {
+            return self.receive_packets(bytes, context);
+        }
         self.liveness.hear(context.now);
         carry::ingest(self, bytes, context)
     }
 
     fn deadline(&self) -> Now {
         let (ends_at, _) = self.login.ends;
-        let next_at = self.liveness.ping_at().min(ends_at);
+        let own = self
+            .device
+            .as_ref()
+            .map_or_else(|| self.liveness.ping_at(), |device| device.deadline());
+        let next_at = own.min(ends_at);
         let login = self.login.deadline;
         login.map_or(next_at, |deadline| deadline.min(next_at))
     }
@@ -107,6 +124,9 @@ impl Role for Client {
                 context.log.debug(|| self.user.endpoint.line(&text));
             }
             return Err(reason);
+        }
+        if self.device.is_some() {
+            return self.tick_device(context);
         }
         if self.liveness.ping_at() <= context.now {
             return self.ping(context);
@@ -167,6 +187,8 @@ impl Role for Client {
     fn may_move(&self) -> Result<(), Immovable> {
         if self.login.stage != Stage::Connected || self.intake.is_checking() || self.is_leaf() {
             Err(Immovable::NotLoggedIn)
+        } else if self.device.is_some() {
+            Err(Immovable::Mqtt)
         } else if !self.user.profile.options.echo {
             Err(Immovable::WithoutEcho)
         } else if !self.intake.is_open() || self.revision.is_some() {
@@ -188,7 +210,9 @@ impl Role for Client {
     }
 
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
-        if let Some(farewell) = ending.reason.farewell() {
+        if self.device.is_some() {
+            self.end_device(ending.reason, context);
+        } else if let Some(farewell) = ending.reason.farewell() {
             self.user.endpoint.send_error(&farewell, context);
         }
         let have_ended = self.end_subscriptions(context);

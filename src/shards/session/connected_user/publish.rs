@@ -3,7 +3,7 @@
 //! The order is nats-server's: first the mappings of the account, then the permissions of the
 //! client, then the subjects and replies that are reserved for the server.
 
-use super::ConnectedUser;
+use super::{ConnectedUser, is_reserved_reply};
 use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
 use crate::session::role::Context;
@@ -12,8 +12,7 @@ use trunkline_configuration::subject::{self, Mapped};
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
-use trunkline_protocols::protocol::route::delivery::is_ack;
-use trunkline_protocols::protocol::route::marks::may_be_marked;
+
 use trunkline_routing::interest::Memo;
 use trunkline_routing::router::{Published, Publisher, Router};
 use trunkline_routing::services;
@@ -32,8 +31,12 @@ impl ConnectedUser {
             let error = ErrorReply::InvalidPublishSubject;
             self.endpoint.send_error(&error, context);
         }
-        if message.header_len.is_some() && self.may_ask_for_trace(run) {
-            return self.publish_perhaps_traced(run, shared, context);
+        if message.header_len.is_some() {
+            if self.member.rules.has_mqtt && self.publish_for_devices(run, context) {
+                return;
+            } else if self.may_ask_for_trace(run) {
+                return self.publish_perhaps_traced(run, shared, context);
+            }
         }
         self.publish_further::<false>(run, shared, context);
     }
@@ -127,8 +130,13 @@ impl ConnectedUser {
     }
 
     /// Says whether the messages have reached a subscription.
-    #[inline]
-    fn route(&mut self, run: &Run<'_>, shared: Option<&Bytes>, context: &mut Context<'_>) -> bool {
+    #[inline(always)]
+    pub(in crate::session) fn route(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> bool {
         let publisher = publisher(
             &self.endpoint,
             self.member.rules.account,
@@ -224,7 +232,7 @@ impl ConnectedUser {
             return true;
         }
         let reply = message.reply();
-        let is_reserved = reply.starts_with(b"_R_.") || is_ack(reply) || may_be_marked(reply);
+        let is_reserved = is_reserved_reply(reply);
         if is_reserved {
             let text = format!("Publish Violation - Reply {}", quoted(reply));
             self.endpoint.log_seldom(&text, context);
@@ -252,7 +260,11 @@ impl ConnectedUser {
     }
 
     /// Whether only the server may publish to this subject.
-    pub(super) fn is_server_subject(&self, subject: &[u8], context: &Context<'_>) -> bool {
+    pub(in crate::session) fn is_server_subject(
+        &self,
+        subject: &[u8],
+        context: &Context<'_>,
+    ) -> bool {
         let is_system = self.member.rules.account == context.settings.accounts.system();
         is_server_subject(subject, is_system)
     }

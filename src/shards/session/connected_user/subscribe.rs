@@ -3,6 +3,7 @@
 use super::ConnectedUser;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
+use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 use trunkline_configuration::subject;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_routing::auth::Permissions;
@@ -20,6 +21,7 @@ impl ConnectedUser {
             .router
             .charge(granted.map_or(0, Permissions::price_of_subscribe));
         if queue == SYSTEM_QUEUE
+            || subject.starts_with(PRIVATE_PREFIX.as_bytes())
             || granted.is_some_and(|permissions| !permissions.may_subscribe(subject, queue))
         {
             return self.refuse_subscription(subscribe, context);

@@ -50,6 +50,7 @@ fn framing(agreement: Agreement) -> Framing {
         options: Websocket::default(),
         payload_max: 100_000,
         takes_leafs: false,
+        takes_mqtt: false,
     };
     Framing::new(Arc::new(policy), agreement)
 }

@@ -1,0 +1,102 @@
+//! How the server speaks MQTT.
+//!
+//! *Control path.* Pure. `config::file` reads the block.
+
+use super::table::Options;
+use super::tls::Tls;
+use crate::model::Auth;
+use std::time::Duration;
+
+/// Begins the subjects between the shards with MQTT clients and their keeper. Clients can neither
+/// publish nor subscribe to them, and no wildcard matches them.
+pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
+
+/// The listener for MQTT, and what holds for its clients, also over WebSocket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mqtt {
+    /// An address or a name. Empty for all addresses.
+    pub host: String,
+    /// 0 lets the kernel choose.
+    pub port: u16,
+    pub tls: Option<Tls>,
+    /// These three stand in place of the server's.
+    pub auth: Option<Auth>,
+    pub auth_timeout: Option<Duration>,
+    pub no_auth_user: Option<String>,
+    pub ack_wait: Option<Duration>,
+    pub api_timeout: Option<Duration>,
+    /// 0 is the default.
+    pub max_ack_pending: u16,
+    pub js_domain: String,
+    /// 0: as many as there are routes, and 3 at most.
+    pub stream_replicas: u8,
+    pub rejects_qos2: bool,
+    pub downgrades_qos2: bool,
+    pub max_session_bytes: u64,
+    /// The longest time for which a session outlives its connection.
+    pub max_session_expiry: Option<Duration>,
+}
+
+impl Default for Mqtt {
+    fn default() -> Mqtt {
+        Mqtt {
+            host: String::new(),
+            port: 0,
+            tls: None,
+            auth: None,
+            auth_timeout: None,
+            no_auth_user: None,
+            ack_wait: None,
+            api_timeout: None,
+            max_ack_pending: 0,
+            js_domain: String::new(),
+            stream_replicas: 0,
+            rejects_qos2: false,
+            downgrades_qos2: false,
+            max_session_bytes: 1 << 30,
+            max_session_expiry: None,
+        }
+    }
+}
+
+impl Mqtt {
+    /// When a client of 3.1.1 gets unacknowledged messages again.
+    pub fn resend_after(&self) -> Duration {
+        self.ack_wait.unwrap_or(Duration::from_secs(30))
+    }
+
+    /// How long a client waits for the keeper.
+    pub fn keeper_timeout(&self) -> Duration {
+        self.api_timeout.unwrap_or(Duration::from_secs(5))
+    }
+
+    pub fn in_flight_max(&self) -> u16 {
+        match self.max_ack_pending {
+            0 => 1024,
+            max => max,
+        }
+    }
+}
+
+impl Options {
+    /// The domain with the MQTT sessions of an account. Empty for the server's own JetStream.
+    pub fn mqtt_domain(&self, account: &str) -> &str {
+        let of_block = self.mqtt.as_ref().map(|mqtt| &mqtt.js_domain);
+        let wanted = self.default_js_domains.get(account).or(of_block);
+        let own = self.jetstream.as_ref().map(|own| &own.domain);
+        wanted
+            .filter(|wanted| Some(*wanted) != own)
+            .map_or("", String::as_str)
+    }
+
+    /// The replicas of a new stream for MQTT sessions.
+    pub fn mqtt_replicas(&self) -> usize {
+        match self.mqtt.as_ref().map_or(0, |mqtt| mqtt.stream_replicas) {
+            0 => self
+                .cluster
+                .as_ref()
+                .map_or(1, |own| own.routes.len().clamp(1, 3)),
+            replicas => replicas.into(),
+        }
+    }
+}

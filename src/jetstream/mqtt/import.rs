@@ -1,0 +1,1 @@
+//! The sessions of nats-server, as states of the keeper's log.

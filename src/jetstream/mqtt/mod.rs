@@ -1,0 +1,238 @@
+//! The *keeper* of an account's MQTT clients: it says who has a client id, and keeps persistent
+//! sessions, their messages, retained messages and wills. It is a part of the stream [`STREAM`],
+//! and runs where that stream leads (docs/decisions/0027).
+//!
+//! On each shard with clients, an *agent* speaks for them, over a *channel* of NATS messages.
+//!
+//! | file | what |
+//! |---|---|
+//! | `channel` | frames: a stream of bytes in each direction, which notices a loss |
+//! | `records` | what agents and keeper say, and what the log has of a session |
+//! | `session` | the state of one client id, or of one shared subscription |
+//! | `agents` | the keeper's ends of the channels |
+//! | `claims` | who has an id; the beginning and the end of sessions; wills |
+//! | `subscribing` | the subscriptions of persistent sessions |
+//! | `storing` | published messages, and their removal |
+//! | `delivering` | queued and retained messages on their way to a client |
+//! | `loading` | the start from a log |
+//! | `import` | the sessions of nats-server |
+//!
+//! Invariants
+//! - Nothing that the keeper says leaves before the log is durable up to there.
+//! - A call leaves no change half done, so a wave has all of it or nothing.
+//! - A persistent session changes only by [`Note`]s, at a start as at any other time.
+//! - Only the connection that holds a session acts in it.
+
+mod agents;
+pub mod channel;
+mod claims;
+mod delivering;
+pub mod import;
+mod loading;
+pub mod records;
+mod session;
+mod storing;
+mod subscribing;
+
+use crate::consumer::Moment;
+use crate::patterns::Patterns;
+use crate::store::{Log, SavedState, Sequence};
+use crate::stream::Rest;
+use agents::Agent;
+pub use delivering::from_of;
+use hashbrown::HashMap;
+use records::{Note, Record};
+use session::Session;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use storing::{Needed, Removal};
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::key_table::KeyTable;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::base::slab::Slab;
+
+pub const STREAM: &str = "$MQTT_keeper";
+
+/// The subjects of its messages, as in the streams of nats-server.
+const QUEUED: &[u8] = b"$MQTT.msgs.";
+const RETAINED: &[u8] = b"$MQTT.rmsgs.";
+/// Begins the name of the state of a session. Its number follows.
+const STATE: &str = ".mqtt";
+
+const SECOND: u64 = 1_000_000_000;
+
+/// The number of a session in memory.
+type Key = u32;
+
+#[derive(Debug)]
+pub struct Keeper {
+    /// The same after a restart and on each replica. Never 0.
+    id: u64,
+    hasher: Keyed,
+    sessions: Slab<Session>,
+    by_id: KeyTable,
+    by_token: KeyTable,
+    by_number: BTreeMap<u64, Key>,
+    /// Of the subscriptions whose messages are queued.
+    patterns: Patterns,
+    agents: BTreeMap<u64, Agent>,
+    /// The agents for which there is something to send.
+    speaking: BTreeSet<u64>,
+    /// When silent agents are looked for.
+    review_at: Now,
+    /// When each session has something to do, since the Unix epoch.
+    due: BTreeSet<(u64, Key)>,
+    /// Sessions that may be able to send, and those that wait for a read.
+    ready: VecDeque<Key>,
+    reading: Vec<Key>,
+    needed: HashMap<Sequence, Needed, Keyed>,
+    removals: VecDeque<Removal>,
+    /// The notes of the present call, by the numbers of their sessions.
+    notes: BTreeMap<u64, Vec<u8>>,
+    /// While it starts: the states that are not read yet, then the next message to look at.
+    loading: Option<(Vec<Box<[u8]>>, Sequence)>,
+    /// Entries of all queues, and subscriptions of all persistent sessions.
+    queued: u64,
+    subscriptions: u64,
+    /// The highest number of a session that a start could not read, or 0.
+    unreadable: u64,
+    /// Lines for the log, each the rest of a sentence about the stream.
+    pub warnings: Vec<String>,
+}
+
+/// What the keeper may use during a call.
+pub struct Io<'a> {
+    pub log: &'a mut Log,
+    pub time: Moment,
+    /// Bytes of messages that the disk, the account and the index still take.
+    pub room: u64,
+    /// Whether sessions and subscriptions may be added.
+    pub may_grow: bool,
+    pub payload_max: usize,
+    /// Publishes subject, headers and payload, when the log is durable up to its present end.
+    pub say: &'a mut dyn FnMut(&Log, [&[u8]; 3]),
+}
+
+impl std::fmt::Debug for Io<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Io").field("time", &self.time).finish()
+    }
+}
+
+/// Whether a state of a log is that of a session.
+pub fn is_state(name: &[u8]) -> bool {
+    number_in(name).is_some()
+}
+
+/// Whether a start could read such a state.
+pub fn is_readable(saved: &SavedState) -> bool {
+    Session::read(0, saved).is_some()
+}
+
+fn number_in(state: &[u8]) -> Option<u64> {
+    let digits = std::str::from_utf8(state.strip_prefix(STATE.as_bytes())?);
+    digits.ok()?.parse().ok()
+}
+
+fn state_of(number: u64) -> Vec<u8> {
+    format!("{STATE}{number}").into_bytes()
+}
+
+impl Keeper {
+    /// `created` is the time of the stream, and `seed` a secret.
+    pub fn new(log: &Log, created: i64, seed: u64) -> Keeper {
+        let states = log.states().keys().filter(|name| is_state(name));
+        Keeper {
+            id: created.unsigned_abs() % SECOND + 1,
+            hasher: Keyed::with_seed(seed),
+            sessions: Slab::new(),
+            by_id: KeyTable::new(),
+            by_token: KeyTable::new(),
+            by_number: BTreeMap::new(),
+            patterns: Patterns::default(),
+            agents: BTreeMap::new(),
+            speaking: BTreeSet::new(),
+            review_at: Now::NEVER,
+            due: BTreeSet::new(),
+            ready: VecDeque::new(),
+            reading: Vec::new(),
+            needed: HashMap::with_hasher(Keyed::with_seed(!seed)),
+            removals: VecDeque::new(),
+            notes: BTreeMap::new(),
+            loading: Some((states.cloned().collect(), 0)),
+            queued: 0,
+            subscriptions: 0,
+            unreadable: 0,
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Whether it can take frames.
+    pub fn is_loaded(&self) -> bool {
+        self.loading.is_none()
+    }
+
+    /// Does one slice of the work that is left.
+    pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
+        if !self.is_loaded() {
+            return self.load_some(io);
+        }
+        self.review_agents(io);
+        let mut rest = self.follow_requests(io).or(self.run_due(io));
+        rest = rest.or(self.deliver_some(io)).or(self.remove_some(io));
+        for (number, notes) in std::mem::take(&mut self.notes) {
+            io.log.change_state(&state_of(number), &notes);
+        }
+        self.speak(io);
+        if self.ready.is_empty() {
+            rest
+        } else {
+            Rest::More
+        }
+    }
+
+    /// When [`Keeper::run`] has something to do, if no event comes first.
+    pub fn next_time(&self, time: Moment) -> Now {
+        let wait = |(at, _): &(u64, Key)| Duration::from_nanos(at.saturating_sub(time.wall));
+        let due = self.due.first().filter(|_| self.is_loaded()).map(wait);
+        due.map_or(self.review_at, |wait| {
+            time.now.after(wait).min(self.review_at)
+        })
+    }
+
+    /// The state of this name as one value, without changes.
+    pub fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let key = self.by_number.get(&number_in(name)?)?;
+        Some(self.sessions[*key].whole())
+    }
+
+    /// About the memory for its queues, and for its persistent sessions.
+    pub fn bytes(&self) -> (u64, u64) {
+        let sessions = self.by_number.len() as u64 * 512 + self.subscriptions * 384;
+        (self.queued * 12 + self.needed.len() as u64 * 32, sessions)
+    }
+
+    /// Changes a session, and notes that for the log if it is persistent.
+    fn note(&mut self, key: Key, note: Note<'_>) {
+        let session = &mut self.sessions[key];
+        session.apply(&note);
+        if let Some(kept) = &session.kept {
+            note.write(self.notes.entry(kept.number).or_default());
+        }
+    }
+
+    /// Writes the state of a persistent session anew.
+    fn save(&mut self, key: Key, log: &mut Log) {
+        let session = &self.sessions[key];
+        if let Some(kept) = &session.kept {
+            self.notes.remove(&kept.number);
+            log.put_state(&state_of(kept.number), &session.whole());
+        }
+    }
+
+    fn warn(&mut self, text: String) {
+        if self.warnings.last() != Some(&text) {
+            self.warnings.push(text);
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! What agents and the keeper say to each other, and what the log has of a session. *Hot path.*
+//!
+//! A record is a byte for its kind, then its fields as numbers and strings (`codec`). A connection
+//! has a random *token*, by which the keeper knows it, and a *handle*, by which its agent finds it.
+//!
+//! Invariant: kinds and fields stay as they are. Stores have them, and so do other servers.
+
+use crate::codec::{Put, Take};
+
+pub trait Record<'a>: Sized {
+    fn write(&self, into: &mut Vec<u8>);
+    /// Takes one from the front. `None` if it is cut, or of a later version.
+    fn read(from: &mut &'a [u8]) -> Option<Self>;
+}
+
+macro_rules! numbers {
+    ($($type:ty),*) => {$(
+        impl<'a> Record<'a> for $type {
+            #[inline]
+            fn write(&self, into: &mut Vec<u8>) {
+                into.number((*self).into());
+            }
+
+            #[inline]
+            fn read(from: &mut &'a [u8]) -> Option<Self> {
+                from.number()?.try_into().ok()
+            }
+        }
+    )*};
+}
+numbers!(u8, u16, u32, u64);
+
+impl<'a> Record<'a> for bool {
+    fn write(&self, into: &mut Vec<u8>) {
+        into.push((*self).into());
+    }
+
+    fn read(from: &mut &'a [u8]) -> Option<bool> {
+        Some(from.byte()? != 0)
+    }
+}
+
+impl<'a> Record<'a> for &'a [u8] {
+    #[inline]
+    fn write(&self, into: &mut Vec<u8>) {
+        into.string(self);
+    }
+
+    #[inline]
+    fn read(from: &mut &'a [u8]) -> Option<&'a [u8]> {
+        from.string()
+    }
+}
+
+impl<'a, T: Record<'a>> Record<'a> for Option<T> {
+    fn write(&self, into: &mut Vec<u8>) {
+        self.is_some().write(into);
+        self.iter().for_each(|value| value.write(into));
+    }
+
+    fn read(from: &mut &'a [u8]) -> Option<Option<T>> {
+        match bool::read(from)? {
+            true => T::read(from).map(Some),
+            false => Some(None),
+        }
+    }
+}
+
+/// Declares a type whose fields are written in their order.
+macro_rules! record {
+    ($(#[$meta:meta])* struct $name:ident $(<$life:lifetime>)? {
+        $($(#[$about:meta])* $field:ident: $type:ty,)*
+    }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct $name $(<$life>)? { $($(#[$about])* pub $field: $type,)* }
+
+        impl<'a> Record<'a> for $name $(<$life>)? {
+            #[inline]
+            fn write(&self, into: &mut Vec<u8>) {
+                $(self.$field.write(into);)*
+            }
+
+            #[inline]
+            fn read(from: &mut &'a [u8]) -> Option<Self> {
+                Some($name { $($field: Record::read(from)?,)* })
+            }
+        }
+    };
+    ($(#[$meta:meta])* enum $name:ident {
+        $($(#[$about:meta])* $variant:ident = $kind:literal { $($field:ident: $type:ty),* },)*
+    }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $name<'a> { $($(#[$about])* $variant { $($field: $type),* },)* }
+
+        impl<'a> Record<'a> for $name<'a> {
+            #[inline]
+            fn write(&self, into: &mut Vec<u8>) {
+                match self {
+                    $($name::$variant { $($field),* } => {
+                        into.push($kind);
+                        $($field.write(into);)*
+                    })*
+                }
+            }
+
+            #[inline]
+            fn read(from: &mut &'a [u8]) -> Option<Self> {
+                match from.byte()? {
+                    $($kind => Some($name::$variant { $($field: Record::read(from)?),* }),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+/// The expiry of a session that never ends.
+pub const NEVER: u32 = u32::MAX;
+
+record! {
+    /// A message as NATS has it. Its headers say its QoS, and whether it is retained.
+    struct Content<'a> {
+        subject: &'a [u8],
+        headers: &'a [u8],
+        payload: &'a [u8],
+    }
+}
+
+record! {
+    struct Will<'a> {
+        content: Content<'a>,
+        delay_seconds: u32,
+    }
+}
+
+record! {
+    struct Subscription<'a> {
+        /// Empty unless it is shared.
+        group: &'a [u8],
+        pattern: &'a [u8],
+        options: u8,
+        /// 0 for none.
+        identifier: u32,
+    }
+}
+
+record! {
+    /// What a connection and its server's options ask of a session.
+    struct Terms {
+        /// How long it outlives the connection. 0: it is not persistent.
+        expiry_seconds: u32,
+        in_flight_max: u16,
+        /// When unacknowledged messages are sent again on an open connection. 0: never.
+        resend_millis: u32,
+        queue_bytes_max: u64,
+    }
+}
+
+record! {
+    struct Claim<'a> {
+        token: u64,
+        handle: u64,
+        id: &'a [u8],
+        is_clean_start: bool,
+        /// The connection has had the session on an earlier channel.
+        is_renewal: bool,
+        terms: Terms,
+        will: Option<Will<'a>>,
+    }
+}
+
+record! {
+    struct Delivery<'a> {
+        /// 0 for QoS 0.
+        id: u16,
+        qos: u8,
+        is_retained: bool,
+        is_duplicate: bool,
+        /// It is sent again on the same connection.
+        is_reminder: bool,
+        age_seconds: u32,
+        group: &'a [u8],
+        /// The identifiers of its subscriptions, as properties.
+        properties: &'a [u8],
+        content: Content<'a>,
+    }
+}
+
+record! {
+    /// A message that awaits its acknowledgement.
+    struct Sent {
+        id: u16,
+        sequence: u64,
+        qos: u8,
+        is_retained: bool,
+        /// `PUBREC` has come.
+        is_released: bool,
+        /// The number of the shared subscription that it is from, or 0.
+        group: u64,
+    }
+}
+
+record! {
+    /// From an agent. Those from `Publish` to `Unsubscribe` get one [`News::Answer`] each.
+    enum Request {
+        Claim = 0 { claim: Claim<'a> },
+        /// The connection has ended. `will` is to be published.
+        Leave = 1 { token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>> },
+        /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the keeper also
+        /// publishes the message, once.
+        Publish = 2 { token: u64, id: u16, content: Content<'a> },
+        Release = 3 { token: u64, id: u16 },
+        /// With `wants_retained`, [`News::Walked`] follows those messages.
+        Subscribe = 4 { token: u64, subscription: Subscription<'a>, wants_retained: bool },
+        Unsubscribe = 5 { token: u64, group: &'a [u8], pattern: &'a [u8] },
+        /// `PUBREC` has come for a delivery.
+        Received = 6 { token: u64, id: u16 },
+        Done = 7 { token: u64, id: u16 },
+        /// The answer to [`News::Mark`].
+        Drained = 8 { token: u64 },
+        /// A NATS client wants the keeper to store and to publish a message.
+        Inject = 9 { reply: &'a [u8], content: Content<'a> },
+    }
+}
+
+record! {
+    /// From the keeper.
+    enum News {
+        /// `subscriptions` has one [`Subscription`] after the other.
+        Granted = 0 { handle: u64, keeper: u64, has_session: bool, subscriptions: &'a [u8] },
+        /// The connection does not hold its session. With a reason code of MQTT 5.
+        Dismissed = 1 { handle: u64, reason: u8 },
+        /// For so many requests.
+        Answer = 2 { handle: u64, reason: u8, count: u32 },
+        Deliver = 3 { handle: u64, delivery: Delivery<'a> },
+        Release = 4 { handle: u64, id: u16 },
+        /// Retained messages go on when the client has taken those so far.
+        Mark = 5 { handle: u64 },
+        Walked = 6 { handle: u64 },
+    }
+}
+
+record! {
+    /// A change of a persistent session. Its state is a run of these.
+    enum Note {
+        /// `left_at` is 0 while a connection holds it. Times are nanoseconds since the Unix epoch.
+        Held = 0 { id: &'a [u8], token: u64, terms: Terms, left_at: u64, will: Option<Will<'a>> },
+        /// It gets the messages from the sequence `since` on.
+        Subscribed = 1 { subscription: Subscription<'a>, since: u64 },
+        Unsubscribed = 2 { group: &'a [u8], pattern: &'a [u8] },
+        /// Its queue has no message before this one.
+        Passed = 3 { next: u64 },
+        Sent = 4 { sent: Sent },
+        Released = 5 { id: u16 },
+        Done = 6 { id: u16 },
+        /// The client has published a message of QoS 2, and has yet to release it.
+        Accepted = 7 { id: u16 },
+        Freed = 8 { id: u16 },
+        /// A shared subscription has got a message back from a member, or has passed the first such
+        /// message on.
+        Returned = 9 { sequence: u64 },
+        Retaken = 10 {},
+    }
+}
+
+impl News<'_> {
+    pub fn handle(&self) -> u64 {
+        let (News::Granted { handle, .. }
+        | News::Dismissed { handle, .. }
+        | News::Answer { handle, .. }
+        | News::Deliver { handle, .. }
+        | News::Release { handle, .. }
+        | News::Mark { handle }
+        | News::Walked { handle }) = *self;
+        handle
+    }
+}
+
+/// A record in memory of its own.
+pub fn packed<'a>(record: &impl Record<'a>) -> Box<[u8]> {
+    let mut bytes = Vec::new();
+    record.write(&mut bytes);
+    bytes.into()
+}

@@ -1,0 +1,285 @@
+//! The state of one client id. A shared subscription has such a state too, which no client holds.
+//!
+//! The log has no queues. A start makes them from the subscriptions, and from the messages that
+//! each session has not passed.
+
+use super::Key;
+use super::records::{NEVER, Note, Record, Sent, Subscription, Terms, Will, packed};
+use crate::store::{Filter, SavedState, Sequence};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
+
+#[derive(Debug, Default)]
+pub(super) struct Session {
+    pub(super) id: Box<[u8]>,
+    /// Of the connection that holds it, or has held it last.
+    pub(super) token: u64,
+    /// The agent of that connection, and its handle there. `None` while neither is known.
+    pub(super) address: Option<(u64, u64)>,
+    pub(super) terms: Terms,
+    pub(super) will: Option<Box<[u8]>>,
+    /// Its time in [`super::Keeper::due`], or 0.
+    pub(super) due: u64,
+    pub(super) is_ready: bool,
+    pub(super) flow: Option<Box<Flow>>,
+    /// `None` unless it is persistent.
+    pub(super) kept: Option<Box<Kept>>,
+}
+
+/// What is on its way to the client.
+#[derive(Debug, Default)]
+pub(super) struct Flow {
+    pub(super) in_flight: VecDeque<Sent>,
+    /// So many at the end of these are to be sent again.
+    pub(super) unsent: usize,
+    pub(super) is_reminding: bool,
+    /// For each of these, the bytes that the client has yet to take, and their sum.
+    pub(super) sizes: BTreeMap<u16, usize>,
+    pub(super) bytes: usize,
+    pub(super) walks: VecDeque<Walk>,
+    /// Bytes of QoS 0 since the last mark.
+    pub(super) unmarked_bytes: usize,
+    pub(super) awaits_drain: bool,
+    pub(super) last_id: u16,
+}
+
+/// The retained messages for a new subscription.
+#[derive(Debug)]
+pub(super) struct Walk {
+    pub(super) pattern: Box<[u8]>,
+    pub(super) subscribed: Subscribed,
+    pub(super) filter: Filter,
+    /// Where the search goes on. `None` when it is done.
+    pub(super) at: Option<u32>,
+    /// The next one is the last.
+    pub(super) found: Vec<Sequence>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Kept {
+    pub(super) number: u64,
+    pub(super) left_at: u64,
+    /// Sorted by group and pattern.
+    pub(super) subscriptions: Vec<(Box<[u8]>, Box<[u8]>, Subscribed)>,
+    pub(super) next: Sequence,
+    pub(super) queue: VecDeque<Sequence>,
+    pub(super) queue_bytes: u64,
+    pub(super) accepted: BTreeSet<u16>,
+    pub(super) returned: VecDeque<Sequence>,
+    /// The shared subscriptions of a client, or the members of one.
+    pub(super) partners: VecDeque<Key>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subscribed {
+    pub(super) options: SubscriptionOptions,
+    pub(super) identifier: u32,
+    pub(super) since: Sequence,
+}
+
+/// The id of a shared subscription. That of a client has no null byte.
+pub(super) fn group_id(group: &[u8], pattern: &[u8]) -> Vec<u8> {
+    [b"\0", group, b" ", pattern].concat()
+}
+
+impl Session {
+    /// `None` if the state cannot be read.
+    pub(super) fn read(number: u64, saved: &SavedState) -> Option<Session> {
+        let mut session = Session::default();
+        session.kept.get_or_insert_default().number = number;
+        for mut notes in std::iter::once(&saved.value)
+            .chain(&saved.changes)
+            .map(Vec::as_slice)
+        {
+            while !notes.is_empty() {
+                session.apply(&Note::read(&mut notes)?);
+            }
+        }
+        (!session.id.is_empty()).then_some(session)
+    }
+
+    /// The name and the pattern, if it is a shared subscription.
+    pub(super) fn as_group(&self) -> Option<(&[u8], &[u8])> {
+        let both = self.id.strip_prefix(b"\0")?;
+        let blank = memchr::memchr(b' ', both)?;
+        Some((&both[..blank], &both[blank + 1..]))
+    }
+
+    pub(super) fn will(&self) -> Option<Will<'_>> {
+        Will::read(&mut self.will.as_deref()?)
+    }
+
+    /// Whether a connection holds it, as far as the keeper knows.
+    pub(super) fn is_held(&self) -> bool {
+        self.kept.as_ref().is_none_or(|kept| kept.left_at == 0)
+    }
+
+    /// When the will of a session that is not held is due, and when the session ends.
+    pub(super) fn ends(&self) -> [Option<u64>; 2] {
+        let left_at = self.kept.as_ref().map_or(0, |kept| kept.left_at);
+        let expiry = Some(self.terms.expiry_seconds).filter(|it| *it != NEVER);
+        let delay = self.will().map(|will| will.delay_seconds);
+        [delay, expiry].map(|it| Some(left_at.saturating_add(u64::from(it?) * super::SECOND)))
+    }
+
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &Sent> {
+        self.flow.iter().flat_map(|flow| &flow.in_flight)
+    }
+
+    pub(super) fn apply(&mut self, note: &Note<'_>) {
+        match *note {
+            Note::Held {
+                id,
+                token,
+                terms,
+                left_at,
+                will,
+            } => {
+                (self.id, self.token, self.terms) = (id.into(), token, terms);
+                self.will = will.as_ref().map(packed);
+                self.kept.iter_mut().for_each(|kept| kept.left_at = left_at);
+            }
+            Note::Sent { sent } => {
+                let flow = self.flow.get_or_insert_default();
+                flow.in_flight.push_back(sent);
+                flow.last_id = sent.id;
+                flow.sizes.insert(sent.id, 0);
+            }
+            Note::Released { id } | Note::Done { id } => {
+                let flow = self.flow.get_or_insert_default();
+                let Some(place) = flow.in_flight.iter().position(|sent| sent.id == id) else {
+                    return;
+                };
+                flow.bytes -= flow.sizes.insert(id, 0).unwrap_or(0);
+                flow.in_flight[place].is_released = true;
+                if matches!(note, Note::Done { .. }) {
+                    flow.sizes.remove(&id);
+                    flow.unsent -= usize::from(place >= flow.in_flight.len() - flow.unsent);
+                    flow.in_flight.remove(place);
+                }
+            }
+            _ => self.kept.iter_mut().for_each(|kept| kept.apply(note)),
+        }
+    }
+
+    /// The notes that make it.
+    pub(super) fn whole(&self) -> Vec<u8> {
+        let mut state = Vec::new();
+        let Some(kept) = &self.kept else {
+            return state;
+        };
+        let held = Note::Held {
+            id: &self.id,
+            token: self.token,
+            terms: self.terms,
+            left_at: kept.left_at,
+            will: self.will(),
+        };
+        let subscribed = kept
+            .subscriptions()
+            .map(|(subscription, since)| Note::Subscribed {
+                subscription,
+                since,
+            });
+        let notes = [held, Note::Passed { next: kept.next }]
+            .into_iter()
+            .chain(subscribed);
+        let notes = notes
+            .chain(self.in_flight().map(|&sent| Note::Sent { sent }))
+            .chain(kept.accepted.iter().map(|&id| Note::Accepted { id }))
+            .chain(
+                kept.returned
+                    .iter()
+                    .map(|&sequence| Note::Returned { sequence }),
+            );
+        notes.for_each(|note| note.write(&mut state));
+        state
+    }
+}
+
+impl Flow {
+    /// An identifier that is not in use. There is one, as the window is smaller than their number.
+    pub(super) fn new_id(&self) -> u16 {
+        let mut id = self.last_id;
+        loop {
+            id = id % KEPT_ID_MAX + 1;
+            if !self.sizes.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+}
+
+impl Kept {
+    pub(super) fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
+        let all = &self.subscriptions;
+        all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))
+    }
+
+    /// Each with the sequence from which on it gets messages.
+    pub(super) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
+        self.subscriptions.iter().map(|(group, pattern, own)| {
+            let subscription = Subscription {
+                group,
+                pattern,
+                options: own.options.0,
+                identifier: own.identifier,
+            };
+            (subscription, own.since)
+        })
+    }
+
+    /// The subscriptions for which this message is in its own queue.
+    pub(super) fn wanting(
+        &self,
+        subject: &[u8],
+        sequence: Sequence,
+    ) -> impl Iterator<Item = Subscribed> {
+        let unshared = self
+            .subscriptions
+            .iter()
+            .take_while(|(group, ..)| group.is_empty());
+        let earlier =
+            unshared.filter(move |(.., own)| own.since <= sequence && own.options.qos() > 0);
+        earlier.filter_map(|(_, pattern, own)| topic::matches(pattern, subject).then_some(*own))
+    }
+
+    fn apply(&mut self, note: &Note<'_>) {
+        match *note {
+            Note::Subscribed {
+                subscription,
+                since,
+            } => {
+                let Subscription {
+                    group,
+                    pattern,
+                    options,
+                    identifier,
+                } = subscription;
+                let own = Subscribed {
+                    options: SubscriptionOptions(options),
+                    identifier,
+                    since,
+                };
+                match self.find(group, pattern) {
+                    Ok(place) => self.subscriptions[place].2 = own,
+                    Err(place) => self
+                        .subscriptions
+                        .insert(place, (group.into(), pattern.into(), own)),
+                }
+            }
+            Note::Unsubscribed { group, pattern } => {
+                if let Ok(place) = self.find(group, pattern) {
+                    self.subscriptions.remove(place);
+                }
+            }
+            Note::Passed { next } => self.next = next,
+            Note::Accepted { id } => drop(self.accepted.insert(id)),
+            Note::Freed { id } => drop(self.accepted.remove(&id)),
+            Note::Returned { sequence } => self.returned.push_back(sequence),
+            Note::Retaken {} => drop(self.returned.pop_front()),
+            Note::Held { .. } | Note::Sent { .. } | Note::Released { .. } | Note::Done { .. } => {}
+        }
+    }
+}

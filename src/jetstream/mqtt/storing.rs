@@ -1,0 +1,286 @@
+//! Published messages: retained ones, those for the queues of sessions, and their removal. *Hot
+//! path.*
+//!
+//! Invariants
+//! - A message is in the log once, however many queues have it, and goes with the last of them.
+//! - Of the retained messages of a subject, only the last one counts. An empty one means none. So
+//!   a crash before the removal of the others brings nothing back.
+
+use super::records::{Content, Note};
+use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
+use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence};
+use crate::stream::Rest;
+use std::collections::VecDeque;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
+use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
+
+/// A message that queues have, or that awaits an acknowledgement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Needed {
+    pub(super) users: u32,
+    pub(super) bytes: u32,
+}
+
+#[derive(Debug)]
+pub(super) enum Removal {
+    Message(Sequence),
+    /// The messages of this subject before a sequence.
+    Retained(Vec<u8>, Sequence),
+    /// The queue of a session that has ended.
+    Queue(VecDeque<Sequence>),
+}
+
+impl Keeper {
+    /// Stores a message of a client. `id`: see [`super::records::Request::Publish`].
+    #[inline]
+    pub(super) fn publish(
+        &mut self,
+        key: Key,
+        id: u16,
+        content: Content<'_>,
+        io: &mut Io<'_>,
+    ) -> Reason {
+        let kept = self.sessions[key].kept.as_ref();
+        if id != 0 && kept.is_some_and(|kept| kept.accepted.contains(&id)) {
+            return Reason::SUCCESS;
+        }
+        let reason = self.store(content, io);
+        if id != 0 && reason == Reason::SUCCESS {
+            self.note(key, Note::Accepted { id });
+            (io.say)(io.log, [content.subject, content.headers, content.payload]);
+        }
+        reason
+    }
+
+    pub(super) fn free_id(&mut self, key: Key, id: u16) -> Reason {
+        if !self.sessions[key]
+            .kept
+            .as_ref()
+            .is_some_and(|kept| kept.accepted.contains(&id))
+        {
+            return Reason::ID_NOT_FOUND;
+        }
+        self.note(key, Note::Freed { id });
+        Reason::SUCCESS
+    }
+
+    /// Stores and publishes a will, or the message of a NATS client.
+    pub(super) fn inject(&mut self, reply: &[u8], content: Content<'_>, io: &mut Io<'_>) {
+        let Content {
+            subject, payload, ..
+        } = content;
+        let marked = headers::with(
+            content.headers,
+            envelope::STORED,
+            self.id.to_string().as_bytes(),
+        );
+        let headers = if Envelope::read(content.headers).qos > 0 {
+            &marked
+        } else {
+            content.headers
+        };
+        let reason = self.store(Content { headers, ..content }, io);
+        let answer = match reason {
+            Reason::SUCCESS => format!(r#"{{"stream":"{STREAM}","seq":{}}}"#, io.log.state().last),
+            Reason::INVALID_TOPIC => return,
+            _ => {
+                r#"{"error":{"code":503,"err_code":10023,"description":"insufficient resources"}}"#
+                    .to_owned()
+            }
+        };
+        // A will that cannot be stored still reaches those who are there.
+        match reason {
+            Reason::SUCCESS => (io.say)(io.log, [subject, headers, payload]),
+            _ if reply.is_empty() => (io.say)(io.log, [subject, content.headers, payload]),
+            _ => {}
+        }
+        if !reply.is_empty() && !has_white_space(reply) {
+            (io.say)(io.log, [reply, b"", answer.as_bytes()]);
+        }
+    }
+
+    #[inline]
+    fn store(&mut self, content: Content<'_>, io: &mut Io<'_>) -> Reason {
+        let subject = content.subject;
+        if Subject::new(subject).is_none() || has_white_space(subject) {
+            return Reason::INVALID_TOPIC;
+        }
+        let envelope = Envelope::read(content.headers);
+        let mut takers = Vec::new();
+        if envelope.qos > 0 && !self.patterns.is_empty() {
+            takers = self.patterns.matching(subject, &io.log.meter);
+            if subject.starts_with(b"$") {
+                takers.retain(|key| self.wants(*key, subject, Sequence::MAX));
+            }
+        }
+        let certificate = sparkplug::certificate_of(subject);
+        let is_deletion = envelope.is_retained && content.payload.is_empty();
+        let copies = [
+            !takers.is_empty(),
+            envelope.is_retained && !is_deletion,
+            certificate.is_some(),
+        ];
+        let bytes =
+            RETAINED.len() + 2 * subject.len() + content.headers.len() + content.payload.len();
+        let growth = (bytes * copies.into_iter().filter(|it| *it).count()) as u64;
+        if growth > io.room || bytes > MESSAGE_BYTES_MAX / 2 {
+            self.warn(
+                "refuses MQTT messages: the disk, the account or the index is full".to_owned(),
+            );
+            return Reason::QUOTA_EXCEEDED;
+        }
+        io.room -= growth;
+        if envelope.is_retained {
+            self.retain(content, io);
+        }
+        if let Some(subject) = &certificate {
+            self.retain(Content { subject, ..content }, io);
+            (io.say)(io.log, [subject, envelope::OF_QOS_0, content.payload]);
+        }
+        if !takers.is_empty() {
+            let before = io.log.bytes();
+            let sequence = append(&[QUEUED, subject].concat(), content, io);
+            self.enqueue(&takers, sequence, io.log.bytes() - before);
+            io.log.meter.count(takers.len() * price::NODE);
+            takers.into_iter().for_each(|key| self.trim(key));
+        }
+        Reason::SUCCESS
+    }
+
+    /// Whether a message belongs into the queue of a session.
+    pub(super) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
+        let kept = self.sessions[key].kept.as_ref();
+        kept.is_some_and(|kept| {
+            kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()
+        })
+    }
+
+    fn retain(&mut self, content: Content<'_>, io: &mut Io<'_>) {
+        let name = [RETAINED, content.subject].concat();
+        let (has_earlier, is_deletion) =
+            (io.log.subject(&name).is_some(), content.payload.is_empty());
+        if has_earlier || !is_deletion {
+            let sequence = append(&name, content, io) + u64::from(is_deletion);
+            self.removals
+                .extend(has_earlier.then_some(Removal::Retained(name, sequence)));
+        }
+    }
+
+    pub(super) fn enqueue(&mut self, takers: &[Key], sequence: Sequence, bytes: u64) {
+        let needed = self
+            .needed
+            .entry(sequence)
+            .or_insert(Needed { users: 0, bytes: 0 });
+        needed.users += u32::try_from(takers.len()).expect("sessions have such numbers");
+        needed.bytes = u32::try_from(bytes).expect("a message is shorter");
+        self.queued += takers.len() as u64;
+        for key in takers {
+            let kept = self.sessions[*key]
+                .kept
+                .as_mut()
+                .expect("only such sessions have patterns");
+            kept.queue.push_back(sequence);
+            kept.queue_bytes += bytes;
+            self.wake(*key);
+        }
+    }
+
+    /// Takes the first message out of a queue. The caller needs it from now on.
+    pub(super) fn dequeue(&mut self, key: Key) -> Option<Sequence> {
+        let kept = self.sessions[key].kept.as_mut()?;
+        let sequence = kept.queue.pop_front()?;
+        kept.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+        if kept.queue.is_empty() {
+            kept.queue = VecDeque::new();
+        }
+        self.queued -= 1;
+        self.note(key, Note::Passed { next: sequence + 1 });
+        Some(sequence)
+    }
+
+    /// Gives up the oldest messages of a queue that is too long.
+    #[inline]
+    fn trim(&mut self, key: Key) {
+        let max = self.sessions[key].terms.queue_bytes_max;
+        while self.sessions[key]
+            .kept
+            .as_ref()
+            .is_some_and(|it| it.queue_bytes > max && it.queue.len() > 1)
+            && let Some(sequence) = self.dequeue(key)
+        {
+            self.let_go(sequence);
+            let id = String::from_utf8_lossy(&self.sessions[key].id);
+            let id = id.trim_start_matches('\0');
+            self.warn(format!(
+                "drops the oldest messages of {id:.200?}: they exceed max_session_bytes"
+            ));
+        }
+    }
+
+    /// One user of a message does not need it any more.
+    #[inline]
+    pub(super) fn let_go(&mut self, sequence: Sequence) {
+        let needed = self
+            .needed
+            .get_mut(&sequence)
+            .expect("each user is counted");
+        needed.users -= 1;
+        if needed.users == 0 {
+            self.needed.remove(&sequence);
+            self.removals.push_back(Removal::Message(sequence));
+        }
+    }
+
+    pub(super) fn let_go_later(&mut self, all: VecDeque<Sequence>) {
+        self.removals
+            .extend((!all.is_empty()).then_some(Removal::Queue(all)));
+    }
+
+    /// Does one slice of the removals.
+    pub(super) fn remove_some(&mut self, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(removal) = self.removals.front_mut() {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::RECORD);
+            let next = match removal {
+                Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
+                Removal::Retained(name, end) => {
+                    let first = io.log.subject(name).map(|(_, state)| state.first);
+                    first.filter(|first| first < end)
+                }
+                Removal::Queue(queue) => {
+                    if let Some(sequence) = queue.pop_front() {
+                        self.let_go(sequence);
+                        continue;
+                    }
+                    None
+                }
+            };
+            match next {
+                Some(sequence) if !io.log.is_indexed(sequence) => return Rest::Reading,
+                Some(sequence) => drop(io.log.remove(sequence, store::Removal::Plain)),
+                None => drop(self.removals.pop_front()),
+            }
+        }
+        if self.needed.capacity() > 1024 + 8 * self.needed.len() {
+            self.needed.shrink_to_fit();
+            self.removals = VecDeque::new();
+        }
+        Rest::Idle
+    }
+}
+
+fn append(name: &[u8], content: Content<'_>, io: &mut Io<'_>) -> Sequence {
+    let message = NewMessage {
+        subject: Subject::new(name).expect("a prefix and a subject"),
+        headers: content.headers,
+        payload: content.payload,
+        time: io.time.wall.max(io.log.last_time()),
+    };
+    io.log.append(&message)
+}

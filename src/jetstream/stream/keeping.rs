@@ -1,0 +1,110 @@
+//! The stream of an account's MQTT clients runs their keeper while it serves. *Hot path* of MQTT.
+
+use super::job::Rest;
+use super::{Line, Quota, Role, Stream, Want};
+use crate::consumer::Moment;
+use crate::mqtt::channel::keeper_subject;
+use crate::mqtt::{Io, Keeper, STREAM};
+use crate::store::{Log, Storage};
+use std::collections::VecDeque;
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Keeping {
+    pub(super) keeper: Option<Keeper>,
+    is_listening: bool,
+    wants: VecDeque<Want>,
+}
+
+impl Keeping {
+    pub(super) fn of_stream(name: &str) -> Option<Box<Keeping>> {
+        (name == STREAM).then(Box::default)
+    }
+
+    pub(super) fn next_want(&mut self) -> Option<Want> {
+        let warning = || Some(Want::Warn(self.keeper.as_mut()?.warnings.pop()?));
+        self.wants.pop_front().or_else(warning)
+    }
+}
+
+impl Stream {
+    pub fn has_keeper(&self) -> bool {
+        self.keeping.is_some()
+    }
+
+    pub(super) fn keeper(&self) -> Option<&Keeper> {
+        self.keeping.as_ref()?.keeper.as_ref()
+    }
+
+    fn with_keeper<T>(
+        &mut self,
+        quota: &Quota,
+        act: impl FnOnce(&mut Keeper, &mut Io<'_>) -> T,
+    ) -> Option<T> {
+        let disk = self
+            .server
+            .capacity
+            .disk
+            .room()
+            .saturating_sub(self.log.room_for_copies());
+        let has_room = quota.has_index && self.log.fault().is_none() && !self.is_disk_full();
+        let room = match self.log.storage() {
+            _ if !has_room => 0,
+            Storage::File => quota.account.min(quota.server).min(disk),
+            Storage::Memory => quota.account.min(quota.server),
+        };
+        let replies = &mut self.replies;
+        let mut io = Io {
+            log: &mut self.log,
+            time: self.time,
+            room,
+            may_grow: self.allowance > 0 && room > 0,
+            payload_max: self.server.max_payload,
+            say: &mut |log: &Log, [to, headers, payload]: [&[u8]; 3]| {
+                replies.answer(log, to, headers, payload)
+            },
+        };
+        Some(act(self.keeping.as_mut()?.keeper.as_mut()?, &mut io))
+    }
+
+    /// Does one slice of the keeper's work. Only for a stream that serves.
+    pub fn run_keeper(&mut self, quota: &Quota, time: Moment) -> Rest {
+        let can_run = self.is_ready() && self.role == Role::Leading && !self.is_restoring;
+        let Some(own) = self.keeping.as_mut().filter(|_| can_run) else {
+            return Rest::Idle;
+        };
+        let (log, created) = (&self.log, self.created.nanos());
+        let keeper =
+            (own.keeper).get_or_insert_with(|| Keeper::new(log, created, self.random.next_u64()));
+        if keeper.is_loaded() && !std::mem::replace(&mut own.is_listening, true) {
+            let domain = Some(&*self.server.domain).filter(|it| !it.is_empty());
+            own.wants.extend([
+                Want::Listen(Line::Agents, Some(keeper_subject(""))),
+                Want::Listen(Line::AgentsOfDomain, domain.map(keeper_subject)),
+            ]);
+        }
+        self.time = time;
+        self.with_keeper(quota, Keeper::run).unwrap_or(Rest::Idle)
+    }
+
+    /// Takes the frame of an agent. The stream must run then.
+    pub fn take_for_keeper(&mut self, frame: &[u8], time: Moment) {
+        self.time = time;
+        self.with_keeper(&Quota::UNLIMITED, |keeper, io| keeper.take(frame, io));
+    }
+
+    /// The stream is deleted, or ceases to lead, or the server stops.
+    pub fn stop_keeper(&mut self) {
+        if let Some(own) = &mut self.keeping {
+            (own.keeper, own.is_listening) = (None, false);
+            own.wants
+                .extend([Line::Agents, Line::AgentsOfDomain].map(|it| Want::Listen(it, None)));
+        }
+    }
+
+    #[inline]
+    pub fn keeper_next_time(&self, time: Moment) -> Now {
+        self.keeper()
+            .map_or(Now::NEVER, |keeper| keeper.next_time(time))
+    }
+}

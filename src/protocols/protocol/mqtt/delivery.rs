@@ -1,0 +1,161 @@
+//! Writes a NATS message as `PUBLISH`. *Hot path.*
+//!
+//! The router knows a subscription by its sid only, so the sid has what a delivery needs:
+//!
+//! ```text
+//! sid: '0' + options and kind | number of the filter | 'p' for the parent of `#` | '.' identifier
+//! ```
+
+use super::envelope::Envelope;
+use super::properties::{self, Value, put_binary, put_varint, varint_bytes};
+use super::{SubscriptionOptions, Version, sparkplug, topic};
+use data_encoding::BASE64URL_NOPAD;
+
+/// The sid of the subscription for the responses of NATS services.
+pub const RESPONSES_SID: &[u8] = b"~";
+
+const SKIPS_DOLLAR: u8 = 16;
+const LENGTH_MAX: usize = (1 << 28) - 1;
+const REPLY_BYTES_MAX: usize = 1024;
+
+/// One message for one client.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Delivery<'a> {
+    pub subject: &'a [u8],
+    pub reply: &'a [u8],
+    pub headers: &'a [u8],
+    pub payload: &'a [u8],
+    pub envelope: Envelope<'a>,
+    pub qos: u8,
+    pub id: u16,
+    pub is_retained: bool,
+    pub is_duplicate: bool,
+    /// How long it has been stored.
+    pub age_seconds: u32,
+    /// Properties that depend on the subscription.
+    pub properties: &'a [u8],
+}
+
+/// What a sid says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Sid {
+    pub(super) options: SubscriptionOptions,
+    pub(super) skips_dollar: bool,
+    /// 0 for none.
+    pub(super) identifier: u32,
+}
+
+/// Buffers for the parts of a packet whose length comes before them.
+#[derive(Debug, Default)]
+pub struct Scratch {
+    topic: Vec<u8>,
+    properties: Vec<u8>,
+}
+
+/// The sid of one of the [`topic::patterns`] of a filter.
+pub fn sid(
+    pattern: &[u8],
+    options: SubscriptionOptions,
+    identifier: u32,
+    (number, is_parent): (u32, bool),
+) -> Vec<u8> {
+    let kind = SKIPS_DOLLAR * u8::from(topic::begins_with_wildcard(pattern));
+    let first = char::from(b'0' + (options.0 & 15 | kind));
+    let parent = if is_parent { "p" } else { "" };
+    match identifier {
+        0 => format!("{first}{number}{parent}").into(),
+        _ => format!("{first}{number}{parent}.{identifier}").into(),
+    }
+}
+
+impl Sid {
+    #[inline]
+    pub(super) fn read(sid: &[u8], version: Version) -> Sid {
+        let first = sid.first().map_or(0, |byte| byte.wrapping_sub(b'0'));
+        let mut identifier = 0;
+        if version == Version::V5 {
+            let digits = sid.iter().skip(1).skip_while(|byte| **byte != b'.').skip(1);
+            identifier = digits.fold(0, |sum, digit| sum * 10 + u32::from(digit - b'0'));
+        }
+        Sid {
+            options: SubscriptionOptions(first & 15),
+            skips_dollar: first & SKIPS_DOLLAR != 0,
+            identifier,
+        }
+    }
+}
+
+/// The reply subject for a request with correlation data, which a NATS service would not send back.
+/// `inbox` has two tokens, and `response` is the subject of the response topic.
+pub fn reply_subject(inbox: &str, correlation: &[u8], response: &[u8]) -> Option<Vec<u8>> {
+    let correlation = format!("{inbox}.c{}.", BASE64URL_NOPAD.encode(correlation));
+    Some([correlation.as_bytes(), response].concat()).filter(|it| it.len() <= REPLY_BYTES_MAX)
+}
+
+/// The correlation data and the response subject in a [`reply_subject`].
+pub(super) fn split_reply(subject: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+    let mut parts = subject.splitn(4, |byte| *byte == b'.').skip(2);
+    let correlation = BASE64URL_NOPAD.decode(parts.next()?.strip_prefix(b"c")?);
+    Some((correlation.ok()?, parts.next()?))
+}
+
+impl Delivery<'_> {
+    /// Appends the packet, and returns where its identifier is in it. `None`, with nothing
+    /// appended, if its subject is no topic or it has more than `bytes_max`.
+    #[inline]
+    pub(super) fn write(
+        &self,
+        version: Version,
+        bytes_max: u32,
+        scratch: &mut Scratch,
+        into: &mut Vec<u8>,
+    ) -> Option<usize> {
+        let Scratch { topic, properties } = scratch;
+        topic.clear();
+        topic::to_topic(self.subject, topic).then_some(())?;
+        let stamped = sparkplug::stamped(self.subject, self.headers, self.payload);
+        let payload = stamped.as_deref().unwrap_or(self.payload);
+        let mut length = 2 + topic.len() + 2 * usize::from(self.qos > 0) + payload.len();
+        if version == Version::V5 {
+            properties.clear();
+            self.put_properties(properties);
+            length += varint_bytes(properties.len()) + properties.len();
+        }
+        let head_bytes = 1 + varint_bytes(length);
+        if length > LENGTH_MAX || head_bytes + length > bytes_max as usize {
+            return None;
+        }
+        into.push(
+            0x30 | u8::from(self.is_duplicate) << 3 | self.qos << 1 | u8::from(self.is_retained),
+        );
+        put_varint(length, into);
+        put_binary(topic, into);
+        if self.qos > 0 {
+            into.extend_from_slice(&self.id.to_be_bytes());
+        }
+        if version == Version::V5 {
+            put_varint(properties.len(), into);
+            into.extend_from_slice(properties);
+        }
+        into.extend_from_slice(payload);
+        Some(head_bytes + 2 + topic.len())
+    }
+
+    fn put_properties(&self, into: &mut Vec<u8>) {
+        into.extend_from_slice(self.properties);
+        if let Some(seconds) = self.envelope.expiry {
+            let left = Value::Number(seconds.saturating_sub(self.age_seconds));
+            properties::put(properties::MESSAGE_EXPIRY, left, into);
+        }
+        if !self.headers.is_empty() && self.headers != super::envelope::OF_QOS_0 {
+            self.envelope.put_properties(self.headers, into);
+        }
+        let mut response = Vec::new();
+        if self.envelope.properties.is_none()
+            && !self.reply.is_empty()
+            && topic::to_topic(self.reply, &mut response)
+        {
+            properties::put(properties::RESPONSE_TOPIC, Value::Bytes(&response), into);
+        }
+    }
+}

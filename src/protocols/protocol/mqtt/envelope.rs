@@ -1,0 +1,150 @@
+//! What an MQTT message has beside its topic and payload, as NATS headers. *Hot path.*
+//!
+//! | header | value |
+//! |---|---|
+//! | `Nmqtt-Pub` | the QoS of the publisher, as in nats-server |
+//! | `Nmqtt-Retain` | `1` if the publisher has set the flag |
+//! | `Nmqtt-Stored` | the keeper that has the message for persistent sessions |
+//! | `Nmqtt-From` | a hash of the id of a persistent publisher, for "no local" |
+//! | `Nmqtt-Expiry` | seconds |
+//! | `Nmqtt-Properties` | all forwarded properties as they have come, in base64 |
+//!
+//! For NATS subscribers, the content type is also in `Nmqtt-Content-Type`, and each user property
+//! that can be a header is one.
+
+use super::properties::{self, FORWARDED, Properties, Value, as_text};
+use crate::protocol::headers;
+use data_encoding::BASE64;
+use trunkline_configuration::base::bytes::write_decimal;
+
+/// The headers of most messages.
+pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";
+pub const STORED: &str = "Nmqtt-Stored";
+const PREFIX: &[u8] = b"Nmqtt-";
+const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
+
+/// The server acts on such headers, after checks that a user property has not passed.
+const RESERVED: [&[u8]; 3] = [PREFIX, b"Nats-Trace", b"Nats-Request-Info"];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Envelope<'a> {
+    pub qos: u8,
+    pub is_retained: bool,
+    /// 0 for none, as the next one.
+    pub keeper: u64,
+    pub from: u64,
+    pub expiry: Option<u32>,
+    /// The value of `Nmqtt-Properties`. [`Envelope::write`] does not read it.
+    pub properties: Option<&'a [u8]>,
+}
+
+impl<'a> Envelope<'a> {
+    /// A header that cannot be read counts as missing: any NATS client can set these.
+    #[inline]
+    pub fn read(block: &'a [u8]) -> Envelope<'a> {
+        match block.is_empty() || block == OF_QOS_0 {
+            true => Envelope::default(),
+            false => Envelope::read_all(block),
+        }
+    }
+
+    fn read_all(block: &'a [u8]) -> Envelope<'a> {
+        let mut own = Envelope::default();
+        for (name, value) in headers::iter(block) {
+            match (name.strip_prefix(PREFIX).unwrap_or_default(), value) {
+                (b"Pub", [digit @ b'0'..=b'2']) => own.qos = digit - b'0',
+                (b"Retain", b"1") => own.is_retained = true,
+                (b"Stored", _) => own.keeper = number(value).unwrap_or(0),
+                (b"From", _) => own.from = number(value).unwrap_or(0),
+                (b"Expiry", _) => own.expiry = number(value).and_then(|it| it.try_into().ok()),
+                (b"Properties", _) => own.properties = Some(value),
+                _ => {}
+            }
+        }
+        own
+    }
+
+    /// Appends the block of headers.
+    #[inline]
+    pub fn write(&self, properties: Properties<'_>, into: &mut Vec<u8>) {
+        into.extend_from_slice(b"NATS/1.0\r\nNmqtt-Pub:");
+        into.push(b'0' + self.qos);
+        let mut put = |name: &[u8], value: u64| {
+            into.extend_from_slice(name);
+            write_decimal(value, into);
+        };
+        for (name, value) in [
+            (&b"\r\nNmqtt-Retain:"[..], u64::from(self.is_retained)),
+            (b"\r\nNmqtt-Stored:", self.keeper),
+            (b"\r\nNmqtt-From:", self.from),
+        ] {
+            if value != 0 {
+                put(name, value);
+            }
+        }
+        if let Some(seconds) = self.expiry {
+            put(b"\r\nNmqtt-Expiry:", seconds.into());
+        }
+        if !properties.is_empty() {
+            write_properties(properties, into);
+        }
+        into.extend_from_slice(b"\r\n\r\n");
+    }
+
+    /// Appends the forwarded properties of a message. One from NATS has its headers as user
+    /// properties.
+    pub(super) fn put_properties(&self, block: &[u8], into: &mut Vec<u8>) {
+        let sent = self.properties.and_then(|it| BASE64.decode(it).ok());
+        if let Some(sent) = sent.filter(|it| Properties::new(it, FORWARDED).is_ok()) {
+            return into.extend_from_slice(&sent);
+        }
+        let mut has_type = false;
+        let texts = |(name, value): &(&[u8], &[u8])| as_text(name).and(as_text(value)).is_some();
+        for (name, value) in headers::iter(block).filter(texts) {
+            if !name.starts_with(PREFIX) {
+                properties::put(properties::USER_PROPERTY, Value::Pair(name, value), into);
+            } else if name == CONTENT_TYPE && !std::mem::replace(&mut has_type, true) {
+                properties::put(properties::CONTENT_TYPE, Value::Bytes(value), into);
+            }
+        }
+    }
+}
+
+fn number(digits: &[u8]) -> Option<u64> {
+    let add = |sum: u64, digit: &u8| {
+        let digit = char::from(*digit).to_digit(10)?;
+        sum.checked_mul(10)?.checked_add(digit.into())
+    };
+    digits
+        .iter()
+        .try_fold(0, add)
+        .filter(|_| !digits.is_empty())
+}
+
+fn write_properties(all: Properties<'_>, into: &mut Vec<u8>) {
+    let mut forwarded = Vec::new();
+    for (kind, value, bytes) in all.iter().filter(|(kind, ..)| FORWARDED.has(*kind)) {
+        forwarded.extend_from_slice(bytes);
+        let (name, value) = match (kind, value) {
+            (properties::CONTENT_TYPE, Value::Bytes(value)) => (CONTENT_TYPE, value),
+            (_, Value::Pair(name, value)) if can_be_header(name) => (name, value),
+            _ => continue,
+        };
+        if !value.iter().any(u8::is_ascii_control) {
+            into.extend([b"\r\n", name, b": ", value].into_iter().flatten());
+        }
+    }
+    if !forwarded.is_empty() {
+        into.extend_from_slice(b"\r\nNmqtt-Properties:");
+        into.extend_from_slice(BASE64.encode(&forwarded).as_bytes());
+    }
+}
+
+fn can_be_header(name: &[u8]) -> bool {
+    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
+    let begins = |with: &&[u8]| {
+        name.get(..with.len())
+            .is_some_and(|it| it.eq_ignore_ascii_case(with))
+    };
+    !name.is_empty() && name.iter().all(is_letter) && !RESERVED.iter().any(begins)
+}

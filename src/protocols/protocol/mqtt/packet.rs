@@ -1,0 +1,326 @@
+//! Reads the packets of a client. They borrow their bytes. *Hot path.*
+//!
+//! Invariant: [`head`] tells the kind and the length of a packet from five bytes at most, so its
+//! caller can refuse it before it keeps anything.
+
+use super::properties::{self as kind, CUT_SHORT, FORWARDED, Fields, Kinds, Properties};
+use super::{Ack, Fault, Reason, SubscriptionOptions, Version};
+
+pub const CONNECT: u8 = 0x10;
+
+const OF_CONNECT: Kinds = Kinds::of(&[
+    kind::SESSION_EXPIRY,
+    kind::AUTHENTICATION_METHOD,
+    kind::AUTHENTICATION_DATA,
+    kind::REQUEST_PROBLEM_INFORMATION,
+    kind::REQUEST_RESPONSE_INFORMATION,
+    kind::RECEIVE_MAXIMUM,
+    kind::TOPIC_ALIAS_MAXIMUM,
+    kind::USER_PROPERTY,
+    kind::MAXIMUM_PACKET_SIZE,
+]);
+const OF_WILL: Kinds = FORWARDED.and(&[kind::MESSAGE_EXPIRY, kind::WILL_DELAY]);
+const OF_PUBLISH: Kinds = FORWARDED.and(&[kind::MESSAGE_EXPIRY, kind::TOPIC_ALIAS]);
+const OF_UNSUBSCRIBE: Kinds = Kinds::of(&[kind::USER_PROPERTY]);
+const OF_SUBSCRIBE: Kinds = OF_UNSUBSCRIBE.and(&[kind::SUBSCRIPTION_ID]);
+const OF_ACK: Kinds = OF_UNSUBSCRIBE.and(&[kind::REASON_STRING]);
+const OF_DISCONNECT: Kinds = OF_ACK.and(&[kind::SESSION_EXPIRY, kind::SERVER_REFERENCE]);
+const OF_AUTH: Kinds = OF_ACK.and(&[kind::AUTHENTICATION_METHOD, kind::AUTHENTICATION_DATA]);
+
+/// The fixed header of a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    pub first: u8,
+    /// Where the rest begins, and where it ends.
+    pub body_at: usize,
+    pub end: usize,
+}
+
+/// Any packet but `CONNECT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packet<'a> {
+    Publish(Publish<'a>),
+    Ack(Ack, u16, Reason),
+    Subscribe(u16, Properties<'a>, Filters<'a>),
+    Unsubscribe(u16, Filters<'a>),
+    Ping,
+    Disconnect(Reason, Properties<'a>),
+    Auth(Reason, Properties<'a>),
+}
+
+/// A `PUBLISH`, or a will.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Publish<'a> {
+    /// `topic` checks it. Empty beside an alias.
+    pub topic: &'a [u8],
+    pub qos: u8,
+    pub is_retained: bool,
+    /// 0 for QoS 0.
+    pub id: u16,
+    pub properties: Properties<'a>,
+    pub payload: &'a [u8],
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Connect<'a> {
+    pub is_bridge: bool,
+    pub is_clean_start: bool,
+    /// Seconds. 0: none.
+    pub keep_alive: u16,
+    pub properties: Properties<'a>,
+    pub client_id: &'a str,
+    pub will: Option<Publish<'a>>,
+    pub user: &'a str,
+    pub password: &'a [u8],
+}
+
+/// The checked filters of a packet. Those of `UNSUBSCRIBE` have no options.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Filters<'a> {
+    fields: Fields<'a>,
+    have_options: bool,
+}
+
+impl std::fmt::Debug for Connect<'_> {
+    /// Without the password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Connect({:?})", self.client_id)
+    }
+}
+
+const fn malformed<T>(text: &'static str) -> Result<T, Fault> {
+    Err(Fault(Reason::MALFORMED, text))
+}
+
+/// The head of the packet that `bytes` begin with. `None` if more bytes are needed.
+///
+/// # Errors
+/// If no client sends such a packet.
+#[inline]
+pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
+    let Some((&first, rest)) = bytes.split_first() else {
+        return Ok(None);
+    };
+    match first {
+        0x30..=0x35 | 0x3a..=0x3d => {}
+        CONNECT | 0x40 | 0x50 | 0x62 | 0x70 | 0x82 | 0xa2 | 0xc0 | 0xe0 | 0xf0 => {}
+        // As in nats-server, DUP with QoS 0 passes.
+        0x38 | 0x39 => {}
+        0x36 | 0x37 | 0x3e | 0x3f => return malformed("QoS 3 is invalid"),
+        _ => return malformed("a packet has an invalid type or invalid flags"),
+    }
+    let mut fields = Fields(rest);
+    let length = match fields.varint() {
+        Err(CUT_SHORT) => return Ok(None),
+        length => length? as usize,
+    };
+    let body_at = bytes.len() - fields.0.len();
+    Ok(Some(Head {
+        first,
+        body_at,
+        end: body_at + length,
+    }))
+}
+
+/// The version of the body of a `CONNECT`.
+///
+/// # Errors
+/// If it is neither 3.1.1 nor 5.
+pub fn version(body: &[u8]) -> Result<Version, Fault> {
+    let mut fields = Fields(body);
+    // A bridge of Mosquitto sets the highest bit.
+    match (fields.binary()?, fields.byte()? & 0x7f) {
+        (b"MQTT", 4) => Ok(Version::V311),
+        (b"MQTT", 5) => Ok(Version::V5),
+        (b"MQTT" | b"MQIsdp", _) => Err(Fault(
+            Reason::UNSUPPORTED_VERSION,
+            "only the versions 3.1.1 and 5 are supported",
+        )),
+        _ => malformed("the protocol is not MQTT"),
+    }
+}
+
+/// # Errors
+/// What is wrong with the body.
+pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
+    let mut fields = Fields(body);
+    fields.binary()?;
+    let (level, flags, keep_alive) = (fields.byte()?, fields.byte()?, fields.short()?);
+    let has = |bit: u8| flags >> bit & 1 == 1;
+    let qos = flags >> 3 & 3;
+    if has(0) {
+        return malformed("the reserved flag of CONNECT is set");
+    } else if qos == 3 || !has(2) && (qos > 0 || has(5)) {
+        return malformed("the flags of the will are invalid");
+    } else if version == Version::V311 && has(6) && !has(7) {
+        return malformed("there is a password without a user name");
+    }
+    let properties = properties(&mut fields, version, OF_CONNECT)?;
+    let client_id = kind::as_text(fields.binary()?).ok_or(Fault(
+        Reason::INVALID_CLIENT_ID,
+        "the client id is not UTF-8, or has a null character",
+    ))?;
+    let mut will = None;
+    if has(2) {
+        will = Some(Publish {
+            properties: self::properties(&mut fields, version, OF_WILL)?,
+            topic: fields.binary()?,
+            payload: fields.binary()?,
+            qos,
+            is_retained: has(5),
+            id: 0,
+        });
+    }
+    let user = if has(7) { fields.text()? } else { "" };
+    let password = if has(6) { fields.binary()? } else { b"" };
+    finish(fields)?;
+    Ok(Connect {
+        is_bridge: level >= 0x80,
+        is_clean_start: has(1),
+        keep_alive,
+        properties,
+        client_id,
+        will,
+        user,
+        password,
+    })
+}
+
+/// Reads the body of a packet that follows `CONNECT`.
+///
+/// # Errors
+/// What is wrong with it.
+#[inline]
+pub fn parse(first: u8, body: &[u8], version: Version) -> Result<Packet<'_>, Fault> {
+    let mut fields = Fields(body);
+    if first >> 4 != 3 {
+        return parse_other(first, fields, version);
+    }
+    let (topic, qos) = (fields.binary()?, first >> 1 & 3);
+    Ok(Packet::Publish(Publish {
+        topic,
+        qos,
+        is_retained: first & 1 == 1,
+        id: if qos > 0 { id(&mut fields)? } else { 0 },
+        properties: properties(&mut fields, version, OF_PUBLISH)?,
+        payload: fields.0,
+    }))
+}
+
+fn parse_other(first: u8, mut fields: Fields<'_>, version: Version) -> Result<Packet<'_>, Fault> {
+    let fields = &mut fields;
+    let mut ack = |ack| {
+        Ok(Packet::Ack(
+            ack,
+            id(fields)?,
+            end(fields, version, OF_ACK)?.0,
+        ))
+    };
+    let packet = match first {
+        0x40 => ack(Ack::Puback)?,
+        0x50 => ack(Ack::Pubrec)?,
+        0x62 => ack(Ack::Pubrel)?,
+        0x70 => ack(Ack::Pubcomp)?,
+        0x82 => {
+            let (id, properties) = (id(fields)?, properties(fields, version, OF_SUBSCRIBE)?);
+            Packet::Subscribe(id, properties, filters(fields, Some(version))?)
+        }
+        0xa2 => {
+            let (id, _) = (id(fields)?, properties(fields, version, OF_UNSUBSCRIBE)?);
+            Packet::Unsubscribe(id, filters(fields, None)?)
+        }
+        0xc0 => Packet::Ping,
+        0xe0 => {
+            let (reason, properties) = end(fields, version, OF_DISCONNECT)?;
+            Packet::Disconnect(reason, properties)
+        }
+        0xf0 if version == Version::V5 => {
+            let (reason, properties) = end(fields, version, OF_AUTH)?;
+            Packet::Auth(reason, properties)
+        }
+        CONNECT => return Err(Fault(Reason::PROTOCOL_ERROR, "second connect packet")),
+        _ => return malformed("a packet has an invalid type or invalid flags"),
+    };
+    finish(*fields).map(|()| packet)
+}
+
+#[inline]
+fn id(fields: &mut Fields<'_>) -> Result<u16, Fault> {
+    match fields.short()? {
+        0 => Err(Fault(
+            Reason::PROTOCOL_ERROR,
+            "packet identifier cannot be 0",
+        )),
+        id => Ok(id),
+    }
+}
+
+#[inline]
+fn properties<'a>(
+    fields: &mut Fields<'a>,
+    version: Version,
+    allowed: Kinds,
+) -> Result<Properties<'a>, Fault> {
+    match version {
+        Version::V311 => Ok(Properties::default()),
+        Version::V5 => fields.properties(allowed),
+    }
+}
+
+/// A reason and properties, each of which may be left out.
+fn end<'a>(
+    fields: &mut Fields<'a>,
+    version: Version,
+    allowed: Kinds,
+) -> Result<(Reason, Properties<'a>), Fault> {
+    Ok(match (version, fields.0.len()) {
+        (Version::V311, _) | (_, 0) => (Reason::SUCCESS, Properties::default()),
+        (_, 1) => (Reason(fields.byte()?), Properties::default()),
+        _ => (Reason(fields.byte()?), fields.properties(allowed)?),
+    })
+}
+
+fn finish(fields: Fields<'_>) -> Result<(), Fault> {
+    match fields.0.is_empty() {
+        true => Ok(()),
+        false => malformed("a packet has bytes behind its last field"),
+    }
+}
+
+/// `options_of` is the version, if the filters have options.
+fn filters<'a>(fields: &mut Fields<'a>, options_of: Option<Version>) -> Result<Filters<'a>, Fault> {
+    let all = Filters {
+        fields: *fields,
+        have_options: options_of.is_some(),
+    };
+    if fields.0.is_empty() {
+        return Err(Fault(
+            Reason::PROTOCOL_ERROR,
+            "a packet has no topic filter",
+        ));
+    }
+    while !fields.0.is_empty() {
+        if fields.text()?.is_empty() {
+            return malformed("a topic filter is empty");
+        }
+        let Some(version) = options_of else {
+            continue;
+        };
+        let options = fields.byte()?;
+        let end = if version == Version::V5 { 0x30 } else { 3 };
+        if options & 3 == 3 || options >= end {
+            return malformed("the options of a subscription are invalid");
+        }
+    }
+    Ok(all)
+}
+
+impl<'a> Iterator for Filters<'a> {
+    type Item = (&'a [u8], SubscriptionOptions);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let filter = self.fields.binary().ok()?;
+        let options = self.have_options.then(|| self.fields.byte().ok()).flatten();
+        Some((filter, SubscriptionOptions(options.unwrap_or(0))))
+    }
+}

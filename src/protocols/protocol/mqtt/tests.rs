@@ -1,0 +1,1 @@
+//! Tests of packets, topics and envelopes.

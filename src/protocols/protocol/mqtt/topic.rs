@@ -1,0 +1,178 @@
+//! Topics and filters as subjects, and back. *Hot path.*
+//!
+//! A level is a token. As in nats-server, an empty level is `/`, and a dot is `//`. What
+//! nats-server refuses is a slash and a letter, such as `/_` for a space.
+//!
+//! Invariant: each topic comes back from its subject unchanged, and no subject has white space.
+
+use super::properties::as_text;
+use super::{Fault, Reason};
+
+/// A subject with its prefix and a reply subject must fit into a line between servers.
+const SUBJECT_BYTES_MAX: usize = 2048;
+const LEVELS_MAX: usize = 128;
+const GROUP_BYTES_MAX: usize = 256;
+
+/// Each byte that a subject cannot have, and what follows the slash in its place.
+const ESCAPES: [(u8, u8); 8] = [
+    (b'.', b'/'),
+    (b' ', b'_'),
+    (b'\t', b't'),
+    (b'\r', b'r'),
+    (b'\n', b'n'),
+    (0x0b, b'v'),
+    (0x0c, b'f'),
+    (0x7f, b'd'),
+];
+
+/// A filter as NATS has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Filter<'a> {
+    /// The queue group of a shared subscription, or empty.
+    pub group: &'a [u8],
+    pub pattern: Vec<u8>,
+}
+
+/// Whether topics and subjects have this byte in common.
+#[inline]
+fn is_plain(byte: u8) -> bool {
+    matches!(byte, b'0'..=b'=' | b'?'..=b'~' | b'-' | b'$')
+}
+
+/// Appends the subject of a topic.
+///
+/// # Errors
+/// If it is no topic, or too long.
+#[inline]
+pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
+    if swap_separators(topic, [b'/', b'.'], into) {
+        return Ok(());
+    }
+    let invalid = |text| Err(Fault(Reason::INVALID_TOPIC, text));
+    if as_text(topic).is_none() {
+        return Err(Fault(
+            Reason::MALFORMED,
+            "the topic is not UTF-8, or has a null character",
+        ));
+    } else if topic.is_empty() {
+        return invalid("topic cannot be empty");
+    } else if memchr::memchr2(b'+', b'#', topic).is_some() {
+        return invalid("wildcards not allowed in publish's topic");
+    }
+    let is_short = put_levels(topic, into, |level, into| match level {
+        b"*" | b">" => into.extend_from_slice(&[b'/', level[0]]),
+        _ => put_level(level, into),
+    });
+    match is_short {
+        true => Ok(()),
+        false => invalid("the topic has more than 2,048 bytes or 128 levels"),
+    }
+}
+
+/// The usual case: appends a short text of plain levels with another separator. Otherwise appends
+/// nothing, and returns `false`.
+#[inline]
+fn swap_separators(text: &[u8], [from, to]: [u8; 2], into: &mut Vec<u8>) -> bool {
+    let (start, mut before, mut is_usual) = (into.len(), from, text.len() <= 2 * LEVELS_MAX);
+    into.extend(text.iter().map(|&byte| {
+        is_usual &= is_plain(byte) | (byte == from) & (before != from);
+        before = byte;
+        if byte == from { to } else { byte }
+    }));
+    is_usual &= before != from;
+    if !is_usual {
+        into.truncate(start);
+    }
+    is_usual
+}
+
+/// Returns whether the result is within the limits.
+fn put_levels(topic: &[u8], into: &mut Vec<u8>, mut put: impl FnMut(&[u8], &mut Vec<u8>)) -> bool {
+    let start = into.len();
+    for (number, level) in topic.split(|byte| *byte == b'/').enumerate() {
+        if number == LEVELS_MAX {
+            return false;
+        }
+        into.extend((number > 0).then_some(b'.'));
+        put(level, into);
+    }
+    into.len() - start <= SUBJECT_BYTES_MAX
+}
+
+fn put_level(level: &[u8], into: &mut Vec<u8>) {
+    into.extend(level.is_empty().then_some(b'/'));
+    for byte in level {
+        match ESCAPES.iter().find(|(own, _)| own == byte) {
+            Some((_, letter)) => into.extend_from_slice(&[b'/', *letter]),
+            None => into.push(*byte),
+        }
+    }
+}
+
+/// Appends the topic of a subject. Returns `false` if it has none; then a part may be appended.
+#[inline]
+pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
+    if swap_separators(subject, [b'.', b'/'], into) {
+        return true;
+    }
+    let (start, mut bytes) = (into.len(), subject.iter().copied().peekable());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'.' => into.push(b'/'),
+            // As in nats-server, any other slash is dropped.
+            b'/' => {
+                let escape = ESCAPES.iter().find(|(_, it)| Some(it) == bytes.peek());
+                into.extend(escape.and_then(|(own, _)| bytes.next().and(Some(*own))));
+            }
+            _ => into.push(byte),
+        }
+    }
+    let topic = &into[start..];
+    !topic.is_empty() && as_text(topic).is_some() && memchr::memchr2(b'+', b'#', topic).is_none()
+}
+
+/// `None` if it is no filter, or too long. As in nats-server, `*` and `>` are wildcards too.
+pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
+    let (group, filter) = match filter.strip_prefix(b"$share/") {
+        Some(rest) => {
+            let (group, rest) = rest.split_at(memchr::memchr(b'/', rest)?);
+            let is_word = |byte: &u8| *byte > b' ' && !b"+#\x7f".contains(byte);
+            let is_name = (1..=GROUP_BYTES_MAX).contains(&group.len()) && group.iter().all(is_word);
+            (is_name.then_some(group)?, &rest[1..])
+        }
+        None => (&b""[..], filter),
+    };
+    let (mut pattern, mut is_valid, mut has_ended) = (Vec::new(), !filter.is_empty(), false);
+    let is_short = put_levels(filter, &mut pattern, |level, into| {
+        is_valid &= !has_ended;
+        match level {
+            b"+" => into.push(b'*'),
+            b"#" | b">" => {
+                into.push(b'>');
+                has_ended = true;
+            }
+            _ => {
+                is_valid &= memchr::memchr2(b'+', b'#', level).is_none();
+                put_level(level, into);
+            }
+        }
+    });
+    (is_short && is_valid).then_some(Filter { group, pattern })
+}
+
+/// The pattern of a filter, and `a` beside `a.>`, because `a/#` matches `a`.
+pub fn patterns(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::once(pattern).chain(pattern.strip_suffix(b".>"))
+}
+
+/// Whether a pattern begins with a wildcard. Then it does not match what begins with `$`.
+pub fn begins_with_wildcard(pattern: &[u8]) -> bool {
+    matches!(pattern, [b'>' | b'*'] | [b'*', b'.', ..])
+}
+
+/// Whether the filter with this pattern matches a subject.
+pub fn matches(pattern: &[u8], subject: &[u8]) -> bool {
+    let is_hidden = subject.starts_with(b"$") && begins_with_wildcard(pattern);
+    !is_hidden
+        && patterns(pattern).any(|one| trunkline_configuration::subject::matches(one, subject))
+}

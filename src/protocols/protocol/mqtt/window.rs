@@ -1,0 +1,290 @@
+//! The deliveries of one connection that wait, or await their acknowledgement. *Hot path.*
+//!
+//! A *live* message comes from the router, and ends with the connection. A *kept* one comes from
+//! the keeper, which chooses its identifier and can send it again.
+//!
+//! Invariants
+//! - No more messages await their acknowledgement than the client allows.
+//! - The identifiers of the keeper are at most [`KEPT_ID_MAX`], and those of live messages above.
+//! - Live messages wait while retained ones are to come, so no old value follows a new one.
+
+use super::delivery::{self, Delivery, RESPONSES_SID, Scratch, Sid};
+use super::envelope::Envelope;
+use super::properties::{self, Value};
+use super::{Ack, Reason, Version, write};
+use crate::protocol::dialect::client::split_head;
+use crate::protocol::message::Message;
+use std::collections::VecDeque;
+
+pub const KEPT_ID_MAX: u16 = 0x7fff;
+
+/// What a waiting packet takes beside its bytes.
+const WAITING_EXTRA_BYTES: usize = 48;
+/// An empty queue with more room is freed.
+const QUEUE_KEPT: usize = 8;
+
+#[derive(Debug)]
+pub struct Window {
+    terms: Terms,
+    /// How many lists of retained messages are to come.
+    pub holds: u32,
+    next_id: u16,
+    in_flight: VecDeque<u16>,
+    /// Kept packets, then live ones.
+    waiting: Option<Box<[VecDeque<Waiting>; 2]>>,
+    waiting_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Terms {
+    pub version: Version,
+    /// At most [`KEPT_ID_MAX`].
+    pub in_flight_max: u16,
+    pub packet_bytes_max: u32,
+    /// For a persistent session: its keeper, and its [`Envelope::from`]. Otherwise 0.
+    pub keeper: u64,
+    pub own: u64,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    packet: Box<[u8]>,
+    id_at: usize,
+}
+
+/// What has become of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Taken {
+    Yes,
+    /// It is not for this subscription, or comes on another way.
+    Skipped,
+    /// Its subject is no topic, or it is larger than the client allows.
+    Unfit,
+}
+
+impl Waiting {
+    /// `None` for QoS 0.
+    fn id(&self) -> Option<u16> {
+        let has_id = self.packet[0] & 6 != 0;
+        has_id.then(|| u16::from_be_bytes([self.packet[self.id_at], self.packet[self.id_at + 1]]))
+    }
+}
+
+impl Window {
+    pub fn new(terms: Terms) -> Window {
+        assert!((1..=KEPT_ID_MAX).contains(&terms.in_flight_max));
+        Window {
+            terms,
+            holds: 0,
+            next_id: u16::MAX,
+            in_flight: VecDeque::new(),
+            waiting: None,
+            waiting_bytes: 0,
+        }
+    }
+
+    #[inline]
+    pub fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// Takes a message of the router. `is_own`: this connection has published it.
+    #[inline]
+    pub fn take_live(
+        &mut self,
+        (head, message): (&[u8], &Message<'_>),
+        is_own: bool,
+        scratch: &mut Scratch,
+        into: &mut Vec<u8>,
+    ) -> Taken {
+        let ((subject, sid), headers) = (split_head(head), message.headers());
+        let mut delivery = Delivery {
+            subject,
+            reply: message.reply(),
+            headers,
+            payload: message.payload(),
+            envelope: Envelope::read(headers),
+            ..Delivery::default()
+        };
+        if sid == RESPONSES_SID {
+            return self.take_response(delivery, scratch, into);
+        }
+        let (sid, envelope) = (Sid::read(sid, self.terms.version), delivery.envelope);
+        let (options, is_persistent) = (sid.options, self.terms.keeper != 0);
+        delivery.qos = options.qos().min(envelope.qos);
+        if sid.skips_dollar && subject.starts_with(b"$")
+            || options.is_no_local() && (is_own || is_persistent && envelope.from == self.terms.own)
+            || is_persistent && delivery.qos > 0 && envelope.keeper == self.terms.keeper
+        {
+            return Taken::Skipped;
+        }
+        if is_persistent {
+            // The client would remember an identifier that the next connection uses again.
+            delivery.qos = delivery.qos.min(1);
+        }
+        delivery.is_retained = envelope.is_retained && options.keeps_retain();
+        let mut own = Vec::new();
+        if sid.identifier > 0 {
+            properties::put(
+                properties::SUBSCRIPTION_ID,
+                Value::Number(sid.identifier),
+                &mut own,
+            );
+        }
+        delivery.properties = &own;
+        self.take(&mut delivery, false, scratch, into)
+    }
+
+    #[cold]
+    fn take_response(
+        &mut self,
+        of: Delivery<'_>,
+        scratch: &mut Scratch,
+        into: &mut Vec<u8>,
+    ) -> Taken {
+        let Some((correlation, subject)) = delivery::split_reply(of.subject) else {
+            return Taken::Unfit;
+        };
+        let mut own = Vec::new();
+        properties::put(
+            properties::CORRELATION_DATA,
+            Value::Bytes(&correlation),
+            &mut own,
+        );
+        let mut delivery = Delivery {
+            subject,
+            properties: &own,
+            // Forwarded properties may have correlation data of their own.
+            envelope: Envelope::default(),
+            ..of
+        };
+        self.take(&mut delivery, false, scratch, into)
+    }
+
+    /// Takes a message of the keeper. `is_reminder`: it is sent although the client has it.
+    pub fn take_kept(
+        &mut self,
+        mut delivery: Delivery<'_>,
+        is_reminder: bool,
+        scratch: &mut Scratch,
+        into: &mut Vec<u8>,
+    ) -> Taken {
+        let id = delivery.id;
+        if delivery.is_duplicate {
+            let mut waiting = self.waiting.iter().flat_map(|all| &all[0]);
+            let is_sent = self.in_flight.contains(&id);
+            if is_sent && is_reminder {
+                delivery.write(self.terms.version, u32::MAX, scratch, into);
+            }
+            if is_sent || waiting.any(|one| one.id() == Some(id)) {
+                return Taken::Skipped;
+            }
+        }
+        self.take(&mut delivery, true, scratch, into)
+    }
+
+    #[inline]
+    fn take(
+        &mut self,
+        delivery: &mut Delivery<'_>,
+        is_kept: bool,
+        scratch: &mut Scratch,
+        into: &mut Vec<u8>,
+    ) -> Taken {
+        let queue = usize::from(!is_kept);
+        let is_behind =
+            |all: &[VecDeque<Waiting>; 2]| all[..=queue].iter().any(|it| !it.is_empty());
+        let must_wait = self.waiting.as_deref().is_some_and(is_behind)
+            || !is_kept && self.holds > 0
+            || delivery.qos > 0 && self.is_full();
+        if delivery.qos > 0 && !is_kept && !must_wait {
+            delivery.id = self.new_id();
+        }
+        let (start, terms) = (into.len(), self.terms);
+        let Some(id_at) = delivery.write(terms.version, terms.packet_bytes_max, scratch, into)
+        else {
+            return Taken::Unfit;
+        };
+        if must_wait {
+            let packet: Box<[u8]> = into[start..].into();
+            into.truncate(start);
+            self.waiting_bytes += packet.len() + WAITING_EXTRA_BYTES;
+            self.waiting.get_or_insert_default()[queue].push_back(Waiting { packet, id_at });
+        } else if delivery.qos > 0 {
+            self.in_flight.push_back(delivery.id);
+        }
+        Taken::Yes
+    }
+
+    fn is_full(&self) -> bool {
+        self.in_flight.len() >= self.terms.in_flight_max.into()
+    }
+
+    fn new_id(&mut self) -> u16 {
+        loop {
+            self.next_id = self.next_id.checked_add(1).unwrap_or(KEPT_ID_MAX + 1);
+            // They are in the order of their use, so only the oldest one can be the next.
+            let oldest = self.in_flight.iter().position(|id| *id > KEPT_ID_MAX);
+            let Some(place) = oldest.filter(|at| self.in_flight[*at] == self.next_id) else {
+                return self.next_id;
+            };
+            self.in_flight.remove(place);
+            self.in_flight.push_back(self.next_id);
+        }
+    }
+
+    /// The client is done with a message. Returns how many others were passed to find it.
+    #[inline]
+    pub fn finish(&mut self, id: u16, into: &mut Vec<u8>) -> usize {
+        let place = self.in_flight.iter().position(|own| *own == id);
+        let passed = place.unwrap_or(self.in_flight.len());
+        self.in_flight.remove(passed);
+        self.send_waiting(into);
+        if self.in_flight.is_empty() && self.in_flight.capacity() > QUEUE_KEPT {
+            self.in_flight = VecDeque::new();
+        }
+        passed
+    }
+
+    /// Sends `PUBREL`. A copy of its message must not follow: the client would take it as new.
+    pub fn release(&mut self, id: u16, into: &mut Vec<u8>) {
+        if let Some([kept, _]) = self.waiting.as_deref_mut()
+            && let Some(place) = kept.iter().position(|one| one.id() == Some(id))
+            && let Some(copy) = kept.remove(place)
+        {
+            self.waiting_bytes -= copy.packet.len() + WAITING_EXTRA_BYTES;
+        }
+        write::ack(self.terms.version, Ack::Pubrel, id, Reason::SUCCESS, into);
+        self.send_waiting(into);
+    }
+
+    /// Sends what waits, as far as the client and the holds allow.
+    #[inline]
+    pub fn send_waiting(&mut self, into: &mut Vec<u8>) {
+        let Some(mut all) = self.waiting.take() else {
+            return;
+        };
+        let [kept, live] = &mut *all;
+        self.send_from(kept, true, into);
+        if self.holds == 0 && kept.is_empty() {
+            self.send_from(live, false, into);
+        }
+        self.waiting = (self.waiting_bytes > 0).then_some(all);
+    }
+
+    fn send_from(&mut self, queue: &mut VecDeque<Waiting>, is_kept: bool, into: &mut Vec<u8>) {
+        while queue
+            .front()
+            .is_some_and(|one| one.id().is_none() || !self.is_full())
+            && let Some(mut next) = queue.pop_front()
+        {
+            if let Some(own) = next.id() {
+                let id = if is_kept { own } else { self.new_id() };
+                next.packet[next.id_at..][..2].copy_from_slice(&id.to_be_bytes());
+                self.in_flight.push_back(id);
+            }
+            self.waiting_bytes -= next.packet.len() + WAITING_EXTRA_BYTES;
+            into.extend_from_slice(&next.packet);
+        }
+    }
+}

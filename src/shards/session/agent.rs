@@ -1,0 +1,405 @@
+//! The *agent* of an account on one shard: it speaks to the keeper of MQTT sessions for all MQTT
+//! clients there (`jetstream::mqtt`). *Hot path* of QoS 1 and 2.
+//!
+//! Connections put their requests into its [`Uplink`]. The shard then lets the agent send them
+//! together, and hands the keeper's news to the connections (`shard::agents`).
+//!
+//! Invariants
+//! - Requests wait while the channel is not open. They are given up with their generation, except
+//!   for the farewells of connections.
+//! - A connection claims its session before any other request of a generation.
+
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::home::{NOWHERE, NUMBER};
+use super::role::{Context, Ending, Handled, Role};
+use super::settings::Settings;
+use super::subscriptions::{Subscribe, Subscriptions};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
+use trunkline_jetstream::mqtt::STREAM;
+use trunkline_jetstream::mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
+use trunkline_jetstream::mqtt::records::{Record, Request, packed};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
+use trunkline_routing::lanes::Pause;
+use trunkline_routing::router::{Origin, Publisher, Router, Sender, Unwatched};
+
+const BEAT_EVERY: Duration = Duration::from_secs(1);
+/// The pause between two attempts to open a channel doubles from the first to the second.
+const OPEN_EVERY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
+const CREATE_EVERY: Duration = Duration::from_secs(1);
+/// An agent without connections ends after this time.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+/// JetStream's code for a stream that exists with another configuration.
+const NAME_IN_USE: u64 = 10_058;
+
+/// The keys of its two subscriptions.
+const FRAMES: u64 = 1;
+const ANSWERS: u64 = 2;
+
+/// The uplinks of a shard.
+#[derive(Debug, Default)]
+pub struct Uplinks {
+    pub(crate) by_account: BTreeMap<AccountId, Uplink>,
+    /// Those with something to do.
+    pub(crate) due: VecDeque<AccountId>,
+    /// For the subject, the headers and the tail of a published message.
+    pub(super) scratch: [Vec<u8>; 3],
+}
+
+/// What an agent and its connections share.
+#[derive(Debug, Default)]
+pub(crate) struct Uplink {
+    pub(crate) agent: Option<ConnectionId>,
+    pub(crate) channel: Channel,
+    pub(crate) is_due: bool,
+    pub(crate) has_news: bool,
+    /// The next slot whose connection is told of a new generation.
+    pub(crate) renews_from: Option<Slot>,
+    pub(super) connections: usize,
+    /// Those that wait until the channel is not congested.
+    held: Vec<Sender>,
+    /// Each with the offset behind it.
+    farewells: VecDeque<(u64, Box<[u8]>)>,
+    /// Why the stream could not be created.
+    pub(super) trouble: String,
+}
+
+#[derive(Debug)]
+pub struct Agent {
+    endpoint: Endpoint,
+    account: AccountId,
+    subscriptions: Subscriptions,
+    keeper: String,
+    memo: Memo,
+    is_open: bool,
+    pause: Duration,
+    /// When it sends a beat, or tries to open the channel.
+    next_at: Now,
+    heard_at: Now,
+    may_create_at: Now,
+    used_at: Now,
+}
+
+impl Uplinks {
+    #[inline]
+    pub(super) fn of(&mut self, account: AccountId) -> &mut Uplink {
+        self.by_account.entry(account).or_default()
+    }
+
+    /// The uplink of an account, which is to be looked at.
+    #[inline]
+    pub(crate) fn touch(&mut self, account: AccountId) -> &mut Uplink {
+        let uplink = self.by_account.entry(account).or_default();
+        if !std::mem::replace(&mut uplink.is_due, true) {
+            self.due.push_back(account);
+        }
+        uplink
+    }
+}
+
+impl Uplink {
+    /// Sends the last request of a connection, on a later channel again if need be.
+    pub(super) fn say_farewell(&mut self, request: &Request<'_>) {
+        self.channel.push(request);
+        self.farewells
+            .push_back((self.channel.end(), packed(request)));
+    }
+
+    /// Reads no more from a connection, until it lifts that itself or the channel has room again.
+    pub(super) fn hold(&mut self, sender: Sender, router: &mut Router) {
+        router.outboxes.pause(sender, Pause::Held);
+        if self.channel.is_congested() && self.held.last() != Some(&sender) {
+            self.held.push(sender);
+        }
+    }
+
+    /// Whether so much waits that no further connection is let in.
+    pub(super) fn is_overloaded(&self) -> bool {
+        const WAITING_BYTES_MAX: u64 = 32 << 20;
+        self.channel.end() - self.channel.confirmed() > WAITING_BYTES_MAX
+    }
+}
+
+/// A random number that is not 0.
+pub(super) fn draw(router: &mut Router) -> u64 {
+    u64::from(router.draw(u32::MAX)) << 32 | u64::from(router.draw(u32::MAX) + 1)
+}
+
+impl Agent {
+    /// Its outbox is open.
+    pub(super) fn new(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Agent {
+        context.router.outboxes.open_sink(id.slot);
+        let (number, now) = (draw(context.router), context.now);
+        context.requests.uplinks.of(account).channel.agent = number;
+        let mut subscriptions = Subscriptions::new();
+        for (key, subject) in [
+            (FRAMES, agent_subject(number)),
+            (ANSWERS, answers_of(number)),
+        ] {
+            let sid = key.to_string();
+            let subscribe = Subscribe {
+                subject: subject.as_bytes(),
+                queue: b"",
+                sid: sid.as_bytes(),
+            };
+            let added = subscriptions.add(account, id.slot, subscribe, context.router);
+            added.expect("no limit refuses a literal subject");
+        }
+        let name = context.settings.accounts.name(account);
+        Agent {
+            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), now),
+            account,
+            subscriptions,
+            keeper: keeper_subject(context.settings.options.mqtt_domain(name)),
+            memo: Memo::default(),
+            is_open: false,
+            pause: OPEN_EVERY[0],
+            next_at: now,
+            heard_at: now,
+            may_create_at: now,
+            used_at: now,
+        }
+    }
+
+    /// Sends the requests that wait, and lets held connections go on.
+    pub fn send(&mut self, context: &mut Context<'_>) {
+        let uplink = context.requests.uplinks.of(self.account);
+        if !uplink.channel.is_congested() {
+            let outboxes = &mut context.router.outboxes;
+            uplink
+                .held
+                .drain(..)
+                .for_each(|one| outboxes.pause(one, Pause::Lifted));
+        }
+        if self.is_open && uplink.channel.has_news() {
+            // The answer to a beat confirms a farewell.
+            let kind = if uplink.farewells.is_empty() {
+                Kind::Data
+            } else {
+                Kind::Beat
+            };
+            self.flush(kind, context);
+        }
+    }
+
+    fn flush(&mut self, kind: Kind, context: &mut Context<'_>) {
+        let (channel, mut is_heard) =
+            (&mut context.requests.uplinks.of(self.account).channel, true);
+        let send = |frame: &[u8]| is_heard &= self.publish(frame, context.router);
+        channel.flush(kind, context.settings.payload_max, send);
+        if !is_heard {
+            self.reset(context);
+        }
+    }
+
+    /// Returns whether the keeper seems to listen.
+    fn publish(&mut self, frame: &[u8], router: &mut Router) -> bool {
+        let mut tail = Vec::with_capacity(frame.len() + 16);
+        let message = Message::write(self.keeper.as_bytes(), b"", b"", frame, &mut tail);
+        router.charge(price::STORED + frame.len() / price::COPIED);
+        let publisher = Publisher {
+            sender: Sender::server(router.lanes.shard()),
+            scope: Scope::published(self.account),
+            echo: true,
+            memo: &mut self.memo,
+        };
+        router.publish_here(publisher, message, None, Unwatched)
+    }
+
+    /// Gives the channel up, and begins the next generation.
+    #[cold]
+    fn reset(&mut self, context: &mut Context<'_>) {
+        (self.is_open, self.pause, self.next_at) = (false, OPEN_EVERY[0], context.now);
+        context.requests.changed.push(self.endpoint.id);
+        let uplink = context.requests.uplinks.touch(self.account);
+        uplink.channel = Channel::new(uplink.channel.agent, uplink.channel.generation + 1);
+        uplink.renews_from = Some(Slot(0));
+        for (_, bytes) in std::mem::take(&mut uplink.farewells) {
+            uplink.say_farewell(&Request::read(&mut &bytes[..]).expect("it was written here"));
+        }
+    }
+
+    fn try_to_open(&mut self, context: &mut Context<'_>) {
+        let channel = &context.requests.uplinks.of(self.account).channel;
+        let (frame, number) = (channel.signal(Kind::Open), channel.agent);
+        let is_heard = self.publish(&frame, context.router);
+        if self.may_create_at <= context.now && (!is_heard || self.pause == OPEN_EVERY[1]) {
+            self.may_create_at = context.now.after(CREATE_EVERY);
+            self.create_stream(&answers_of(number), context);
+        }
+        self.next_at = context.now.after(self.pause);
+        self.pause = (self.pause * 2).min(OPEN_EVERY[1]);
+    }
+
+    fn create_stream(&self, reply: &str, context: &mut Context<'_>) {
+        let options = &context.settings.options;
+        let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
+            "" => format!("$JS.API.STREAM.CREATE.{STREAM}"),
+            domain => format!("$JS.{domain}.API.STREAM.CREATE.{STREAM}"),
+        };
+        let config = json!({
+            "name": STREAM,
+            "description": "Sessions, queued and retained messages of MQTT clients",
+            "subjects": [format!("{PRIVATE_PREFIX}none")],
+            "storage": "file",
+            "num_replicas": options.mqtt_replicas(),
+            "duplicate_window": 1_000_000_000,
+            "allow_direct": true,
+        });
+        let (body, mut tail) = (config.to_string(), Vec::new());
+        let request = Message::write(
+            subject.as_bytes(),
+            reply.as_bytes(),
+            b"",
+            body.as_bytes(),
+            &mut tail,
+        );
+        context
+            .services
+            .publish_as_server(context.router, self.account, &request);
+    }
+
+    fn hear_answer(&self, payload: &[u8], context: &mut Context<'_>) {
+        let answer: Value = serde_json::from_slice(payload).unwrap_or_default();
+        let error = Some(&answer["error"]).filter(|error| error["err_code"] != NAME_IN_USE);
+        let why = error
+            .and_then(|error| error["description"].as_str())
+            .unwrap_or_default();
+        context.requests.uplinks.of(self.account).trouble = format!("{why:.200}");
+        if !why.is_empty() {
+            let account = context.settings.accounts.name(self.account);
+            let text =
+                format!("Could not create the MQTT stream of account {account:?}: {why:.200}");
+            context
+                .log
+                .add_seldom(context.now, Level::Error, &text, text.clone());
+        }
+    }
+
+    fn hear_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
+        let uplink = context.requests.uplinks.touch(self.account);
+        if frame.generation != uplink.channel.generation {
+            return;
+        } else if frame.kind == Kind::Reset || !uplink.channel.receive(frame) {
+            return self.reset(context);
+        }
+        (uplink.has_news, self.heard_at) = (true, context.now);
+        let confirmed = uplink.channel.confirmed();
+        let done = uplink
+            .farewells
+            .partition_point(|(end, _)| *end <= confirmed);
+        uplink.farewells.drain(..done);
+        if !std::mem::replace(&mut self.is_open, true) {
+            uplink.trouble.clear();
+            self.next_at = context.now.after(BEAT_EVERY);
+            context.requests.changed.push(self.endpoint.id);
+        }
+    }
+}
+
+fn answers_of(agent: u64) -> String {
+    agent_subject(agent) + ".api"
+}
+
+impl Role for Agent {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    fn account(&self) -> AccountId {
+        self.account
+    }
+
+    /// It has no peer that could send bytes.
+    fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        Ok(bytes.len())
+    }
+
+    /// The keeper's credit bounds this work.
+    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
+        let slot = self.endpoint.id.slot;
+        while let Some(batch) = context.router.outboxes.take_from_sink(slot) {
+            for message in (0..).map_while(|index| batch.get(index)) {
+                context
+                    .router
+                    .charge(price::STORED + message.payload.len() / price::COPIED);
+                match Frame::read(message.payload) {
+                    _ if message.key == ANSWERS => self.hear_answer(message.payload, context),
+                    Some(frame) if message.sender.origin() != Origin::Client => {
+                        self.hear_frame(&frame, context)
+                    }
+                    _ => {}
+                }
+            }
+            context.router.outboxes.finish_reading(slot, batch);
+        }
+        Ok(())
+    }
+
+    fn deadline(&self) -> Now {
+        self.next_at
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        let now = context.now;
+        let uplink = context.requests.uplinks.of(self.account);
+        if uplink.connections > 0
+            || self.is_open && uplink.channel.end() > uplink.channel.confirmed()
+        {
+            self.used_at = now;
+        } else if now.since(self.used_at) >= IDLE_MAX {
+            return Err(CloseReason::ClientClosed);
+        }
+        let timeout = context
+            .settings
+            .options
+            .mqtt
+            .as_ref()
+            .map(Mqtt::keeper_timeout);
+        if self.next_at > now {
+            return Ok(());
+        } else if !self.is_open {
+            self.try_to_open(context);
+        } else if now.since(self.heard_at) > BEAT_EVERY + timeout.unwrap_or_default() {
+            self.reset(context);
+        } else {
+            self.next_at = now.after(BEAT_EVERY);
+            self.flush(Kind::Beat, context);
+        }
+        Ok(())
+    }
+
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.subscriptions.len()
+    }
+
+    fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.subscriptions.ids().collect()
+    }
+
+    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        context.requests.uplinks.by_account.remove(&self.account);
+        self.end_subscriptions(context)
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        self.subscriptions.end_some(None, context)
+    }
+}

@@ -1,0 +1,343 @@
+//! `CONNECT` and `AUTH`, up to `CONNACK`. *Per connection.*
+//!
+//! The password is also the token of the server, or that of a user in operator mode. With the
+//! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
+
+use super::publish::{ALIASES_MAX, TOO_LARGE};
+use super::{PENDING_MAX, Stage, options_of};
+use crate::session::agent;
+use crate::session::client::Client;
+use crate::session::role::{Context, Handled};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::mqtt::Mqtt;
+use trunkline_configuration::model::Secret;
+use trunkline_jetstream::mqtt::from_of;
+use trunkline_jetstream::mqtt::records::{Content, NEVER, Record, Terms, Will, packed};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::packet::{self, Connect, Publish};
+use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties, Value};
+use trunkline_protocols::protocol::mqtt::window::{self, KEPT_ID_MAX, Window};
+use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, topic, write};
+use trunkline_routing::auth::Nonce;
+
+const NKEY_METHOD: &[u8] = b"nats-nkey";
+/// Log lines, pages and the keeper have the id.
+const CLIENT_ID_BYTES_MAX: usize = 1024;
+
+pub(super) const QOS_2_REJECTED: Fault = Fault(
+    Reason::UNSUPPORTED_QOS,
+    "QoS=2 is disabled for PUBLISH messages",
+);
+
+pub(super) fn expiry_max(options: &Mqtt) -> u32 {
+    let seconds = options.max_session_expiry.map(|span| span.as_secs().max(1));
+    seconds.and_then(|it| it.try_into().ok()).unwrap_or(NEVER)
+}
+
+impl Client {
+    pub(super) fn connect_device(&mut self, body: &[u8], context: &mut Context<'_>) -> Handled {
+        context.router.charge(price::CONNECT);
+        self.active_at = context.now;
+        let read = self.read_connect(body, context);
+        if !read.map_err(|fault| self.fail(fault, context))? {
+            return self.log_in_device(context);
+        }
+        let (endpoint, mut properties) = (&self.user.endpoint, Vec::new());
+        let nonce = context
+            .settings
+            .directory(endpoint.kind)
+            .nonce(endpoint.number);
+        let nonce = nonce.as_ref().map_or("", Nonce::as_str).as_bytes();
+        kind::put(
+            kind::AUTHENTICATION_METHOD,
+            Value::Bytes(NKEY_METHOD),
+            &mut properties,
+        );
+        kind::put(
+            kind::AUTHENTICATION_DATA,
+            Value::Bytes(nonce),
+            &mut properties,
+        );
+        let reason = Reason::CONTINUE_AUTHENTICATION;
+        self.send_packet(context, |into| {
+            write::with_reason(write::AUTH, reason, &properties, into)
+        });
+        self.device().stage = Stage::Challenged;
+        self.device().rare().signs_nonce = true;
+        Ok(())
+    }
+
+    /// Returns whether the client wants to sign a nonce.
+    fn read_connect(&mut self, body: &[u8], context: &mut Context<'_>) -> Result<bool, Fault> {
+        let (version, options) = (packet::version(body)?, options_of(context));
+        self.device().version = version;
+        let connect = packet::connect(body, version)?;
+        let (properties, device) = (connect.properties, self.device());
+        let wanted_expiry = match version {
+            Version::V5 => properties.number(kind::SESSION_EXPIRY).unwrap_or(0),
+            Version::V311 if connect.is_clean_start => 0,
+            Version::V311 => NEVER,
+        };
+        let window = properties
+            .number(kind::RECEIVE_MAXIMUM)
+            .and_then(|it| it.try_into().ok());
+        let resend = Some(options.resend_after().as_millis()).filter(|_| version == Version::V311);
+        device.terms = Terms {
+            expiry_seconds: wanted_expiry.min(expiry_max(options)),
+            in_flight_max: window
+                .unwrap_or(u16::MAX)
+                .min(options.in_flight_max())
+                .min(KEPT_ID_MAX),
+            resend_millis: resend.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
+            queue_bytes_max: options.max_session_bytes,
+        };
+        if wanted_expiry > device.terms.expiry_seconds {
+            device.rare().is_expiry_cut = true;
+        }
+        device.packet_bytes_max = properties
+            .number(kind::MAXIMUM_PACKET_SIZE)
+            .unwrap_or(u32::MAX);
+        (device.keep_alive, device.is_bridge) = (connect.keep_alive, connect.is_bridge);
+        (device.is_clean_start, device.has_assigned_id) =
+            (connect.is_clean_start, connect.client_id.is_empty());
+        if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
+            return Err(Fault(
+                Reason::INVALID_CLIENT_ID,
+                "the client id has more than 1,024 bytes",
+            ));
+        } else if device.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
+            let text = "when client ID is empty, clean session flag must be set to 1";
+            return Err(Fault(Reason::INVALID_CLIENT_ID, text));
+        }
+        device.will = connect
+            .will
+            .map(|will| read_will(&will, options))
+            .transpose()?;
+        let signs = match (
+            properties.bytes(kind::AUTHENTICATION_METHOD),
+            properties.bytes(kind::AUTHENTICATION_DATA),
+        ) {
+            (None, None) => false,
+            (Some(NKEY_METHOD), _) => true,
+            (None, Some(_)) => {
+                return Err(Fault(
+                    Reason::PROTOCOL_ERROR,
+                    "authentication data need a method",
+                ));
+            }
+            _ => {
+                return Err(Fault(
+                    Reason::BAD_AUTHENTICATION_METHOD,
+                    "the only authentication method is nats-nkey",
+                ));
+            }
+        };
+        self.take_credentials(&connect, signs, context)
+            .map(|()| signs)
+    }
+
+    fn take_credentials(
+        &mut self,
+        connect: &Connect<'_>,
+        signs: bool,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let password = std::str::from_utf8(connect.password);
+        let password =
+            password.map_err(|_| Fault(Reason::BAD_CREDENTIALS, "the password is not UTF-8"))?;
+        let (endpoint, options) = (&self.user.endpoint, &mut self.user.profile.options);
+        let takes_tokens = context.settings.directory(endpoint.kind).takes_tokens();
+        (options.verbose, options.pedantic) = (false, false);
+        options.name = match connect.client_id {
+            "" => context.services.event_id(),
+            id => id.to_owned(),
+        };
+        match signs && !takes_tokens {
+            true => connect.user.clone_into(&mut options.nkey),
+            false => connect.user.clone_into(&mut options.user),
+        }
+        if takes_tokens && password.starts_with("eyJ") {
+            options.jwt = Secret::new(password);
+        } else if !password.is_empty() {
+            options.password = Secret::new(password);
+            // With the same text in both, the user would count as a secret.
+            if password != connect.user {
+                options.token = options.password.clone();
+            }
+        }
+        if let Some(introduction) = &endpoint.introduction {
+            options.fill_in(&introduction.cookies);
+        }
+        if !takes_tokens {
+            options.jwt = Secret::default();
+        }
+        Ok(())
+    }
+
+    /// `AUTH` has the signature of the nonce.
+    pub(super) fn authenticate(
+        &mut self,
+        reason: Reason,
+        properties: Properties<'_>,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let is_awaited = self.device().stage == Stage::Challenged
+            && reason == Reason::CONTINUE_AUTHENTICATION
+            && properties.bytes(kind::AUTHENTICATION_METHOD) == Some(NKEY_METHOD);
+        let Some(signature) = properties
+            .bytes(kind::AUTHENTICATION_DATA)
+            .filter(|_| is_awaited)
+        else {
+            return Err(self.fail(
+                Fault(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
+                context,
+            ));
+        };
+        self.user.profile.options.signature = Secret::new(&*String::from_utf8_lossy(signature));
+        self.log_in_device(context)
+    }
+
+    fn log_in_device(&mut self, context: &mut Context<'_>) -> Handled {
+        self.device().stage = Stage::LoggingIn;
+        self.log_in(context)
+    }
+
+    /// The client is a known user. It asks for its session.
+    pub(in crate::session::client) fn admit_device(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let written = self.device().will.take();
+        if let Some(will) = written
+            .as_deref()
+            .and_then(|mut bytes| Will::read(&mut bytes))
+        {
+            if will.content.headers.len() + will.content.payload.len()
+                > self.user.member.rules.payload_max
+            {
+                return Err(self.fail(TOO_LARGE, context));
+            }
+            let subject = self.user.admit(will.content.subject, context).ok();
+            let with = |subject| {
+                packed(&Will {
+                    content: Content {
+                        subject,
+                        ..will.content
+                    },
+                    ..will
+                })
+            };
+            self.device().will = subject.as_deref().map(with);
+        }
+        let uplink = context.requests.uplinks.of(self.user.account());
+        if uplink.is_overloaded() {
+            return Err(self.fail(
+                Fault(
+                    Reason::BUSY,
+                    "too much waits for the keeper of MQTT sessions",
+                ),
+                context,
+            ));
+        }
+        uplink.connections += 1;
+        let device = self.device();
+        (device.stage, device.token) = (Stage::Claiming, agent::draw(context.router));
+        device.check_at = Now::NEVER;
+        self.claim_session(context);
+        self.begin_to_wait(context);
+        Ok(())
+    }
+
+    /// The keeper has granted the session.
+    pub(super) fn accept_device(&mut self, has_session: bool, context: &mut Context<'_>) {
+        let (slot, payload_max) = (
+            self.user.endpoint.id.slot,
+            self.user.member.rules.payload_max,
+        );
+        let id = self.user.profile.options.name.as_bytes();
+        let device = self.device.as_deref_mut().expect("it speaks MQTT");
+        let has_session = has_session && !device.is_clean_start;
+        device.is_persistent = has_session || device.terms.expiry_seconds > 0;
+        device.stage = Stage::Connected;
+        let window = Window::new(window::Terms {
+            version: device.version,
+            in_flight_max: device.terms.in_flight_max,
+            packet_bytes_max: device.packet_bytes_max,
+            keeper: if device.is_persistent {
+                device.keeper
+            } else {
+                0
+            },
+            own: from_of(id),
+        });
+        context.router.outboxes.open_window(slot, window);
+        let (mut properties, rare) = (Vec::new(), device.rare.take().unwrap_or_default());
+        let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
+        for (is_told, kind, value) in [
+            (
+                true,
+                kind::RECEIVE_MAXIMUM,
+                Value::Number(PENDING_MAX.into()),
+            ),
+            (true, kind::TOPIC_ALIAS_MAXIMUM, Value::Number(ALIASES_MAX)),
+            (
+                true,
+                kind::MAXIMUM_PACKET_SIZE,
+                Value::Number(payload_max.max(1)),
+            ),
+            (
+                options_of(context).rejects_qos2,
+                kind::MAXIMUM_QOS,
+                Value::Number(1),
+            ),
+            (
+                device.has_assigned_id,
+                kind::ASSIGNED_CLIENT_ID,
+                Value::Bytes(id),
+            ),
+            (
+                rare.is_expiry_cut,
+                kind::SESSION_EXPIRY,
+                Value::Number(device.terms.expiry_seconds),
+            ),
+            (
+                rare.signs_nonce,
+                kind::AUTHENTICATION_METHOD,
+                Value::Bytes(NKEY_METHOD),
+            ),
+        ] {
+            if is_told && device.version == Version::V5 {
+                kind::put(kind, value, &mut properties);
+            }
+        }
+        let version = device.version;
+        self.send_packet(context, |into| {
+            write::connack(version, has_session, Reason::SUCCESS, &properties, into)
+        });
+        context.requests.changed.push(self.user.endpoint.id);
+    }
+}
+
+fn read_will(will: &Publish<'_>, options: &Mqtt) -> Result<Box<[u8]>, Fault> {
+    if will.qos == 2 && options.rejects_qos2 {
+        return Err(QOS_2_REJECTED);
+    }
+    let (mut subject, mut headers) = (Vec::new(), Vec::new());
+    topic::to_subject(will.topic, &mut subject)?;
+    let envelope = Envelope {
+        qos: will.qos,
+        is_retained: will.is_retained,
+        expiry: will.properties.number(kind::MESSAGE_EXPIRY),
+        ..Envelope::default()
+    };
+    envelope.write(will.properties, &mut headers);
+    Ok(packed(&Will {
+        content: Content {
+            subject: &subject,
+            headers: &headers,
+            payload: will.payload,
+        },
+        delay_seconds: will.properties.number(kind::WILL_DELAY).unwrap_or(0),
+    }))
+}

@@ -1,0 +1,451 @@
+//! What a device asks of the keeper, and what it does with its news. *Hot path* of QoS 1 and 2.
+
+use super::{Stage, options_of};
+use crate::session::client::Client;
+use crate::session::role::{Context, Handled};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::log::Level;
+use trunkline_jetstream::mqtt::records::{self, Claim, News, Record, Request, Will};
+use trunkline_protocols::protocol::mqtt::delivery::Delivery;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::window::Taken;
+use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, write};
+use trunkline_routing::lanes::Pause;
+
+/// Retained messages go on when less than this waits for the client.
+const DRAINED_BYTES: usize = 1 << 20;
+const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
+
+const NO_ANSWER: Fault = Fault(
+    Reason::UNAVAILABLE,
+    "the stream of MQTT sessions does not answer",
+);
+const LOST: Fault = Fault(
+    Reason::UNAVAILABLE,
+    "the stream of MQTT sessions was lost during a request",
+);
+const FULL: Fault = Fault(
+    Reason::QUOTA_EXCEEDED,
+    "the stream of MQTT sessions has no room",
+);
+
+/// A packet, or one filter of it, whose answer has not left.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pending {
+    pub(super) answer: Answer,
+    pub(super) id: u16,
+    /// Unless the keeper refuses it.
+    pub(super) reason: Reason,
+    /// It waits for the keeper. Otherwise it waits for those before it.
+    pub(super) is_asked: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    None,
+    Ack(Ack),
+    /// One code of the next [`Answer::Filters`].
+    Code,
+    Subscribed {
+        number: u32,
+        wants_retained: bool,
+    },
+    /// With the first byte of the packet.
+    Filters(u8),
+}
+
+impl Pending {
+    pub(super) fn now(answer: Answer, id: u16, reason: Reason) -> Pending {
+        Pending {
+            answer,
+            id,
+            reason,
+            is_asked: false,
+        }
+    }
+}
+
+impl Client {
+    /// Whether it is a device that has asked for its session in this account.
+    #[inline]
+    pub fn is_of_uplink(&self, account: AccountId) -> bool {
+        self.device
+            .as_ref()
+            .is_some_and(|it| it.stage >= Stage::Claiming)
+            && self.user.account() == account
+    }
+
+    /// Claims its session again if the agent has another channel.
+    pub fn follow_uplink(&mut self, context: &mut Context<'_>) -> Handled {
+        self.renew(context)
+            .map_err(|fault| self.fail(fault, context))
+    }
+
+    #[inline]
+    fn renew(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let generation = context
+            .requests
+            .uplinks
+            .of(self.user.account())
+            .channel
+            .generation;
+        let device = self.device();
+        if device.generation == generation {
+            return Ok(());
+        }
+        // A retained message of QoS 0 has no promise to keep.
+        device.pending.retain(|one| one.answer != Answer::None);
+        if !device.pending.is_empty() || device.walks > 0 {
+            return Err(LOST);
+        }
+        self.claim_session(context);
+        self.go_on_if_held(context);
+        Ok(())
+    }
+
+    pub(super) fn claim_session(&mut self, context: &mut Context<'_>) {
+        let (id, uplink) = (
+            self.user.endpoint.id,
+            context.requests.uplinks.touch(self.user.account()),
+        );
+        let device = self.device.as_deref_mut().expect("it speaks MQTT");
+        device.generation = uplink.channel.generation;
+        let claim = Claim {
+            token: device.token,
+            handle: u64::from(id.slot.0) << 32 | u64::from(id.reuse),
+            id: self.user.profile.options.name.as_bytes(),
+            is_clean_start: device.is_clean_start,
+            is_renewal: device.stage == Stage::Connected,
+            terms: device.terms,
+            will: device
+                .will
+                .as_deref()
+                .and_then(|mut bytes| Will::read(&mut bytes)),
+        };
+        uplink.channel.push(&Request::Claim { claim });
+    }
+
+    pub(super) fn leave_keeper(&mut self, is_dismissed: bool, context: &mut Context<'_>) {
+        let device = self.device.as_deref().expect("it speaks MQTT");
+        let will = device
+            .will
+            .as_deref()
+            .filter(|_| device.stage == Stage::Connected);
+        let will = will.and_then(|mut bytes| Will::read(&mut bytes));
+        // A reload may have taken the permission away.
+        let granted = self
+            .user
+            .granted
+            .as_deref()
+            .map(|granted| granted.permissions());
+        let will =
+            will.filter(|will| granted.is_none_or(|it| it.may_publish(will.content.subject)));
+        let uplink = context.requests.uplinks.touch(self.user.account());
+        uplink.connections -= 1;
+        if !is_dismissed {
+            uplink.say_farewell(&Request::Leave {
+                token: device.token,
+                id: self.user.profile.options.name.as_bytes(),
+                expiry_seconds: device.terms.expiry_seconds,
+                will,
+            });
+        }
+    }
+
+    /// Sends a request that gets no answer.
+    #[inline]
+    pub(super) fn tell_keeper(
+        &mut self,
+        request: &Request<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        self.renew(context)?;
+        let uplink = context.requests.uplinks.touch(self.user.account());
+        if uplink.is_overloaded()
+            && self.device().pending.is_empty()
+            && !matches!(request, Request::Publish { .. })
+        {
+            return Err(NO_ANSWER);
+        }
+        uplink.channel.push(request);
+        Ok(())
+    }
+
+    /// Sends a request. The client gets its answer after that of the keeper.
+    #[inline]
+    pub(super) fn ask(
+        &mut self,
+        request: &Request<'_>,
+        pending: Pending,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        self.tell_keeper(request, context)?;
+        if self.device().pending.is_empty() {
+            self.begin_to_wait(context);
+        }
+        self.device().pending.push_back(Pending {
+            is_asked: true,
+            ..pending
+        });
+        Ok(())
+    }
+
+    /// Answers the client when all earlier packets have their answers.
+    #[inline]
+    pub(super) fn answer_in_turn(
+        &mut self,
+        pending: Pending,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        match self.device().pending.is_empty() {
+            true => self.answer(pending, context),
+            false => self.device().pending.push_back(pending),
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn answer(
+        &mut self,
+        Pending {
+            answer, id, reason, ..
+        }: Pending,
+        context: &mut Context<'_>,
+    ) {
+        let version = self.device().version;
+        match answer {
+            Answer::None => {}
+            Answer::Ack(ack) => {
+                if ack == Ack::Pubrec && reason.is_failure() {
+                    self.device().rare().accepted.remove(&id);
+                }
+                self.send_packet(context, |into| write::ack(version, ack, id, reason, into));
+            }
+            Answer::Code => self.device().rare().codes.push(reason.0),
+            Answer::Subscribed {
+                number,
+                wants_retained,
+            } => {
+                self.device().rare().codes.push(reason.0);
+                if reason.is_failure() {
+                    self.take_filter_back(number, context);
+                    if wants_retained {
+                        self.end_walk(context);
+                    }
+                }
+            }
+            Answer::Filters(first) => {
+                let device = self.device();
+                let codes = std::mem::take(&mut device.rare().codes);
+                device.rare.take_if(|it| {
+                    it.accepted.is_empty() && it.aliases.is_empty() && !it.awaits_drain
+                });
+                self.send_packet(context, |into| {
+                    write::filters_ack(version, first, id, &codes, into)
+                });
+                if first == write::SUBACK {
+                    self.release_deliveries(context);
+                }
+            }
+        }
+    }
+
+    fn end_walk(&mut self, context: &mut Context<'_>) {
+        self.device().walks = self.device().walks.saturating_sub(1);
+        self.release_deliveries(context);
+    }
+
+    #[inline]
+    pub(super) fn begin_to_wait(&mut self, context: &mut Context<'_>) {
+        self.device().waits_since = context.now;
+        self.check_within(options_of(context).keeper_timeout(), context);
+    }
+
+    #[inline]
+    fn check_within(&mut self, time: Duration, context: &mut Context<'_>) {
+        let at = context.now.after(time);
+        if at < self.device().check_at {
+            self.device().check_at = at;
+            context.requests.changed.push(self.user.endpoint.id);
+        }
+    }
+
+    /// Looks at what it waits for.
+    pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let device = self.device();
+        if device.stage == Stage::Claiming || !device.pending.is_empty() {
+            let ends_at: Now = device
+                .waits_since
+                .after(options_of(context).keeper_timeout());
+            if ends_at <= context.now {
+                return Err(NO_ANSWER);
+            }
+            device.check_at = ends_at;
+        }
+        match device.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
+            true => self.await_drain(context),
+            false => Ok(()),
+        }
+    }
+
+    fn await_drain(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let drained = DRAINED_BYTES.min(context.settings.outbox.pending / 8);
+        let is_drained = context.router.outboxes.pending(self.user.endpoint.id.slot) <= drained;
+        self.device().rare().awaits_drain = !is_drained;
+        if !is_drained {
+            self.check_within(DRAIN_CHECKED_EVERY, context);
+            return Ok(());
+        }
+        let token = self.device().token;
+        self.tell_keeper(&Request::Drained { token }, context)
+    }
+
+    fn go_on_if_held(&mut self, context: &mut Context<'_>) {
+        if self.device().is_held && !self.must_wait(context) {
+            self.device().is_held = false;
+            context
+                .router
+                .outboxes
+                .pause(self.as_sender(context), Pause::Lifted);
+        }
+    }
+
+    #[inline]
+    pub fn hear_keeper(&mut self, news: News<'_>, context: &mut Context<'_>) -> Handled {
+        let slot = self.user.endpoint.id.slot;
+        let heard = match news {
+            News::Granted {
+                keeper,
+                has_session,
+                subscriptions,
+                ..
+            } => {
+                self.device().keeper = keeper;
+                if self.device().stage == Stage::Claiming {
+                    self.accept_device(has_session, context);
+                    self.restore_filters(subscriptions, context);
+                    self.go_on_if_held(context);
+                }
+                Ok(())
+            }
+            News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
+                let text = "Closed for a new connection with the same client ID";
+                context.log.add_seldom_of_client(
+                    context.now,
+                    Level::Warn,
+                    self.user.endpoint.line(text),
+                );
+                Err(Fault(
+                    Reason::TAKEN_OVER,
+                    "another connection has the same client ID",
+                ))
+            }
+            News::Dismissed { reason, .. } => Err(Fault(Reason(reason), FULL.1)),
+            News::Answer { reason, count, .. } => self.hear_answers(Reason(reason), count, context),
+            News::Deliver { delivery, .. } => self.deliver(&delivery, context),
+            News::Release { id, .. } => {
+                context
+                    .router
+                    .outboxes
+                    .with_window(slot, |window, _, into| window.release(id, into));
+                Ok(())
+            }
+            News::Mark { .. } => self.await_drain(context),
+            News::Walked { .. } => {
+                self.end_walk(context);
+                Ok(())
+            }
+        };
+        heard.map_err(|fault| self.fail(fault, context))
+    }
+
+    fn hear_answers(
+        &mut self,
+        reason: Reason,
+        count: u32,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let mut left = count;
+        while let Some(next) = self
+            .device()
+            .pending
+            .front()
+            .copied()
+            .filter(|it| left > 0 || !it.is_asked)
+        {
+            self.device().pending.pop_front();
+            left -= u32::from(next.is_asked);
+            let is_refused = next.is_asked && reason.is_failure();
+            let is_publish = matches!(next.answer, Answer::Ack(Ack::Puback | Ack::Pubrec));
+            if is_refused && is_publish && self.device().version == Version::V311 {
+                // Its acknowledgements cannot say no.
+                return Err(FULL);
+            }
+            self.answer(
+                Pending {
+                    reason: if is_refused { reason } else { next.reason },
+                    ..next
+                },
+                context,
+            );
+        }
+        let device = self.device();
+        device.waits_since = context.now;
+        if device.pending.is_empty() {
+            device.pending = VecDeque::new();
+        }
+        self.go_on_if_held(context);
+        Ok(())
+    }
+
+    #[inline]
+    fn deliver(
+        &mut self,
+        kept: &records::Delivery<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let (content, slot) = (kept.content, self.user.endpoint.id.slot);
+        let delivery = Delivery {
+            subject: content.subject,
+            reply: b"",
+            headers: content.headers,
+            payload: content.payload,
+            envelope: match self.device().version {
+                Version::V5 => Envelope::read(content.headers),
+                Version::V311 => Envelope::default(),
+            },
+            qos: kept.qos.min(2),
+            id: kept.id,
+            is_retained: kept.is_retained,
+            is_duplicate: kept.is_duplicate,
+            age_seconds: kept.age_seconds,
+            properties: kept.properties,
+        };
+        let is_allowed = self.may_get(content.subject, kept.group, context);
+        let router = &mut *context.router;
+        let taken = match is_allowed {
+            true => router.outboxes.with_window(slot, |window, scratch, into| {
+                window.take_kept(delivery, kept.is_reminder, scratch, into)
+            }),
+            false => Some(Taken::Unfit),
+        };
+        match taken {
+            Some(Taken::Yes) => {
+                router.outboxes.count_delivery(slot, content.payload.len());
+                router.counters.delivered.count(content.payload.len());
+            }
+            Some(Taken::Unfit) => {
+                router.counters.dropped_unfit += u64::from(is_allowed);
+                if kept.qos > 0 {
+                    let token = self.device().token;
+                    return self.tell_keeper(&Request::Done { token, id: kept.id }, context);
+                }
+            }
+            Some(Taken::Skipped) | None => {}
+        }
+        Ok(())
+    }
+}

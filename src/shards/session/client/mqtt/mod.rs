@@ -1,0 +1,520 @@
+//! An MQTT client on its connection: a *device*. *Hot path: [`Client::receive_packets`].*
+//!
+//! It is a [`Client`] that reads other bytes. So logins, permissions, limits, reloads, events and
+//! the monitor are those of any client.
+//!
+//! | file | what |
+//! |---|---|
+//! | this one | from bytes to packets; time limits; the end |
+//! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
+//! | `publish` | `PUBLISH` and acknowledgements |
+//! | `subscribe` | filters |
+//! | `keeper` | requests to the keeper, and its news |
+//!
+//! Invariants
+//! - Answers leave in the order of their packets, each after the keeper's answer if it needs one.
+//! - A device whose request may be lost is closed. Its client then sends it again.
+
+mod connect;
+mod keeper;
+mod publish;
+mod subscribe;
+
+use super::Client;
+use crate::session::close::CloseReason;
+use crate::session::role::{Context, Handled};
+use keeper::Pending;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use subscribe::Filter;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::base::limits::UNPROVEN_BYTES_MAX;
+use trunkline_configuration::config::mqtt::Mqtt;
+use trunkline_jetstream::mqtt::records::Terms;
+use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
+use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
+use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
+use trunkline_routing::router::Sender;
+
+/// Where no credentials are wanted. Otherwise the time to log in holds.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_BYTES_MAX: usize = 256 << 10;
+/// What a packet may have beside `max_payload`.
+const PACKET_EXTRA_BYTES: usize = 4096;
+/// Packets that may wait for their answers. Clients of version 5 learn it as "receive maximum".
+const PENDING_MAX: u16 = 1024;
+
+#[derive(Debug)]
+pub(super) struct Device {
+    stage: Stage,
+    version: Version,
+    /// Bytes that could not be handled yet.
+    buffer: Vec<u8>,
+    heard_at: Now,
+    /// Seconds. 0: none.
+    keep_alive: u16,
+    /// When it looks at what it waits for, and since when it waits.
+    check_at: Now,
+    waits_since: Now,
+    is_held: bool,
+    is_bridge: bool,
+    is_clean_start: bool,
+    is_persistent: bool,
+    has_assigned_id: bool,
+    packet_bytes_max: u32,
+    terms: Terms,
+    token: u64,
+    /// Of the channel on which it has claimed its session.
+    generation: u64,
+    keeper: u64,
+    will: Option<Box<[u8]>>,
+    /// Sorted by name.
+    filters: Vec<Filter>,
+    filters_made: u32,
+    /// Lists of retained messages that are to come.
+    walks: u32,
+    pending: VecDeque<Pending>,
+    rare: Option<Box<Rare>>,
+}
+
+/// What few devices need.
+#[derive(Debug, Default)]
+struct Rare {
+    /// The messages of QoS 2 that the client has yet to release.
+    accepted: BTreeSet<u16>,
+    aliases: Vec<Vec<u8>>,
+    /// For the next `SUBACK` or `UNSUBACK`.
+    codes: Vec<u8>,
+    awaits_drain: bool,
+    signs_nonce: bool,
+    /// The expiry that the client has asked for, if it gets a shorter one.
+    is_expiry_cut: bool,
+    /// Why the connection ends.
+    fault: Option<Fault>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    New,
+    /// It has got a nonce to sign.
+    Challenged,
+    LoggingIn,
+    Claiming,
+    Connected,
+}
+
+impl Device {
+    pub(super) fn new(now: Now) -> Box<Device> {
+        Box::new(Device {
+            stage: Stage::New,
+            version: Version::V311,
+            buffer: Vec::new(),
+            heard_at: now,
+            keep_alive: 0,
+            check_at: Now::NEVER,
+            waits_since: now,
+            is_held: false,
+            is_bridge: false,
+            is_clean_start: true,
+            is_persistent: false,
+            has_assigned_id: false,
+            packet_bytes_max: u32::MAX,
+            terms: Terms::default(),
+            token: 0,
+            generation: 0,
+            keeper: 0,
+            will: None,
+            filters: Vec::new(),
+            filters_made: 0,
+            walks: 0,
+            pending: VecDeque::new(),
+            rare: None,
+        })
+    }
+
+    fn rare(&mut self) -> &mut Rare {
+        self.rare.get_or_insert_default()
+    }
+
+    /// The connection is open.
+    pub(super) fn begin(&mut self, now: Now, login_deadline: Option<Now>) {
+        self.heard_at = now;
+        self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_WITHIN));
+    }
+
+    pub(super) fn deadline(&self) -> Now {
+        self.check_at.min(self.silence_ends_at())
+    }
+
+    fn silence_ends_at(&self) -> Now {
+        match self.keep_alive {
+            1.. if self.stage == Stage::Connected => self
+                .heard_at
+                .after(Duration::from_millis(u64::from(self.keep_alive) * 1500)),
+            _ => Now::NEVER,
+        }
+    }
+}
+
+fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
+    let options = context.settings.options.mqtt.as_ref();
+    options.expect("a reload does not remove the listener")
+}
+
+impl Client {
+    #[inline]
+    fn device(&mut self) -> &mut Device {
+        self.device.as_deref_mut().expect("it speaks MQTT")
+    }
+
+    /// As [`Role::receive`](crate::session::role::Role::receive).
+    #[inline(never)]
+    pub(super) fn receive_packets(
+        &mut self,
+        bytes: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        let is_checking = self.intake.is_checking();
+        let device = self.device();
+        device.heard_at = context.now;
+        if is_checking && device.buffer.len() + bytes.len() > UNPROVEN_BYTES_MAX {
+            return Err(self.fail(
+                Fault(
+                    Reason::QUOTA_EXCEEDED,
+                    "too much data before the password was checked",
+                ),
+                context,
+            ));
+        }
+        if device.buffer.is_empty() {
+            let taken = self.handle_packets(bytes, context)?;
+            self.device().buffer.extend_from_slice(&bytes[taken..]);
+            self.await_rest(context);
+        } else {
+            device.buffer.extend_from_slice(bytes);
+            self.handle_buffer(context)?;
+        }
+        Ok(bytes.len())
+    }
+
+    /// Goes on after a pause.
+    pub(super) fn resume_packets(&mut self, context: &mut Context<'_>) -> Handled {
+        let device = self.device();
+        (device.is_held, device.heard_at) = (false, context.now);
+        self.handle_buffer(context)?;
+        let is_held = self.device().is_held;
+        self.intake
+            .hung_up()
+            .filter(|_| !is_held)
+            .map_or(Ok(()), Err)
+    }
+
+    fn handle_buffer(&mut self, context: &mut Context<'_>) -> Handled {
+        let mut buffer = std::mem::take(&mut self.device().buffer);
+        let taken = self.handle_packets(&buffer, context)?;
+        match taken {
+            0 => {}
+            _ => buffer = buffer[taken..].to_vec(),
+        }
+        self.device().buffer = buffer;
+        self.await_rest(context);
+        Ok(())
+    }
+
+    /// Sees to it that the kept bytes are handled, and that few are added meanwhile.
+    fn await_rest(&mut self, context: &mut Context<'_>) {
+        if self.device().buffer.is_empty() || !self.intake.is_open() {
+            return;
+        }
+        if self.must_wait(context) {
+            self.device().is_held = true;
+            let (own, uplink) = (
+                self.as_sender(context),
+                context.requests.uplinks.of(self.user.account()),
+            );
+            uplink.hold(own, context.router);
+        } else if context.router.is_spent() {
+            self.intake.fall_behind();
+            context.requests.changed.push(self.user.endpoint.id);
+        }
+    }
+
+    fn as_sender(&self, context: &Context<'_>) -> Sender {
+        Sender::new(context.router.lanes.shard(), self.user.endpoint.id)
+    }
+
+    /// Whether the next packet must wait for the keeper.
+    #[inline]
+    fn must_wait(&mut self, context: &mut Context<'_>) -> bool {
+        let account = self.user.account();
+        let device = self.device();
+        device.stage == Stage::Claiming
+            || !device.pending.is_empty()
+                && (device.pending.len() >= PENDING_MAX.into()
+                    || context.requests.uplinks.of(account).channel.is_congested())
+    }
+
+    /// Returns how many bytes the whole packets have that could be handled.
+    fn handle_packets(
+        &mut self,
+        bytes: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<usize, CloseReason> {
+        let mut taken = 0;
+        while taken < bytes.len() && self.intake.is_open() && !self.must_wait(context) {
+            let rest = &bytes[taken..];
+            let head = self
+                .check_head(rest)
+                .map_err(|fault| self.fail(fault, context))?;
+            let Some((head, body)) = head.and_then(|it| Some((it, rest.get(it.body_at..it.end)?)))
+            else {
+                break;
+            };
+            context
+                .router
+                .charge(2 * price::OPERATION + body.len() / price::COPIED);
+            match self.device().stage {
+                Stage::New => self.connect_device(body, context)?,
+                _ => self.handle_packet(head.first, body, context)?,
+            }
+            taken += head.end;
+            if context.router.is_spent() {
+                break;
+            }
+        }
+        Ok(taken)
+    }
+
+    #[inline]
+    fn check_head(&mut self, bytes: &[u8]) -> Result<Option<Head>, Fault> {
+        let mut bytes_max = self.user.member.rules.payload_max + PACKET_EXTRA_BYTES;
+        if self.device().stage < Stage::Connected {
+            bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
+        }
+        let why = match bytes[0] {
+            _ if self.device().stage != Stage::New => "",
+            packet::CONNECT => "",
+            b'G' => {
+                "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
+            }
+            0x16 => "the client begins with TLS, and this port has none",
+            _ => "the first packet should be a CONNECT",
+        };
+        if !why.is_empty() {
+            return Err(Fault(Reason::PROTOCOL_ERROR, why));
+        }
+        match packet::head(bytes)? {
+            Some(head) if head.end > bytes_max => Err(publish::TOO_LARGE),
+            head => Ok(head),
+        }
+    }
+
+    #[inline]
+    fn handle_packet(&mut self, first: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
+        let (version, stage) = (self.device().version, self.device().stage);
+        let packet = packet::parse(first, body, version).map_err(|it| self.fail(it, context))?;
+        if context.log.trace && !matches!(packet, Packet::Auth(..)) {
+            self.trace_packet(&packet, context);
+        }
+        let handled = match packet {
+            Packet::Auth(reason, properties) => {
+                return self.authenticate(reason, properties, context);
+            }
+            Packet::Disconnect(reason, properties) => {
+                return Err(self.disconnect(reason, properties, context));
+            }
+            _ if stage != Stage::Connected => {
+                Err(Fault(Reason::PROTOCOL_ERROR, "AUTH must come first"))
+            }
+            Packet::Publish(publish) => self.publish_packet(publish, context),
+            Packet::Ack(ack, id, reason) => self.acknowledge(ack, id, reason, context),
+            Packet::Subscribe(id, properties, filters) => {
+                self.subscribe_all(id, properties, filters, context)
+            }
+            Packet::Unsubscribe(id, filters) => self.unsubscribe_all(id, filters, context),
+            Packet::Ping => {
+                self.send_packet(context, |into| into.extend_from_slice(write::PINGRESP));
+                Ok(())
+            }
+        };
+        handled.map_err(|fault| self.fail(fault, context))
+    }
+
+    #[cold]
+    fn trace_packet(&self, packet: &Packet<'_>, context: &mut Context<'_>) {
+        let shown = |bytes: &[u8]| format!("{:.200?}", String::from_utf8_lossy(bytes));
+        let all = |filters: packet::Filters<'_>| {
+            filters
+                .take(16)
+                .map(|it| shown(it.0))
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        let text = match *packet {
+            Packet::Publish(it) => format!(
+                "PUBLISH {} QoS={} retain={} size={} pi={}",
+                shown(it.topic),
+                it.qos,
+                it.is_retained,
+                it.payload.len(),
+                it.id
+            ),
+            Packet::Ack(ack, id, _) => format!("{} pi={id}", format!("{ack:?}").to_uppercase()),
+            Packet::Subscribe(id, _, filters) => format!("SUBSCRIBE {} pi={id}", all(filters)),
+            Packet::Unsubscribe(id, filters) => format!("UNSUBSCRIBE {} pi={id}", all(filters)),
+            Packet::Ping => "PINGREQ".to_owned(),
+            Packet::Disconnect(..) | Packet::Auth(..) => "DISCONNECT".to_owned(),
+        };
+        context
+            .log
+            .trace(|| self.user.endpoint.line(&format!("<<- [{text}]")));
+    }
+
+    #[inline]
+    fn send_packet(&self, context: &mut Context<'_>, write: impl FnOnce(&mut Vec<u8>)) {
+        context
+            .router
+            .outboxes
+            .write(self.user.endpoint.id.slot, write);
+    }
+
+    fn disconnect(
+        &mut self,
+        reason: Reason,
+        properties: Properties<'_>,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
+            if seconds > 0 && self.device().terms.expiry_seconds == 0 {
+                let text = "DISCONNECT cannot give an expiry to a session without one";
+                return self.fail(Fault(Reason::PROTOCOL_ERROR, text), context);
+            }
+            self.device().terms.expiry_seconds =
+                seconds.min(connect::expiry_max(options_of(context)));
+        }
+        self.device().will.take_if(|_| reason == Reason::SUCCESS);
+        CloseReason::ClientClosed
+    }
+
+    /// Logs why the connection must end. Its client hears it from [`Client::end_device`].
+    #[cold]
+    fn fail(&mut self, fault: Fault, context: &mut Context<'_>) -> CloseReason {
+        self.device().rare().fault = Some(fault);
+        let reason = match fault.0 {
+            Reason::TAKEN_OVER => return CloseReason::DuplicateClientId,
+            Reason::TOO_LARGE => CloseReason::MaximumPayloadExceeded,
+            Reason::UNAVAILABLE | Reason::BUSY | Reason::QUOTA_EXCEEDED => {
+                CloseReason::SessionUnavailable
+            }
+            _ => CloseReason::ProtocolViolation,
+        };
+        let uplink = context
+            .requests
+            .uplinks
+            .by_account
+            .get(&self.user.account());
+        let text =
+            match uplink.filter(|it| fault.0 == Reason::UNAVAILABLE && !it.trouble.is_empty()) {
+                Some(uplink) => format!("{}: {}", fault.1, uplink.trouble),
+                None => fault.1.to_owned(),
+            };
+        self.user.endpoint.log_seldom(&text, context);
+        reason
+    }
+
+    /// Does what is due.
+    pub(super) fn tick_device(&mut self, context: &mut Context<'_>) -> Handled {
+        let (now, is_read) = (context.now, self.intake.is_open());
+        let device = self.device();
+        if device.silence_ends_at() <= now {
+            if is_read {
+                return Err(CloseReason::StaleConnection);
+            }
+            device.heard_at = now;
+        }
+        if device.check_at > now {
+            return Ok(());
+        }
+        device.check_at = Now::NEVER;
+        match device.stage {
+            Stage::New | Stage::Challenged => Err(CloseReason::AuthenticationTimeout),
+            // The login has a time limit of its own.
+            Stage::LoggingIn => Ok(()),
+            Stage::Claiming | Stage::Connected => self
+                .check_waits(context)
+                .map_err(|fault| self.fail(fault, context)),
+        }
+    }
+
+    /// Tells the client why its connection ends, and the keeper that it does.
+    pub(super) fn end_device(&mut self, why: CloseReason, context: &mut Context<'_>) {
+        let fault = self.device().rare.as_ref().and_then(|rare| rare.fault);
+        let Device {
+            stage,
+            version,
+            packet_bytes_max,
+            ..
+        } = *self.device();
+        if let Some(reason) = fault
+            .map(|it| it.0)
+            .or_else(|| code_of(why, context.status.is_lame_duck))
+        {
+            let (text, mut properties) = (
+                fault.map_or_else(|| why.to_string(), |it| it.1.to_owned()),
+                Vec::new(),
+            );
+            if text.len() + 16 <= packet_bytes_max as usize {
+                properties::put(
+                    properties::REASON_STRING,
+                    Value::Bytes(text.as_bytes()),
+                    &mut properties,
+                );
+            }
+            self.send_packet(context, |into| match stage {
+                Stage::Connected if version == Version::V5 => {
+                    write::with_reason(write::DISCONNECT, reason, &properties, into)
+                }
+                Stage::Connected => {}
+                Stage::New if fault.is_none() => {}
+                // `CONNACK` lacks some codes.
+                _ => {
+                    let reason = match reason {
+                        Reason::TAKEN_OVER
+                        | Reason::SHUTTING_DOWN
+                        | Reason::ADMINISTRATIVE_ACTION => Reason::UNAVAILABLE,
+                        Reason::MAXIMUM_CONNECT_TIME => Reason::NOT_AUTHORIZED,
+                        reason => reason,
+                    };
+                    write::connack(version, false, reason, &properties, into);
+                }
+            });
+        }
+        if stage >= Stage::Claiming {
+            self.leave_keeper(fault.is_some_and(|it| it.0 == Reason::TAKEN_OVER), context);
+        }
+    }
+}
+
+/// `None` if the client has ended the connection, or does not read.
+fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
+    Some(match why {
+        CloseReason::ClientClosed => return None,
+        _ if why.is_beyond_sending() => return None,
+        CloseReason::AuthenticationTimeout
+        | CloseReason::AuthenticationFailure
+        | CloseReason::ProxyNotTrusted
+        | CloseReason::ProxyRequired
+        | CloseReason::CredentialsRevoked
+        | CloseReason::SignerGone => Reason::NOT_AUTHORIZED,
+        CloseReason::UserExpired | CloseReason::AccountExpired => Reason::MAXIMUM_CONNECT_TIME,
+        CloseReason::MaximumConnectionsExceeded
+        | CloseReason::MaximumAccountConnectionsExceeded
+        | CloseReason::MaximumSubscriptionsExceeded => Reason::QUOTA_EXCEEDED,
+        CloseReason::StaleConnection => Reason::KEEP_ALIVE_TIMEOUT,
+        CloseReason::ServerShutdown if is_lame_duck => Reason::USE_ANOTHER_SERVER,
+        CloseReason::ServerShutdown => Reason::SHUTTING_DOWN,
+        CloseReason::Kicked => Reason::ADMINISTRATIVE_ACTION,
+        _ => Reason::UNSPECIFIED,
+    })
+}

@@ -1,0 +1,272 @@
+//! `PUBLISH` and acknowledgements. *Hot path.*
+//!
+//! A message goes to the subscribers that are there at once, as a NATS message. If it has a QoS or
+//! is retained, it also goes to the keeper, and its acknowledgement waits for that.
+//!
+//! Invariant: a persistent session's message of QoS 2 goes to the keeper only, which publishes it
+//! when it is durable. So no subscriber gets it twice, also after a crash.
+
+use super::connect::QOS_2_REJECTED;
+use super::keeper::{Answer, Pending};
+use super::{PENDING_MAX, options_of};
+use crate::session::client::Client;
+use crate::session::connected_user::{Withheld, is_reserved_reply};
+use crate::session::role::Context;
+use crate::session::subscriptions::Subscribe;
+use trunkline_configuration::base::budget::price;
+use trunkline_jetstream::mqtt::from_of;
+use trunkline_jetstream::mqtt::records::{Content, Request};
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::packet::Publish;
+use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties};
+use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, sparkplug, topic};
+
+pub(super) const ALIASES_MAX: u32 = 32;
+pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload exceeded");
+
+/// A buffer with more room is freed after its message.
+const SCRATCH_BYTES_KEPT: usize = 128 << 10;
+
+impl Client {
+    #[inline]
+    pub(super) fn publish_packet(
+        &mut self,
+        publish: Publish<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let mut scratch = std::mem::take(&mut context.requests.uplinks.scratch);
+        let published = self.publish_with(publish, &mut scratch, context);
+        for buffer in &mut scratch {
+            buffer.clear();
+            buffer.shrink_to(SCRATCH_BYTES_KEPT);
+        }
+        context.requests.uplinks.scratch = scratch;
+        published
+    }
+
+    #[inline]
+    fn publish_with(
+        &mut self,
+        publish: Publish<'_>,
+        [subject, headers, tail]: &mut [Vec<u8>; 3],
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let Publish {
+            qos,
+            id,
+            properties,
+            payload,
+            ..
+        } = publish;
+        self.write_subject(&publish, subject)?;
+        let (is_persistent, keeper) = (self.device().is_persistent, self.device().keeper);
+        let envelope = Envelope {
+            qos,
+            is_retained: publish.is_retained,
+            keeper: if qos > 0 { keeper } else { 0 },
+            from: if qos > 0 && is_persistent {
+                from_of(self.user.profile.options.name.as_bytes())
+            } else {
+                0
+            },
+            expiry: properties.number(kind::MESSAGE_EXPIRY),
+            properties: None,
+        };
+        envelope.write(properties, headers);
+        if headers.len() + payload.len() > self.user.member.rules.payload_max {
+            return Err(TOO_LARGE);
+        }
+        context.router.charge(headers.len() / price::HEADER_BYTES);
+        self.active_at = context.now;
+        self.user.member.published.count(payload.len());
+        context.router.counters.published.count(payload.len());
+        let answer = [
+            Answer::None,
+            Answer::Ack(Ack::Puback),
+            Answer::Ack(Ack::Pubrec),
+        ][usize::from(qos)];
+        let pending = Pending {
+            answer,
+            id,
+            reason: Reason::SUCCESS,
+            is_asked: false,
+        };
+        if qos == 2 && !self.accept_id(id, context)? && !is_persistent {
+            return self.answer_in_turn(pending, context);
+        }
+        let subject = match self.user.admit(subject, context) {
+            Ok(subject) => subject,
+            Err(Withheld::Unmapped) => return self.answer_in_turn(pending, context),
+            Err(Withheld::Forbidden) => {
+                return self.answer_in_turn(
+                    Pending {
+                        reason: Reason::NOT_AUTHORIZED,
+                        ..pending
+                    },
+                    context,
+                );
+            }
+        };
+        let is_once = qos == 2 && is_persistent;
+        if !is_once {
+            let reply = if properties.is_empty() {
+                None
+            } else {
+                self.reply_subject(properties, context)
+            };
+            let message = Message::write(
+                &subject,
+                reply.as_deref().unwrap_or_default(),
+                headers,
+                payload,
+                tail,
+            );
+            self.user.route(&Run::of_one(message), None, context);
+        }
+        if qos == 0 && !publish.is_retained && sparkplug::certificate_of(&subject).is_none() {
+            return Ok(());
+        }
+        let request = Request::Publish {
+            token: self.device().token,
+            id: if is_once { id } else { 0 },
+            content: Content {
+                subject: &subject,
+                headers,
+                payload,
+            },
+        };
+        self.ask(&request, pending, context)
+    }
+
+    /// Writes the subject of a message, from its topic or its alias.
+    #[inline]
+    fn write_subject(&mut self, publish: &Publish<'_>, into: &mut Vec<u8>) -> Result<(), Fault> {
+        let Some(alias) = publish.properties.number(kind::TOPIC_ALIAS) else {
+            return topic::to_subject(publish.topic, into);
+        };
+        if !(1..=ALIASES_MAX).contains(&alias) {
+            return Err(Fault(
+                Reason::INVALID_ALIAS,
+                "a topic alias must be 1 to 32",
+            ));
+        }
+        let aliases = &mut self.device().rare().aliases;
+        aliases.resize(aliases.len().max(alias as usize), Vec::new());
+        let known = &mut aliases[alias as usize - 1];
+        if !publish.topic.is_empty() {
+            topic::to_subject(publish.topic, into)?;
+            known.clone_from(into);
+        } else if known.is_empty() {
+            return Err(Fault(Reason::PROTOCOL_ERROR, "the topic alias is unknown"));
+        } else {
+            into.extend_from_slice(known);
+        }
+        Ok(())
+    }
+
+    /// Notes the identifier of a message of QoS 2. Returns whether it is new on this connection.
+    fn accept_id(&mut self, id: u16, context: &Context<'_>) -> Result<bool, Fault> {
+        if options_of(context).rejects_qos2 {
+            return Err(QOS_2_REJECTED);
+        }
+        let device = self.device();
+        let is_new = device.rare().accepted.insert(id);
+        match device.version == Version::V5 && device.rare().accepted.len() > PENDING_MAX.into() {
+            true => Err(Fault(
+                Reason::RECEIVE_MAXIMUM_EXCEEDED,
+                "more than 1,024 messages are not released",
+            )),
+            false => Ok(is_new),
+        }
+    }
+
+    /// Where a NATS service answers a message with a response topic.
+    fn reply_subject(
+        &mut self,
+        properties: Properties<'_>,
+        context: &mut Context<'_>,
+    ) -> Option<Vec<u8>> {
+        let mut response = Vec::new();
+        topic::to_subject(properties.bytes(kind::RESPONSE_TOPIC)?, &mut response).ok()?;
+        let Some(correlation) = properties.bytes(kind::CORRELATION_DATA) else {
+            let is_reserved =
+                is_reserved_reply(&response) || self.user.is_server_subject(&response, context);
+            return (!is_reserved).then_some(response);
+        };
+        self.may_get(&response, b"", context).then_some(())?;
+        // The token is a secret, and this is not.
+        let inbox = format!(
+            "_INBOX.mqtt{:x}",
+            from_of(&self.device().token.to_le_bytes())
+        );
+        let (all, slot, account) = (
+            format!("{inbox}.>"),
+            self.user.endpoint.id.slot,
+            self.user.account(),
+        );
+        let subscribe = Subscribe {
+            subject: all.as_bytes(),
+            queue: b"",
+            sid: RESPONSES_SID,
+        };
+        self.user
+            .member
+            .subscriptions
+            .add(account, slot, subscribe, context.router)
+            .ok()?;
+        delivery::reply_subject(&inbox, correlation, &response)
+    }
+
+    #[inline]
+    pub(super) fn acknowledge(
+        &mut self,
+        ack: Ack,
+        id: u16,
+        reason: Reason,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let (token, slot) = (self.device().token, self.user.endpoint.id.slot);
+        let (outboxes, is_kept) = (&mut context.router.outboxes, id <= KEPT_ID_MAX);
+        match ack {
+            Ack::Pubrel => self.release_id(id, context),
+            Ack::Pubrec if !reason.is_failure() && is_kept => {
+                self.tell_keeper(&Request::Received { token, id }, context)
+            }
+            Ack::Pubrec if !reason.is_failure() => {
+                outboxes.with_window(slot, |window, _, into| window.release(id, into));
+                Ok(())
+            }
+            Ack::Puback | Ack::Pubrec | Ack::Pubcomp => {
+                let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
+                context.router.charge(passed.unwrap_or(0) / 8);
+                match is_kept {
+                    true => self.tell_keeper(&Request::Done { token, id }, context),
+                    false => Ok(()),
+                }
+            }
+        }
+    }
+
+    fn release_id(&mut self, id: u16, context: &mut Context<'_>) -> Result<(), Fault> {
+        let device = self.device();
+        let was_accepted = device.rare().accepted.remove(&id);
+        let pending = Pending {
+            answer: Answer::Ack(Ack::Pubcomp),
+            id,
+            reason: if was_accepted || device.is_persistent {
+                Reason::SUCCESS
+            } else {
+                Reason::ID_NOT_FOUND
+            },
+            is_asked: false,
+        };
+        let token = device.token;
+        match device.is_persistent {
+            true => self.ask(&Request::Release { token, id }, pending, context),
+            false => self.answer_in_turn(pending, context),
+        }
+    }
+}

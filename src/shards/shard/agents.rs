@@ -1,0 +1,102 @@
+//! Between the MQTT clients of this shard and their agents (`session::agent`). *Hot path* of QoS 1
+//! and 2.
+
+use super::sessions::Sessions;
+use crate::session::Session;
+use crate::session::agent::Uplink;
+use crate::session::settings::Concerned;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_jetstream::mqtt::records::{News, Record};
+
+impl Sessions {
+    /// Does a slice of what one uplink has to do.
+    pub(super) fn run_uplink(&mut self) {
+        let Some(account) = self.requests.uplinks.due.pop_front() else {
+            return;
+        };
+        let Some(known) = self.uplink(account).map(|uplink| uplink.agent) else {
+            return;
+        };
+        let agent =
+            known.unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
+        let has_more = !self.hand_out_news(account) | self.renew_some(account);
+        let uplink = self.uplink(account).expect("only its agent ends it");
+        (uplink.agent, uplink.is_due) = (Some(agent), false);
+        self.step(agent, |session, context| {
+            if let Session::Agent(agent) = session {
+                agent.send(context);
+            }
+            Ok(())
+        });
+        if has_more {
+            self.requests.uplinks.touch(account);
+        }
+    }
+
+    fn uplink(&mut self, account: AccountId) -> Option<&mut Uplink> {
+        self.requests.uplinks.by_account.get_mut(&account)
+    }
+
+    /// Gives connections the keeper's news, as far as the budget allows. Returns whether all.
+    fn hand_out_news(&mut self, account: AccountId) -> bool {
+        let Some(uplink) = self.uplink(account).filter(|uplink| uplink.has_news) else {
+            return true;
+        };
+        let (mut input, mut is_all) = (uplink.channel.lend_input(), true);
+        while let Some(mut bytes) = input.next_record() {
+            self.router
+                .charge(price::STORED / 2 + bytes.len() / price::COPIED);
+            if let Some(news) = News::read(&mut bytes) {
+                let [slot, reuse] = [news.handle() >> 32, news.handle() & 0xffff_ffff]
+                    .map(|it| u32::try_from(it).unwrap_or(0));
+                self.step(
+                    ConnectionId {
+                        slot: Slot(slot),
+                        reuse,
+                    },
+                    |session, context| match session {
+                        Session::Client(client) if client.is_of_uplink(account) => {
+                            client.hear_keeper(news, context)
+                        }
+                        _ => Ok(()),
+                    },
+                );
+            }
+            if self.router.is_spent() {
+                is_all = false;
+                break;
+            }
+        }
+        let uplink = self.uplink(account).expect("only its agent ends it");
+        uplink.channel.give_back(input);
+        uplink.has_news = !is_all;
+        is_all
+    }
+
+    /// Lets some connections claim their sessions on a new channel. Returns whether more are left.
+    fn renew_some(&mut self, account: AccountId) -> bool {
+        let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
+            return false;
+        };
+        let only = Concerned::Accounts(Arc::new(BTreeSet::from([account])));
+        let next = self.visit_some(&only, (account, from), |sessions, id| {
+            sessions.step(id, |session, context| match session {
+                Session::Client(client) if client.is_of_uplink(account) => {
+                    client.follow_uplink(context)
+                }
+                _ => Ok(()),
+            });
+            true
+        });
+        let next = next
+            .filter(|(own, _)| *own == account)
+            .map(|(_, slot)| slot);
+        self.uplink(account)
+            .expect("only its agent ends it")
+            .renews_from = next;
+        next.is_some()
+    }
+}
