@@ -10,6 +10,7 @@ use crate::record::Record;
 use crate::run::{Run, now};
 use crate::scenario::file::explained;
 use crate::scenario::form::Form;
+use crate::scenario::mqtt::Version;
 use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::scenario::{Rate, Scenario};
 use crate::server::table::TRUNKLINE;
@@ -70,6 +71,9 @@ pub(super) struct Arguments {
     /// Warm-up of each run, instead of the scenario's
     #[arg(long, value_name = "TIME")]
     warm_up: Option<Written<Seconds>>,
+    /// Version of MQTT, instead of the scenario's
+    #[arg(long, value_name = "VERSION")]
+    mqtt_version: Option<Version>,
     /// Count system calls; needs root and `perf`, and slows the servers down
     #[arg(long)]
     count_calls: bool,
@@ -198,6 +202,7 @@ impl Arguments {
             duration: self.duration.clone().or_else(|| quick(QUICK_DURATION_S)),
             warm_up: self.warm_up.clone().or_else(|| quick(QUICK_WARM_UP_S)),
             replicas: self.replicas.map(|count| Written(Count(count.into()))),
+            mqtt_version: self.mqtt_version,
             ..Form::default()
         }
     }

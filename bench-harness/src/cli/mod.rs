@@ -5,7 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm`, `failover`, `idle` and `leaves`: clusters in turns |
+//! | `trial` | `storm`, `failover`, `idle`, `leaves` and `mqtt`: clusters in turns |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -70,6 +70,8 @@ enum Command {
     Idle(Box<trial::IdleArguments>),
     /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
     Leaves(Box<trial::LeavesArguments>),
+    /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
+    Mqtt(Box<trial::MqttArguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -146,6 +148,7 @@ pub fn main() -> ExitCode {
         Command::Failover(arguments) => trial::failover(&arguments),
         Command::Idle(arguments) => trial::idle(&arguments),
         Command::Leaves(arguments) => trial::leaves(&arguments),
+        Command::Mqtt(arguments) => trial::mqtt(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

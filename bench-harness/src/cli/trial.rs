@@ -1,13 +1,17 @@
-//! `storm`, `failover`, `idle` and `leaves`: clusters in turns, with new processes for each trial.
+//! `storm`, `failover`, `idle`, `leaves` and `mqtt`: servers in turns, new ones for each trial.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::run::Place;
 use super::{Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
+use crate::load::{Protocol, allow_files};
+use crate::scenario::mqtt::Version;
 use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
-use crate::trial::{self, Failover, Idle, LeaderLoss, Leaves, Plan, Storm, Trial};
+use crate::trial::{
+    self, Failover, Idle, IdleDevices, LeaderLoss, Leaves, Plan, Retained, Sessions, Storm, Trial,
+};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
@@ -20,6 +24,9 @@ const MISSED_MAX: u32 = 100_000_000;
 const STREAMS_MAX: u32 = 1_000_000;
 /// Each needs a port of its own on 127.0.0.1.
 const LEAVES_MAX: u32 = 25_000;
+const MQTT_COUNT_MAX: u32 = 1_000_000;
+/// The files of the generator, or of a server, that are not devices.
+const OTHER_FILES: u64 = 256;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
@@ -99,6 +106,38 @@ pub(super) struct LeavesArguments {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("first", |first| first.default_value("trunkline-mqtt")))]
+pub(super) struct MqttArguments {
+    /// What the server has many of
+    #[arg(value_name = "TRIAL")]
+    trial: MqttTrial,
+    /// Number of devices, sessions or messages
+    #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = mqtt_count)]
+    count: u32,
+    /// Version of the protocol
+    #[arg(long, value_name = "VERSION", default_value = "3.1.1")]
+    mqtt_version: Version,
+    /// Time before idle devices or offline sessions are measured
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    warm_up: Duration,
+    /// Duration of the measurement of idle devices
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    duration: Duration,
+    #[command(flatten)]
+    rounds: Rounds,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum MqttTrial {
+    /// Devices that connect, subscribe, and then only ping
+    Idle,
+    /// Persistent sessions that go offline, and return after a restart
+    Sessions,
+    /// Retained messages that are read one by one, and all at once
+    Retained,
+}
+
+#[derive(Debug, clap::Args)]
 struct Rounds {
     /// The server to measure (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
@@ -170,6 +209,47 @@ pub(super) fn leaves(arguments: &LeavesArguments) -> Result<ExitCode, Failure> {
     arguments.rounds.run_with(&leaves, 1, Topology::Leaf)
 }
 
+pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
+    let MqttArguments {
+        trial,
+        count,
+        mqtt_version: version,
+        warm_up,
+        duration,
+        ref rounds,
+    } = *arguments;
+    if duration.is_zero() {
+        return Err(failure("--duration 0: use a longer time"));
+    }
+    let table = rounds.choice.table()?;
+    for name in std::iter::once(&rounds.first).chain(&rounds.against) {
+        if table.named(name)?.wire() != Protocol::Mqtt {
+            return Err(failure(format!(
+                "{name} does not speak MQTT: use a server such as nats-server-mqtt"
+            )));
+        }
+    }
+    if trial != MqttTrial::Retained {
+        // Before the servers start, because they inherit the limit.
+        allow_files(count.into(), OTHER_FILES)?;
+    }
+    let trial: &dyn Trial = match trial {
+        MqttTrial::Idle => &IdleDevices {
+            count,
+            version,
+            warm_up,
+            duration,
+        },
+        MqttTrial::Sessions => &Sessions {
+            count,
+            version,
+            warm_up,
+        },
+        MqttTrial::Retained => &Retained { count, version },
+    };
+    rounds.run(trial, 1)
+}
+
 impl Rounds {
     fn run(&self, trial: &dyn Trial, cluster_size: u16) -> Result<ExitCode, Failure> {
         self.run_with(trial, cluster_size, Topology::Routes)
@@ -219,6 +299,10 @@ fn streams(text: &str) -> Result<u32, String> {
 
 fn leaf_nodes(text: &str) -> Result<u32, String> {
     count(text, LEAVES_MAX, "use 1 to 25k leaf nodes")
+}
+
+fn mqtt_count(text: &str) -> Result<u32, String> {
+    count(text, MQTT_COUNT_MAX, "use 1 to 1M")
 }
 
 fn time(text: &str) -> Result<Duration, String> {

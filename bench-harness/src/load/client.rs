@@ -86,8 +86,12 @@ impl<W: Wire> Client<W> {
         Ok(flushed)
     }
 
+    /// Whether a publisher has messages to send, or the flush after its last one.
     pub(super) fn may_publish(&self) -> bool {
-        matches!(&self.role, Role::Publisher(publisher) if publisher.budget() > 0)
+        let Role::Publisher(publisher) = &self.role else {
+            return false;
+        };
+        publisher.budget() > 0 || !self.is_done && publisher.is_finished()
     }
 
     /// Sends one batch. Returns whether there may be more to send at once.

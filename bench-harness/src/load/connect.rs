@@ -8,7 +8,7 @@ use super::socket::Socket;
 use super::subscriber::Ignore;
 use super::websocket::WebSocket;
 use super::{Address, LoadError, Target};
-use crate::wire::{Greeting, Handshake, Wire};
+use crate::wire::{Greeting, Handshake, Wire, mqtt};
 use mio::{Events, Interest, Poll, Token};
 use std::io;
 use std::net::Ipv4Addr;
@@ -26,6 +26,7 @@ pub(super) struct Spec {
     pub(super) source: Option<Ipv4Addr>,
     /// The position of its server in [`Target::servers`].
     pub(super) server: usize,
+    pub(super) mqtt: Option<mqtt::Options>,
 }
 
 impl Spec {
@@ -37,6 +38,7 @@ impl Spec {
             group: None,
             source: None,
             server: 0,
+            mqtt: None,
         }
     }
 }
@@ -159,7 +161,10 @@ impl<'a, W: Wire> Batch<'a, W> {
                     Interest::READABLE | Interest::WRITABLE,
                 )
                 .map_err(machine("watch a socket"))?;
-            let wire = W::new(&target.credentials, &spec.name);
+            let mut wire = W::new(&target.credentials, &spec.name);
+            if let Some(options) = &spec.mqtt {
+                wire.configure(options);
+            }
             self.opening.push(Opening {
                 connection: Connection::new(socket, address.clone(), wire),
                 stage: Stage::Connecting,
@@ -398,7 +403,11 @@ impl<'a, W: Wire> Batch<'a, W> {
 /// Sockets can hold some 100,000 subscriptions. The server is silent until it has read them all.
 fn timeout_s(specs: &[Spec]) -> u64 {
     let most = specs.iter().map(|spec| spec.patterns.len()).max();
-    TIMEOUT_S + (most.unwrap_or(0) as u64 / 1000).min(SUBSCRIBING_S_MAX)
+    let least_s = match specs.iter().any(|spec| spec.mqtt.is_some()) {
+        true => STORING_TIMEOUT_S,
+        false => TIMEOUT_S,
+    };
+    least_s + (most.unwrap_or(0) as u64 / 1000).min(SUBSCRIBING_S_MAX)
 }
 
 fn unreachable(address: &Address) -> impl Fn(io::Error) -> LoadError {
@@ -435,6 +444,8 @@ const AT_A_TIME: usize = 128;
 const BUFFER_BYTES: usize = 64 << 10;
 const TICK: Duration = Duration::from_millis(50);
 const TIMEOUT_S: u64 = 5;
+/// An MQTT server may store each session and each subscription before it answers.
+const STORING_TIMEOUT_S: u64 = 60;
 const SUBSCRIBING_S_MAX: u64 = 100;
 
 #[cfg(test)]

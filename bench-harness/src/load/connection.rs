@@ -37,6 +37,10 @@ pub(super) trait Listener<W> {
         wire: &W,
         out: &mut Vec<u8>,
     );
+
+    /// The server has acknowledged so many publishes of MQTT.
+    #[inline]
+    fn acknowledged(&mut self, _count: u64) {}
 }
 
 impl<W: Wire> Connection<W> {
@@ -106,6 +110,7 @@ impl<W: Wire> Connection<W> {
                 Event::Other => {}
             }
         }
+        listener.acknowledged(wire.settle(out));
         self.rest.keep(buffer, kept + read, taken);
         Ok(flushed)
     }

@@ -314,6 +314,12 @@ fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), L
             what,
         })
     };
+    if scenario.mqtt.is_some() && W::PROTOCOL != Protocol::Mqtt {
+        return Err(LoadError::Settings(format!(
+            "the scenario is for MQTT, but the server speaks {}. Use mqtt://HOST, or start a server such as trunkline-mqtt",
+            W::PROTOCOL
+        )));
+    }
     match (&scenario.jetstream, W::PROTOCOL) {
         (None, _) | (_, Protocol::Nats) => {}
         (Some(_), Protocol::Mqtt) => return lacks("streams"),

@@ -13,6 +13,7 @@
 //! | `socket` | the address of a server, and sockets of TCP and Unix |
 //! | `connect` | opens connections |
 //! | `single` | one connection outside of the load threads |
+//! | `fleet` | many MQTT connections outside of the load threads |
 //! | `propagation` | waits until the servers of a cluster know each other's subscriptions |
 //! | `frames` | rendered publish operations |
 //! | `jetstream` | streams: their answers, and what they have stored |
@@ -37,6 +38,7 @@ mod cores;
 mod cost;
 mod counters;
 mod error;
+mod fleet;
 mod frames;
 pub(crate) mod jetstream;
 mod pacing;
@@ -58,6 +60,7 @@ use std::sync::atomic::AtomicBool;
 pub(crate) use coordinator::allow_files;
 pub use cores::spare_cores;
 pub use error::LoadError;
+pub(crate) use fleet::Fleet;
 pub(crate) use pacing::{Clock, Timer};
 pub use pipe::Tls;
 pub(crate) use single::SingleClient;

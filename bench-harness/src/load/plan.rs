@@ -8,7 +8,7 @@
 
 use super::connect::Spec;
 use super::socket::source_of;
-use super::{LoadError, Settings, Target};
+use super::{LoadError, Settings, Target, tag};
 use crate::scenario::subjects::{self, Names};
 use crate::scenario::{Exchange, Scenario};
 use std::sync::Arc;
@@ -71,6 +71,7 @@ pub(super) fn threads(
         names,
         plans: (0..threads).map(|_| ThreadPlan::default()).collect(),
         count: 0,
+        tag: tag(),
     };
     planner.add_publishers();
     planner.add_subscribers();
@@ -100,6 +101,8 @@ struct Planner<'a> {
     names: &'a Names,
     plans: Vec<ThreadPlan>,
     count: u32,
+    /// Makes the client ids of MQTT differ from those of other runs.
+    tag: String,
 }
 
 impl Planner<'_> {
@@ -147,6 +150,8 @@ impl Planner<'_> {
     ) {
         let thread = self.count as usize % self.plans.len();
         let server = self.server_for(purpose);
+        let client_id = || format!("{}-{}", self.tag, self.count);
+        let mqtt = self.scenario.mqtt.map(|mqtt| mqtt.options(client_id()));
         let plan = &mut self.plans[thread];
         plan.purposes.push(purpose);
         plan.specs.push(Spec {
@@ -155,6 +160,7 @@ impl Planner<'_> {
             group,
             source: source_of(self.count, &self.target.server(server).address),
             server,
+            mqtt,
         });
         self.count += 1;
     }

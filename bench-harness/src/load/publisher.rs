@@ -51,6 +51,15 @@ enum Answers {
     /// A subscriber, with the same payload.
     Subscriber(Requests),
     Stream(Asks),
+    /// An MQTT server, with QoS 1 or 2.
+    Server(Window),
+}
+
+#[derive(Debug)]
+struct Window {
+    size: u64,
+    sent: u64,
+    acknowledged: u64,
 }
 
 #[derive(Debug)]
@@ -77,7 +86,14 @@ impl Publisher {
     ) -> Publisher {
         let answers = match (scenario.exchange, &scenario.jetstream) {
             (_, Some(jetstream)) => Answers::Stream(Asks::new(id, scenario, jetstream, inbox)),
-            (Exchange::Publish, None) => Answers::None,
+            (Exchange::Publish, None) => match scenario.mqtt {
+                Some(mqtt) if mqtt.qos > 0 => Answers::Server(Window {
+                    size: mqtt.window.into(),
+                    sent: 0,
+                    acknowledged: 0,
+                }),
+                _ => Answers::None,
+            },
             (Exchange::Request { in_flight }, None) => Answers::Subscriber(Requests {
                 fixed_length: inbox.len(),
                 reply: inbox.into_bytes(),
@@ -92,7 +108,7 @@ impl Publisher {
         // A requester gets the answers of all classes.
         let classes = match answers {
             Answers::Subscriber(_) => 1,
-            Answers::None | Answers::Stream(_) => subjects::classes(scenario),
+            Answers::None | Answers::Stream(_) | Answers::Server(_) => subjects::classes(scenario),
         };
         // A request for a value has no payload.
         let is_get = |jetstream: &JetStream| jetstream.work == Work::Get;
@@ -154,7 +170,8 @@ impl Publisher {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.sent == self.quota
+        let is_waiting = matches!(&self.answers, Answers::Server(window) if window.open() > 0);
+        self.sent == self.quota && !is_waiting
     }
 
     /// How many messages may be sent now.
@@ -164,6 +181,7 @@ impl Publisher {
             Answers::None => due,
             Answers::Subscriber(requests) => due.min(requests.room()),
             Answers::Stream(asks) => due.min(asks.room()),
+            Answers::Server(window) => due.min(window.size - window.open()),
         }
     }
 
@@ -196,11 +214,15 @@ impl Publisher {
         let subject = self.picker.pick();
         let length = self.sizes.next_length();
         let reply = match &mut self.answers {
-            Answers::None => None,
+            Answers::None | Answers::Server(_) => None,
             Answers::Subscriber(requests) => Some(requests.ask()),
             Answers::Stream(asks) => Some(asks.reply()),
         };
         let place = self.frames.append(wire, out, subject, reply, length);
+        if let Answers::Server(window) = &mut self.answers {
+            wire.number(&mut out[..place], window.sent);
+            window.sent += 1;
+        }
         let sequence = self.next_sequence(subject);
         let intended_ns = match &self.schedule {
             Some(schedule) => schedule.intended_ns(u32::from(self.id), self.sent),
@@ -264,6 +286,11 @@ impl Publisher {
                 Answered::default()
             }
             Answers::Stream(asks) => asks.result(is_complete),
+            Answers::Server(window) => {
+                verdict.unanswered = if is_complete { window.open() } else { 0 };
+                verdict.unexpected += window.acknowledged.saturating_sub(window.sent);
+                Answered::default()
+            }
         };
         crate::verification::add(&mut verdict, &answered.verdict);
         Sent {
@@ -296,7 +323,7 @@ impl<W: Wire> Listener<W> for Publisher {
         _out: &mut Vec<u8>,
     ) {
         match &mut self.answers {
-            Answers::None => self.unexpected += 1,
+            Answers::None | Answers::Server(_) => self.unexpected += 1,
             Answers::Subscriber(requests) => {
                 requests.receive(message, now_ns, counters, self.is_stamped);
             }
@@ -305,6 +332,20 @@ impl<W: Wire> Listener<W> for Publisher {
             }
             Answers::Stream(asks) => asks.receive(message, now_ns, counters),
         }
+    }
+
+    #[inline]
+    fn acknowledged(&mut self, count: u64) {
+        if let Answers::Server(window) = &mut self.answers {
+            window.acknowledged += count;
+        }
+    }
+}
+
+impl Window {
+    /// Messages without an acknowledgement.
+    fn open(&self) -> u64 {
+        self.sent.saturating_sub(self.acknowledged)
     }
 }
 

@@ -70,7 +70,11 @@ impl<W: Wire> Worker<W> {
         let Some(opened) = opened else {
             return Ok(None);
         };
-        let roles = roles(&context, plan, &W::new(&target.credentials, ""));
+        let mut wire = W::new(&target.credentials, "");
+        if let Some(mqtt) = context.scenario.mqtt {
+            wire.configure(&mqtt.options(String::new()));
+        }
+        let roles = roles(&context, plan, &wire);
         let clients = opened.connections.into_iter().zip(roles);
         let clients: Vec<_> = clients
             .map(|(connection, role)| Client::new(connection, role))

@@ -47,6 +47,7 @@ impl Scenario {
                 self.check_exchange()?;
             }
         }
+        self.check_mqtt()?;
         self.check_subjects()?;
         self.check_size()?;
         self.check_pace()?;
@@ -65,6 +66,18 @@ impl Scenario {
                 ),
             ),
         }
+    }
+
+    fn check_mqtt(&self) -> Result<(), ScenarioError> {
+        let Some(mqtt) = self.mqtt else {
+            return Ok(());
+        };
+        if self.jetstream.is_some() {
+            return fault("jetstream", "does not work with the options of MQTT");
+        }
+        within("qos", u32::from(mqtt.qos), 0, 2)?;
+        // So many packet ids exist.
+        within("window", mqtt.window, 1, u16::MAX.into())
     }
 
     fn check_sharing(&self) -> Result<(), ScenarioError> {

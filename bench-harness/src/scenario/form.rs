@@ -4,6 +4,7 @@
 //! one form does not contradict itself.
 
 use super::jetstream::{Ack, JetStream, Storage, Work};
+use super::mqtt::{Session, Version};
 use super::quantity::{Count, Number, Seconds, Written};
 use super::{Exchange, Length, Pick, Rate, Scenario, Sharing, Size};
 use serde::Deserialize;
@@ -44,7 +45,8 @@ pub struct Form {
     /// Servers that keep a copy of each stream, 1 to 5; --start starts so many as a cluster
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub replicas: Option<Written<Count>>,
-    /// Messages that each publisher sends without waiting for their acknowledgements
+    /// Messages that each publisher sends without waiting for their acknowledgements; also with
+    /// --qos
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub window: Option<Written<Count>>,
     /// Messages in the streams before subscribers read them
@@ -56,6 +58,15 @@ pub struct Form {
     /// Whether subscribers acknowledge each message [none, explicit]
     #[arg(long, value_name = "HOW", help_heading = STREAMS)]
     pub ack: Option<Written<Ack>>,
+    /// Quality of service of publishers and subscribers: 0, 1 or 2
+    #[arg(long, value_name = "LEVEL", help_heading = MQTT)]
+    pub qos: Option<u8>,
+    /// Version of the protocol
+    #[arg(long, value_name = "VERSION", help_heading = MQTT)]
+    pub mqtt_version: Option<Version>,
+    /// Whether sessions outlive their connections. Persistent ones stay on the server after the run
+    #[arg(long, value_name = "KIND", help_heading = MQTT)]
+    pub session: Option<Session>,
     /// Number of subjects, or of keys
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub subjects: Option<Written<Count>>,
@@ -109,10 +120,11 @@ pub struct Form {
 
 const LOAD: &str = "The load";
 const STREAMS: &str = "JetStream";
+const MQTT: &str = "MQTT";
 
 impl Form {
     /// All names in files, to find the nearest one after a typo.
-    pub(crate) const NAMES: [&str; 32] = [
+    pub(crate) const NAMES: [&str; 35] = [
         "about",
         "publishers",
         "subscribers",
@@ -128,6 +140,9 @@ impl Form {
         "stored",
         "batch",
         "ack",
+        "qos",
+        "mqtt-version",
+        "session",
         "subjects",
         "depth",
         "prefix",
@@ -188,6 +203,7 @@ impl Form {
         set(&mut scenario.latency, self.latency);
         self.apply_sharing(scenario)?;
         self.apply_exchange(scenario)?;
+        self.apply_mqtt(scenario)?;
         self.apply_jetstream(scenario)?;
         self.apply_subjects(scenario)?;
         self.apply_length(scenario);
@@ -263,6 +279,19 @@ impl Form {
         Ok(())
     }
 
+    fn apply_mqtt(&self, scenario: &mut Scenario) -> Result<(), String> {
+        if self.qos.is_some() || self.mqtt_version.is_some() || self.session.is_some() {
+            scenario.mqtt.get_or_insert_default();
+        }
+        let Some(mqtt) = &mut scenario.mqtt else {
+            return Ok(());
+        };
+        set(&mut mqtt.qos, self.qos);
+        set(&mut mqtt.version, self.mqtt_version);
+        set(&mut mqtt.session, self.session);
+        set_count(&mut mqtt.window, "window", &self.window)
+    }
+
     /// Without their own options, publishers and subscribers are there only if the work needs them.
     fn apply_jetstream(&self, scenario: &mut Scenario) -> Result<(), String> {
         if let Some(work) = written(&self.jetstream) {
@@ -280,7 +309,7 @@ impl Form {
                 ("storage", self.storage.is_some()),
                 ("streams", self.streams.is_some()),
                 ("replicas", self.replicas.is_some()),
-                ("window", self.window.is_some()),
+                ("window", self.window.is_some() && scenario.mqtt.is_none()),
                 ("stored", self.stored.is_some()),
                 ("batch", self.batch.is_some()),
                 ("ack", self.ack.is_some()),

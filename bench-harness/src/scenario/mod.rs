@@ -6,6 +6,7 @@ mod check;
 pub mod file;
 pub mod form;
 pub mod jetstream;
+pub mod mqtt;
 pub mod quantity;
 pub mod size;
 pub mod subjects;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use check::ScenarioError;
 pub use jetstream::{Ack, JetStream, Storage, Work};
+pub use mqtt::Mqtt;
 
 /// Every field has a default, so a file only needs the fields that differ.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -34,6 +36,9 @@ pub struct Scenario {
     /// Absent: messages that are not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jetstream: Option<JetStream>,
+    /// Absent: any protocol; with MQTT, version 3.1.1, QoS 0 and clean sessions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mqtt: Option<Mqtt>,
     pub subjects: Subjects,
     pub size: Size,
     pub rate: Rate,
@@ -157,6 +162,7 @@ impl Default for Scenario {
             sharing: Sharing::All,
             exchange: Exchange::Publish,
             jetstream: None,
+            mqtt: None,
             subjects: Subjects::default(),
             size: Size::Fixed(128),
             rate: Rate::Saturate,

@@ -124,6 +124,12 @@ impl Started {
         self.forget();
     }
 
+    /// Asks the server to end, and kills it if that takes too long.
+    pub(crate) fn stop(&mut self) {
+        self.end();
+        self.forget();
+    }
+
     /// The first half of [`kill`](Self::kill), which does not wait.
     pub(super) fn send_kill(&mut self) {
         // The id of a process that has ended may belong to another one.
@@ -211,8 +217,7 @@ impl Started {
 
 impl Drop for Started {
     fn drop(&mut self) {
-        self.end();
-        self.forget();
+        self.stop();
     }
 }
 

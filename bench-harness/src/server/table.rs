@@ -19,9 +19,11 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 7] = [
+pub const TRUNKLINES: [&str; 9] = [
     TRUNKLINE,
     "trunkline-epoll",
+    "trunkline-mqtt",
+    "trunkline-mqtt-sync-2m",
     "trunkline-sync-2m",
     "trunkline-tls",
     "trunkline-unix",
@@ -398,8 +400,10 @@ mod tests {
         let names: Vec<&str> = table.servers().map(|server| server.name.as_str()).collect();
         let expected = [
             "mosquitto",
+            "mosquitto-tuned",
             "nats-server",
             "nats-server-always",
+            "nats-server-mqtt",
             "nats-server-tls",
             "nats-server-ws",
             "nats-server-wss",
@@ -408,6 +412,8 @@ mod tests {
             "simplest-broker",
             "trunkline",
             "trunkline-epoll",
+            "trunkline-mqtt",
+            "trunkline-mqtt-sync-2m",
             "trunkline-sync-2m",
             "trunkline-tls",
             "trunkline-unix",

@@ -9,6 +9,8 @@
 //! | `idle` | many streams without messages |
 //! | `leaves` | many leaf nodes without messages, and a restart of their hub |
 //! | `fake_leaves` | these leaf nodes |
+//! | `devices` | many MQTT clients: idle ones, and persistent sessions |
+//! | `retained` | many retained messages of MQTT |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
 //! | `requests` | many requests, each repeated until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
@@ -18,6 +20,7 @@
 //! For each figure, less is better. If a trial fails, there is no result.
 
 mod bystanders;
+mod devices;
 mod failover;
 mod fake_leaves;
 mod idle;
@@ -25,6 +28,7 @@ mod leader_loss;
 mod leaves;
 mod probes;
 mod requests;
+mod retained;
 mod storm;
 mod table;
 mod writer;
@@ -40,10 +44,12 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
+pub use devices::{IdleDevices, Sessions};
 pub use failover::Failover;
 pub use idle::Idle;
 pub use leader_loss::LeaderLoss;
 pub use leaves::Leaves;
+pub use retained::Retained;
 pub use storm::Storm;
 pub use table::text;
 

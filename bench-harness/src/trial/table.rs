@@ -22,7 +22,10 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
             .iter()
             .filter_map(|figure| row(figure, trials)),
     );
-    let mut servers = trials.topology.words(trials.cluster_size.into());
+    let mut servers = match trials.cluster_size {
+        1 if trials.topology.is_routes() => "one server".to_owned(),
+        size => trials.topology.words(size.into()),
+    };
     servers[..1].make_ascii_uppercase();
     format!(
         "{}\n{servers}, the median of {}\n\n{}",

@@ -23,7 +23,7 @@ pub enum Protocol {
     Nats,
     /// Redis: publish and subscribe, or streams.
     Resp,
-    /// MQTT 3.1.1 with quality of service 0.
+    /// MQTT 3.1.1 or 5.
     Mqtt,
 }
 
@@ -75,6 +75,9 @@ pub trait Wire: Sized + Send + 'static {
     /// `name` must be unique among the connections of a run.
     fn new(credentials: &Credentials, name: &str) -> Self;
 
+    /// Only for MQTT, before [`open`](Wire::open).
+    fn configure(&mut self, _options: &mqtt::Options) {}
+
     /// The connection uses TLS from now on. Some servers must be told.
     fn secured(&mut self) {}
 
@@ -102,6 +105,18 @@ pub trait Wire: Sized + Send + 'static {
         reply: Option<&[u8]>,
         payload: &[u8],
     ) -> usize;
+
+    /// Gives a publish its packet id, if it needs one. `head` ends where its payload begins, and
+    /// `count` publishes came before it.
+    #[inline]
+    fn number(&self, _head: &mut [u8], _count: u64) {}
+
+    /// Appends the acknowledgements for the frames that were parsed since the last call. Returns
+    /// how many publishes these frames have acknowledged.
+    #[inline]
+    fn settle(&mut self, _out: &mut Vec<u8>) -> u64 {
+        0
+    }
 
     /// A subject, or its beginning, as the protocol's events have it.
     fn spelled(subject: Vec<u8>) -> Vec<u8> {

@@ -1,26 +1,65 @@
-//! MQTT 3.1.1 with a clean session and quality of service 0. *Hot path* in `publish` and `parse`.
+//! MQTT 3.1.1 and 5. Without [`Options`]: 3.1.1, a clean session, and quality of service (QoS) 0.
+//! *Hot path* in `publish` and `parse`.
 //!
-//! - The client speaks first (CONNECT). Then it subscribes for a moment to the topic with the
-//!   broker's version, which most brokers have as a retained message. The answer to a ping ends the
-//!   handshake.
+//! - The client speaks first (CONNECT). A client without an id then subscribes for a moment to the
+//!   topic with the broker's version, which most brokers have as a retained message. The answer to
+//!   a ping ends its handshake.
 //! - In topics, `/` replaces the dot of subjects, `+` replaces `*`, and `#` replaces `>`.
 //!   Deliveries have topics ([`Wire::spelled`]): translating each back would cost more than the
 //!   rest of `parse`.
-//! - With this quality of service, nothing is acknowledged, and a server may drop messages. Only
-//!   verification finds that.
-//! - The keep-alive time is longer than any run, so idle connections need no pings.
+//! - With QoS 0, nothing is acknowledged, and a server may drop messages. Only verification finds
+//!   that. With QoS 2, a repeated delivery is not hidden either.
+//! - The default keep-alive time is longer than any run, so idle connections need no pings.
+//! - A server may answer a ping before an earlier SUBSCRIBE. A flush waits for both.
 //! - Deliveries have no subscription id.
 
 use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire};
+use std::mem;
+
+/// How a connection uses MQTT.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Empty: the server generates one. Two clients with the same id would disconnect each other.
+    pub client_id: String,
+    pub is_version_5: bool,
+    /// Of publishes and subscriptions.
+    pub qos: u8,
+    /// The session outlives the connection.
+    pub is_persistent: bool,
+    /// Publishes have the retain flag.
+    pub is_retaining: bool,
+    pub keep_alive_s: u16,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            client_id: String::new(),
+            is_version_5: false,
+            qos: 0,
+            is_persistent: false,
+            is_retaining: false,
+            keep_alive_s: KEEP_ALIVE_S,
+        }
+    }
+}
 
 /// An MQTT connection.
 #[derive(Debug)]
 pub struct Mqtt {
     credentials: Credentials,
+    options: Options,
     is_accepted: bool,
     version: Option<String>,
     /// The id of the last SUBSCRIBE or UNSUBSCRIBE. Never 0 after the first.
     packet_id: u16,
+    /// Subscriptions without a SUBACK.
+    subscribing: u64,
+    /// A PINGRESP came before the last SUBACK.
+    is_flush_held: bool,
+    /// What the next [`settle`](Wire::settle) sends, and what it returns.
+    answers: Vec<u8>,
+    acknowledged: u64,
 }
 
 impl Wire for Mqtt {
@@ -32,10 +71,19 @@ impl Wire for Mqtt {
     fn new(credentials: &Credentials, _name: &str) -> Mqtt {
         Mqtt {
             credentials: credentials.clone(),
+            options: Options::default(),
             is_accepted: false,
             version: None,
             packet_id: 0,
+            subscribing: 0,
+            is_flush_held: false,
+            answers: Vec::new(),
+            acknowledged: 0,
         }
+    }
+
+    fn configure(&mut self, options: &Options) {
+        self.options = options.clone();
     }
 
     fn open(&mut self, out: &mut Vec<u8>) {
@@ -51,8 +99,12 @@ impl Wire for Mqtt {
             (None, Some(_)) => Some(""),
             (user, _) => user.as_deref(),
         };
-        let mut flags = CLEAN_SESSION;
-        let mut texts = vec![CLIENT_ID];
+        let options = &self.options;
+        let mut flags = match options.is_persistent {
+            true => 0,
+            false => CLEAN_SESSION,
+        };
+        let mut texts = vec![options.client_id.as_str()];
         if let Some(user) = user {
             flags |= HAS_USER;
             texts.push(user);
@@ -63,8 +115,14 @@ impl Wire for Mqtt {
         }
         let mut body = Vec::new();
         write_text(&mut body, b"MQTT");
-        body.extend_from_slice(&[PROTOCOL_LEVEL, flags]);
-        body.extend_from_slice(&KEEP_ALIVE_S.to_be_bytes());
+        body.extend_from_slice(&[LEVEL_3_1_1 + u8::from(options.is_version_5), flags]);
+        body.extend_from_slice(&options.keep_alive_s.to_be_bytes());
+        if options.is_version_5 && options.is_persistent {
+            body.extend_from_slice(&[5, SESSION_EXPIRY]);
+            body.extend_from_slice(&SESSION_EXPIRY_S.to_be_bytes());
+        } else {
+            body.extend_from_slice(self.no_properties());
+        }
         for text in texts {
             // The server refuses a name that was cut.
             let length = text.len().min(TEXT_LENGTH_MAX);
@@ -77,7 +135,7 @@ impl Wire for Mqtt {
         let mut consumed = 0;
         loop {
             let rest = &received[consumed..];
-            let state = match packet(rest) {
+            let state = match packet(rest, &self.options) {
                 Err(Stop::Incomplete) if self.may_be_acceptance(rest) => {
                     return (consumed, Handshake::More);
                 }
@@ -94,6 +152,7 @@ impl Wire for Mqtt {
     }
 
     fn subscribe(&mut self, out: &mut Vec<u8>, _id: u64, pattern: &str, _group: Option<&str>) {
+        self.subscribing += 1;
         self.write_subscribe(out, &filter(pattern));
     }
 
@@ -108,14 +167,33 @@ impl Wire for Mqtt {
         _reply: Option<&[u8]>,
         payload: &[u8],
     ) -> usize {
-        out.push(PUBLISH);
-        write_length(out, 2 + subject.len() + payload.len());
+        // The place of the packet id, and no properties.
+        let zeros = 2 * usize::from(self.options.qos > 0) + self.no_properties().len();
+        out.push(PUBLISH | self.options.qos << 1 | u8::from(self.options.is_retaining));
+        write_length(out, 2 + subject.len() + zeros + payload.len());
         let topic = out.len() + 2;
         write_text(out, subject);
         slash(&mut out[topic..]);
-        let place = out.len();
+        let place = out.len() + zeros;
+        out.resize(place, 0);
         out.extend_from_slice(payload);
         place
+    }
+
+    #[inline]
+    fn number(&self, head: &mut [u8], count: u64) {
+        if self.options.qos > 0 {
+            #[expect(clippy::cast_possible_truncation, reason = "below 65,535")]
+            let id = (count % u64::from(u16::MAX)) as u16 + 1;
+            let end = head.len() - self.no_properties().len();
+            head[end - 2..end].copy_from_slice(&id.to_be_bytes());
+        }
+    }
+
+    #[inline]
+    fn settle(&mut self, out: &mut Vec<u8>) -> u64 {
+        out.append(&mut self.answers);
+        mem::take(&mut self.acknowledged)
     }
 
     fn spelled(mut subject: Vec<u8>) -> Vec<u8> {
@@ -129,17 +207,114 @@ impl Wire for Mqtt {
 
     #[inline]
     fn parse<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
-        match packet(received) {
-            Ok(packet) => packet.event(),
+        match packet(received, &self.options) {
+            Ok(packet) => match self.event(&packet) {
+                Some(event) => Parsed::Event(packet.length, event),
+                None => Parsed::Broken,
+            },
             Err(stop) => stop.into(),
         }
     }
 }
 
 impl Mqtt {
+    /// The last packet of a connection.
+    pub(crate) fn disconnect(out: &mut Vec<u8>) {
+        write_packet(out, DISCONNECT, &[]);
+    }
+
+    /// `None` if the packet is malformed.
+    #[inline]
+    fn event<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
+        match packet.first {
+            first if first & TYPE == PUBLISH => self.delivery(packet),
+            PUBACK | PUBREC | PUBREL | PUBCOMP => self.acknowledgement(packet),
+            PINGRESP if self.subscribing > 0 => {
+                self.is_flush_held = true;
+                Some(Event::Other)
+            }
+            PINGRESP => Some(Event::Flushed),
+            UNSUBACK => Some(Event::Other),
+            SUBACK => self.subscribed(packet.body),
+            DISCONNECT => Some(Event::Error(b"it ends the connection (DISCONNECT)")),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    fn delivery<'a>(&mut self, packet: &Packet<'a>) -> Option<Event<'a>> {
+        let (subject, mut rest) = packet.publication()?;
+        if let qos @ 1.. = qos_of(packet.first) {
+            let id;
+            (id, rest) = rest.split_first_chunk::<2>()?;
+            self.answer(if qos == 1 { PUBACK } else { PUBREC }, *id);
+        }
+        Some(match subject {
+            // The version, which arrived late.
+            [b'$', ..] => Event::Other,
+            _ => Event::Message(Message {
+                subscription: None,
+                subject,
+                reply: None,
+                payload: self.after_properties(rest)?,
+                is_no_responders: false,
+            }),
+        })
+    }
+
+    fn acknowledgement(&mut self, packet: &Packet<'_>) -> Option<Event<'static>> {
+        let (id, rest) = packet.body.split_first_chunk::<2>()?;
+        if rest.first().is_some_and(|reason| *reason >= FAILED) {
+            return Some(Event::Error(
+                b"it refuses a message (a reason code from 0x80 on)",
+            ));
+        }
+        match packet.first {
+            PUBREC => self.answer(PUBREL, *id),
+            PUBREL => self.answer(PUBCOMP, *id),
+            _ => self.acknowledged += 1,
+        }
+        Some(Event::Other)
+    }
+
+    fn subscribed(&mut self, body: &[u8]) -> Option<Event<'static>> {
+        let codes = self.after_properties(body.get(2..)?)?;
+        self.subscribing = self.subscribing.saturating_sub(1);
+        Some(if codes.iter().any(|code| *code >= FAILED) {
+            Event::Error(b"it refuses a subscription (SUBACK 0x80)")
+        } else if codes.iter().any(|code| *code < self.options.qos) {
+            Event::Error(b"it grants a subscription a lower QoS")
+        } else if self.subscribing == 0 && mem::take(&mut self.is_flush_held) {
+            Event::Flushed
+        } else {
+            Event::Other
+        })
+    }
+
+    #[inline]
+    fn answer(&mut self, first: u8, id: [u8; 2]) {
+        self.answers.extend_from_slice(&[first, 2, id[0], id[1]]);
+    }
+
+    #[inline]
+    fn no_properties(&self) -> &'static [u8] {
+        if self.options.is_version_5 { &[0] } else { &[] }
+    }
+
+    #[inline]
+    fn after_properties<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        if !self.options.is_version_5 {
+            return Some(bytes);
+        }
+        let (length, width) = body_length(bytes).ok()?;
+        bytes.get(width + length..)
+    }
+
     /// The first packet must begin like this. Otherwise it is another protocol.
     fn may_be_acceptance(&self, received: &[u8]) -> bool {
-        let beginning = &received[..received.len().min(2)];
+        // In version 5, the length varies.
+        let known = if self.options.is_version_5 { 1 } else { 2 };
+        let beginning = &received[..received.len().min(known)];
         self.is_accepted || [CONNACK, 2].starts_with(beginning)
     }
 
@@ -170,7 +345,8 @@ impl Mqtt {
     fn shake_acceptance(&mut self, body: &[u8], out: &mut Vec<u8>) -> Handshake {
         let unable = |what: &str| Handshake::Unable(what.to_owned());
         let refused = |why: &str| Handshake::Refused(why.to_owned());
-        match body {
+        match &body[..2] {
+            [_, 0] if !self.options.client_id.is_empty() => Handshake::Ready(Greeting::default()),
             [_, 0] => {
                 self.is_accepted = true;
                 self.write_subscribe(out, VERSION_TOPIC);
@@ -178,11 +354,12 @@ impl Mqtt {
                 self.flush(out);
                 Handshake::More
             }
+            [_, 1 | 0x84] if self.options.is_version_5 => unable("does not take MQTT 5"),
             [_, 1] => unable("does not take MQTT 3.1.1, which the load generator speaks"),
             [_, 2] => unable("refuses clients without a client identifier"),
-            [_, 3] => unable("says that its MQTT service is unavailable. Try again later"),
-            [_, 4] => refused("bad user name or password"),
-            [_, 5] => refused("not authorized"),
+            [_, 3 | 0x88] => unable("says that its MQTT service is unavailable. Try again later"),
+            [_, 4 | 0x86] => refused("bad user name or password"),
+            [_, 5 | 0x87] => refused("not authorized"),
             [_, code] => Handshake::Refused(format!("CONNACK with the unknown code {code}")),
             _ => Handshake::WrongProtocol,
         }
@@ -191,17 +368,18 @@ impl Mqtt {
     fn write_subscribe(&mut self, out: &mut Vec<u8>, filter: &[u8]) {
         let id = self.next_packet_id();
         let length = text_length(filter).to_be_bytes();
-        write_packet(
-            out,
-            SUBSCRIBE,
-            &[&id, &length, filter, &[QUALITY_OF_SERVICE]],
-        );
+        let (properties, qos) = (self.no_properties(), [self.options.qos]);
+        write_packet(out, SUBSCRIBE, &[&id, properties, &length, filter, &qos]);
     }
 
     fn write_unsubscribe(&mut self, out: &mut Vec<u8>, filter: &[u8]) {
         let id = self.next_packet_id();
         let length = text_length(filter).to_be_bytes();
-        write_packet(out, UNSUBSCRIBE, &[&id, &length, filter]);
+        write_packet(
+            out,
+            UNSUBSCRIBE,
+            &[&id, self.no_properties(), &length, filter],
+        );
     }
 
     fn next_packet_id(&mut self) -> [u8; 2] {
@@ -220,34 +398,7 @@ struct Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
-    #[inline]
-    fn event(&self) -> Parsed<'a> {
-        let event = match self.first {
-            PUBLISH | PUBLISH_RETAINED => match self.publication() {
-                // The version, which arrived late.
-                Some(([b'$', ..], _)) => Event::Other,
-                Some((subject, payload)) => Event::Message(Message {
-                    subscription: None,
-                    subject,
-                    reply: None,
-                    payload,
-                    is_no_responders: false,
-                }),
-                None => return Parsed::Broken,
-            },
-            PINGRESP => Event::Flushed,
-            UNSUBACK => Event::Other,
-            SUBACK => match self.body.get(2..) {
-                Some(codes) if codes.iter().all(|code| *code < SUBSCRIPTION_FAILED) => Event::Other,
-                Some(_) => Event::Error(b"it refuses a subscription (SUBACK 0x80)"),
-                None => return Parsed::Broken,
-            },
-            _ => return Parsed::Broken,
-        };
-        Parsed::Event(self.length, event)
-    }
-
-    /// Topic and payload.
+    /// The topic, and all that follows it.
     #[inline]
     fn publication(&self) -> Option<(&'a [u8], &'a [u8])> {
         let (length, rest) = self.body.split_first_chunk::<2>()?;
@@ -257,15 +408,20 @@ impl<'a> Packet<'a> {
 
 /// The first packet of the received bytes.
 #[inline]
-fn packet(received: &[u8]) -> Result<Packet<'_>, Stop> {
+fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, Stop> {
     let Some((first, rest)) = received.split_first() else {
         return Err(Stop::Incomplete);
     };
     let (length, width) = body_length(rest)?;
     // Refuse a wrong packet without waiting for its end.
     let is_possible = match *first {
-        PUBLISH | PUBLISH_RETAINED | SUBACK => length >= 2,
-        CONNACK | UNSUBACK => length == 2,
+        first if first & TYPE == PUBLISH => length >= 2 && qos_of(first) <= options.qos,
+        PUBACK | PUBREC | PUBREL | PUBCOMP if options.qos == 0 => false,
+        SUBACK => length >= 2,
+        CONNACK | UNSUBACK | PUBACK | PUBREC | PUBREL | PUBCOMP => {
+            length == 2 || length > 2 && options.is_version_5
+        }
+        DISCONNECT => options.is_version_5,
         PINGRESP => length == 0,
         _ => false,
     };
@@ -279,6 +435,12 @@ fn packet(received: &[u8]) -> Result<Packet<'_>, Stop> {
         body: body.ok_or(Stop::Incomplete)?,
         length: begin + length,
     })
+}
+
+/// The QoS in the first byte of a PUBLISH.
+#[inline]
+fn qos_of(first: u8) -> u8 {
+    first >> 1 & 3
 }
 
 /// A length: seven bits per byte, the lowest first, in at most four bytes. Also returns the number
@@ -355,31 +517,38 @@ fn version(text: &[u8]) -> String {
     text.trim().replacen(" version ", " ", 1)
 }
 
+/// The bits of the first byte that are not flags.
+const TYPE: u8 = 0xf0;
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
 /// PUBLISH with quality of service 0. The lowest bit is the retain flag.
 const PUBLISH: u8 = 0x30;
 const PUBLISH_RETAINED: u8 = 0x31;
+const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
+const PUBREL: u8 = 0x62;
+const PUBCOMP: u8 = 0x70;
 const SUBSCRIBE: u8 = 0x82;
 const SUBACK: u8 = 0x90;
 const UNSUBSCRIBE: u8 = 0xa2;
 const UNSUBACK: u8 = 0xb0;
 const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
+const DISCONNECT: u8 = 0xe0;
 
-/// The protocol level of MQTT 3.1.1.
-const PROTOCOL_LEVEL: u8 = 4;
+/// The protocol level of MQTT 3.1.1. That of MQTT 5 is the next.
+const LEVEL_3_1_1: u8 = 4;
 const CLEAN_SESSION: u8 = 0x02;
 const HAS_PASSWORD: u8 = 0x40;
 const HAS_USER: u8 = 0x80;
-/// No client identifier: the server generates one. Two load generators with the same identifier
-/// would disconnect each other.
-const CLIENT_ID: &str = "";
+/// The property that makes a session of version 5 persistent, and its value.
+const SESSION_EXPIRY: u8 = 0x11;
+const SESSION_EXPIRY_S: u32 = 3600;
 /// The maximum. A server waits 1.5 times as long: 27 hours, and a run takes at most 25. Some
 /// servers refuse 0 ("for ever").
 const KEEP_ALIVE_S: u16 = u16::MAX;
-const QUALITY_OF_SERVICE: u8 = 0;
-const SUBSCRIPTION_FAILED: u8 = 0x80;
+/// The least code of a failure.
+const FAILED: u8 = 0x80;
 
 const VERSION_TOPIC: &[u8] = b"$SYS/broker/version";
 const TEXT_LENGTH_MAX: usize = 65_535;

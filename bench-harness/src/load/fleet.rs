@@ -1,0 +1,208 @@
+//! Many MQTT connections outside of the load threads. Their caller decides when they send and read.
+
+use super::connect::{self, Spec, machine};
+use super::connection::{Connection, Listener};
+use super::counters::Counters;
+use super::socket::source_of;
+use super::{Clock, LoadError, Target};
+use crate::wire::mqtt::{Mqtt, Options};
+use crate::wire::{Message, Wire};
+use mio::{Events, Poll};
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+/// Gets each message, with the number of its device.
+type Each<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
+
+pub(crate) struct Fleet<'a> {
+    poll: Poll,
+    events: Events,
+    connections: Vec<Connection<Mqtt>>,
+    clock: Clock,
+    counters: Counters,
+    buffer: Vec<u8>,
+    /// Publishes of all devices that the server has acknowledged.
+    acknowledged: u64,
+    stop: &'a AtomicBool,
+}
+
+impl<'a> Fleet<'a> {
+    /// Connects devices with these patterns. Returns once the server has all subscriptions. The id
+    /// of a device is that of `options` with its number.
+    pub(crate) fn open(
+        target: &Target,
+        options: &Options,
+        devices: impl IntoIterator<Item = Vec<String>>,
+        stop: &'a AtomicBool,
+    ) -> Result<Fleet<'a>, Box<dyn Error>> {
+        let spec = |(patterns, number): (Vec<String>, u32)| Spec {
+            source: source_of(number, &target.address),
+            mqtt: Some(Options {
+                client_id: format!("{}-{number}", options.client_id),
+                ..options.clone()
+            }),
+            ..Spec::single("device", Arc::new(patterns))
+        };
+        let specs: Vec<Spec> = devices.into_iter().zip(0..).map(spec).collect();
+        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+        let opened = connect::open_all(&mut poll, target, &specs, stop)?;
+        Ok(Fleet {
+            poll,
+            events: Events::with_capacity(1024),
+            connections: opened.ok_or(INTERRUPTED)?.connections,
+            clock: Clock::start(),
+            counters: Counters::new(false),
+            buffer: vec![0; BUFFER_BYTES],
+            acknowledged: 0,
+            stop,
+        })
+    }
+
+    /// Sends what `write` appends. If the socket is full, a [`turn`](Self::turn) sends the rest.
+    pub(crate) fn send(
+        &mut self,
+        device: usize,
+        write: impl FnOnce(&mut Mqtt, &mut Vec<u8>),
+    ) -> Result<(), LoadError> {
+        let connection = &mut self.connections[device];
+        write(&mut connection.wire, &mut connection.out.bytes);
+        connection.send().map(drop)
+    }
+
+    /// The first device publishes to these subjects with QoS 1 or 2, and waits for all
+    /// acknowledgements. Each payload is its subject, filled up with spaces.
+    pub(crate) fn publish_all(
+        &mut self,
+        mut subjects: impl ExactSizeIterator<Item = String>,
+    ) -> Result<(), Box<dyn Error>> {
+        let mut sent = self.acknowledged;
+        let all = sent + subjects.len() as u64;
+        while self.acknowledged < all {
+            let before = self.acknowledged;
+            self.send(0, |wire, out| {
+                for (count, subject) in (sent..before + WINDOW).zip(&mut subjects) {
+                    let payload = format!("{subject:PAYLOAD_BYTES$}");
+                    let place = wire.publish(out, subject.as_bytes(), None, payload.as_bytes());
+                    wire.number(&mut out[..place], count);
+                    sent += 1;
+                }
+            })?;
+            let begun = Instant::now();
+            while self.acknowledged == before {
+                if begun.elapsed() > PATIENCE {
+                    return Err(format!("{} messages are not acknowledged", all - before).into());
+                }
+                self.turn(TICK, &mut |_, _| {})?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for one message to each of so many numbers. `number` gives that of a message, from its
+    /// device and its subject, or `None` if it is not wanted. The messages must be those of
+    /// [`publish_all`](Self::publish_all).
+    pub(crate) fn expect(
+        &mut self,
+        count: usize,
+        number: impl Fn(usize, &str) -> Option<usize>,
+    ) -> Result<(), Box<dyn Error>> {
+        let (mut has_come, mut missing, mut wrong) = (vec![false; count], count, None);
+        let mut progress = Instant::now();
+        while missing > 0 {
+            let before = missing;
+            self.turn(TICK, &mut |device, message| {
+                let found = subject_of(message).and_then(|subject| number(device, subject));
+                match found.and_then(|number| has_come.get_mut(number)) {
+                    Some(has_come) if !*has_come => (*has_come, missing) = (true, missing - 1),
+                    _ => wrong = Some(String::from_utf8_lossy(message.subject).into_owned()),
+                }
+            })?;
+            if let Some(topic) = wrong {
+                return Err(
+                    format!("a message to {topic} is unexpected, repeated or damaged").into(),
+                );
+            }
+            if missing < before {
+                progress = Instant::now();
+            } else if progress.elapsed() > PATIENCE {
+                return Err(format!("{missing} of {count} messages have not arrived").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits at most `wait` for something to read, and reads all of it.
+    pub(crate) fn turn(&mut self, wait: Duration, each: Each<'_>) -> Result<(), Box<dyn Error>> {
+        if self.stop.load(Relaxed) {
+            return Err(INTERRUPTED.into());
+        }
+        match self.poll.poll(&mut self.events, Some(wait)) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            other => other.map_err(machine("wait for events"))?,
+        }
+        for event in &self.events {
+            let device = event.token().0;
+            let connection = &mut self.connections[device];
+            connection.is_readable |= event.is_readable() || event.is_read_closed();
+            connection.is_ending |= event.is_read_closed();
+            let mut listener = Device {
+                number: device,
+                each,
+                acknowledged: &mut self.acknowledged,
+            };
+            while connection.is_readable {
+                let (buffer, counters) = (&mut self.buffer, &mut self.counters);
+                connection.receive(buffer, &self.clock, counters, &mut listener)?;
+            }
+            connection.send()?;
+        }
+        Ok(())
+    }
+
+    /// All devices say goodbye and close their connections.
+    pub(crate) fn leave(mut self) -> Result<(), LoadError> {
+        (0..self.connections.len())
+            .try_for_each(|device| self.send(device, |_, out| Mqtt::disconnect(out)))
+    }
+}
+
+/// The subject in the payload, if it is that of the message.
+fn subject_of<'a>(message: &Message<'a>) -> Option<&'a str> {
+    let subject = str::from_utf8(message.payload).ok()?.trim_end();
+    let is_whole = message.payload.len() == PAYLOAD_BYTES;
+    (is_whole && Mqtt::spelled(subject.into()) == message.subject).then_some(subject)
+}
+
+struct Device<'a> {
+    number: usize,
+    each: Each<'a>,
+    acknowledged: &'a mut u64,
+}
+
+impl Listener<Mqtt> for Device<'_> {
+    fn message(
+        &mut self,
+        message: &Message<'_>,
+        _now_ns: u64,
+        _counters: &mut Counters,
+        _wire: &Mqtt,
+        _out: &mut Vec<u8>,
+    ) {
+        (self.each)(self.number, message);
+    }
+
+    fn acknowledged(&mut self, count: u64) {
+        *self.acknowledged += count;
+    }
+}
+
+const INTERRUPTED: &str = "interrupted";
+const BUFFER_BYTES: usize = 256 << 10;
+const PAYLOAD_BYTES: usize = 128;
+const WINDOW: u64 = 256;
+const TICK: Duration = Duration::from_millis(50);
+/// Without progress for so long, the server has failed.
+const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,0 +1,58 @@
+//! How the connections of a scenario use MQTT.
+
+use crate::wire::mqtt::Options;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+/// The same for publishers and subscribers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Mqtt {
+    pub version: Version,
+    /// The quality of service, 0 to 2.
+    pub qos: u8,
+    pub session: Session,
+    /// With QoS 1 or 2: messages that a publisher sends without waiting for their acknowledgements.
+    pub window: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+pub enum Version {
+    #[serde(rename = "3.1.1")]
+    #[value(name = "3.1.1")]
+    V3,
+    #[serde(rename = "5")]
+    #[value(name = "5")]
+    V5,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Session {
+    Clean,
+    Persistent,
+}
+
+impl Mqtt {
+    /// The options of one connection.
+    pub(crate) fn options(self, client_id: String) -> Options {
+        Options {
+            client_id,
+            is_version_5: self.version == Version::V5,
+            qos: self.qos,
+            is_persistent: self.session == Session::Persistent,
+            ..Options::default()
+        }
+    }
+}
+
+impl Default for Mqtt {
+    fn default() -> Mqtt {
+        Mqtt {
+            version: Version::V3,
+            qos: 0,
+            session: Session::Clean,
+            window: 1,
+        }
+    }
+}

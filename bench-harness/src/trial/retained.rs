@@ -1,0 +1,73 @@
+//! Many retained messages of MQTT: how soon they are stored, and how soon a subscriber gets one of
+//! them, or all. Each must arrive once and unchanged.
+
+use super::devices::{MEMORY, memory_bytes, options, single, timed};
+use super::{Figure, Stage, Trial, Values, ns_between};
+use crate::report::quantity::counted;
+use crate::scenario::mqtt::Version;
+use crate::wire::Wire;
+use crate::wire::mqtt::Options;
+use std::error::Error;
+use std::time::Instant;
+
+const STORED: Figure = Figure::new("stored_ns", "until all are acknowledged");
+const ONE_P50: Figure = Figure::new("one_p50_ns", "from SUBSCRIBE to one message, p50");
+const ONE_P99: Figure = Figure::new("one_p99_ns", "the same, p99");
+const ALL: Figure = Figure::new("all_ns", "from SUBSCRIBE with # to the last message");
+const ALL_CPU: Figure = Figure::new("all_cpu_ns", "CPU for that");
+
+/// Subscriptions to single topics, one after the other.
+const SAMPLES: usize = 1000;
+
+#[derive(Debug)]
+pub struct Retained {
+    pub count: u32,
+    pub version: Version,
+}
+
+impl Trial for Retained {
+    fn about(&self) -> String {
+        let messages = counted(self.count as usize, "retained message");
+        format!("{messages}, published with QoS 1 and read with QoS 0.")
+    }
+
+    fn figures(&self) -> &'static [Figure] {
+        &[STORED, MEMORY, ONE_P50, ONE_P99, ALL, ALL_CPU]
+    }
+
+    fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
+        let count = self.count as usize;
+        let retaining = Options {
+            is_retaining: true,
+            ..options("sender", self.version, 1)
+        };
+        let mut sender = single(stage, &retaining)?;
+        let ((), stored_ns, _) = timed(stage, || sender.publish_all((0..count).map(subject)))?;
+        let mut values = vec![(STORED, stored_ns), (MEMORY, memory_bytes(stage)?)];
+
+        let mut reader = single(stage, &options("one", self.version, 0))?;
+        let mut times_ns = Vec::new();
+        for number in (0..count).step_by(count.div_ceil(SAMPLES)) {
+            let (wanted, begun) = (subject(number), Instant::now());
+            reader.send(0, |wire, out| wire.subscribe(out, 1, &wanted, None))?;
+            reader.expect(1, |_, got| (got == wanted).then_some(0))?;
+            times_ns.push(ns_between(begun, Instant::now()));
+        }
+        times_ns.sort_by(f64::total_cmp);
+        let percentile = |percent: usize| times_ns[(times_ns.len() * percent).div_ceil(100) - 1];
+        values.extend([(ONE_P50, percentile(50)), (ONE_P99, percentile(99))]);
+
+        let mut reader = single(stage, &options("all", self.version, 0))?;
+        let ((), all_ns, cpu_ns) = timed(stage, || {
+            reader.send(0, |wire, out| wire.subscribe(out, 1, ">", None))?;
+            reader.expect(count, |_, got| got.split('.').nth(1)?.parse().ok())
+        })?;
+        values.extend([(ALL, all_ns), (ALL_CPU, cpu_ns)]);
+        stage.cluster.kill(&[0]);
+        Ok(values)
+    }
+}
+
+fn subject(number: usize) -> String {
+    format!("devices.{number}.state")
+}
