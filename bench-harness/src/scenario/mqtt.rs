@@ -3,6 +3,7 @@
 use crate::wire::mqtt::Options;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// The same for publishers and subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,24 @@ impl Mqtt {
             qos: self.qos,
             is_persistent: self.session == Session::Persistent,
             ..Options::default()
+        }
+    }
+}
+
+/// `MQTT 5, QoS 1, window 256, persistent`.
+impl fmt::Display for Mqtt {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let version = match self.version {
+            Version::V3 => "3.1.1",
+            Version::V5 => "5",
+        };
+        write!(formatter, "MQTT {version}, QoS {}", self.qos)?;
+        if self.qos > 0 {
+            write!(formatter, ", window {}", self.window)?;
+        }
+        match self.session {
+            Session::Clean => Ok(()),
+            Session::Persistent => formatter.write_str(", persistent"),
         }
     }
 }

@@ -201,6 +201,102 @@ fn patterns_become_filters_and_packet_ids_are_never_zero() {
     );
 }
 
+fn configured(qos: u8, is_version_5: bool) -> Mqtt {
+    let mut driver = mqtt();
+    driver.configure(&Options {
+        client_id: "c".to_owned(),
+        is_version_5,
+        qos,
+        is_persistent: true,
+        ..Options::default()
+    });
+    driver
+}
+
+fn event_of<'a>(driver: &mut Mqtt, packet: &'a [u8]) -> Event<'a> {
+    match driver.parse(packet) {
+        Parsed::Event(length, event) if length == packet.len() => event,
+        other => panic!("{other:?} from {packet:?}"),
+    }
+}
+
+#[test]
+fn a_persistent_session_of_version_5_has_an_expiry() {
+    let (mut driver, mut out) = (configured(1, true), Vec::new());
+    driver.open(&mut out);
+    let state = driver.handshake(b"\x20\x06\0\0\x03\x21\x04\0", &mut out);
+    assert_eq!(state, (8, Handshake::Ready(Greeting::default())));
+    assert_eq!(
+        out,
+        b"\x10\x13\0\x04MQTT\x05\0\xff\xff\x05\x11\0\0\x0e\x10\0\x01c"
+    );
+}
+
+#[test]
+fn publishes_get_packet_ids_that_are_never_zero() {
+    for (qos, is_version_5, count, expected) in [
+        (1, false, 65_534, &b"\x32\x06\0\x01a\xff\xffx"[..]),
+        (2, true, 65_535, b"\x34\x07\0\x01a\0\x01\0x"),
+        (0, true, 7, b"\x30\x05\0\x01a\0x"),
+    ] {
+        let (driver, mut out) = (configured(qos, is_version_5), Vec::new());
+        let place = driver.publish(&mut out, b"a", None, b"x");
+        driver.number(&mut out[..place], count);
+        assert_eq!(out, expected);
+    }
+}
+
+#[test]
+fn each_step_of_qos_1_and_2_is_answered_or_counted() {
+    let steps: [(&[u8], Event<'_>, &[u8], u64); 6] = [
+        (
+            b"\x32\x07\0\x01a\0\x07\0x",
+            delivery(b"a", b"x"),
+            b"\x40\x02\0\x07",
+            0,
+        ),
+        (
+            b"\x3c\x09\0\x01a\0\x08\x02\x01\x01x",
+            delivery(b"a", b"x"),
+            b"\x50\x02\0\x08",
+            0,
+        ),
+        (b"\x62\x02\0\x08", Event::Other, b"\x70\x02\0\x08", 0),
+        (b"\x40\x03\0\x01\x10", Event::Other, b"", 1),
+        (b"\x50\x02\0\x02", Event::Other, b"\x62\x02\0\x02", 0),
+        (b"\x70\x02\0\x02", Event::Other, b"", 1),
+    ];
+    let mut driver = configured(2, true);
+    for (packet, event, answer, acknowledged) in steps {
+        let mut out = Vec::new();
+        assert_eq!(event_of(&mut driver, packet), event);
+        assert_eq!(driver.settle(&mut out), acknowledged, "{packet:?}");
+        assert_eq!(out, answer);
+    }
+}
+
+#[test]
+fn a_refusal_or_a_lower_qos_is_an_error() {
+    for packet in [
+        &b"\x50\x03\0\x01\x97"[..],
+        b"\x90\x04\0\x01\0\x01",
+        b"\xe0\x01\x8e",
+    ] {
+        let event = event_of(&mut configured(2, true), packet);
+        assert!(matches!(event, Event::Error(_)), "{packet:?}");
+    }
+}
+
+#[test]
+fn a_flush_waits_for_the_last_suback() {
+    let mut driver = mqtt();
+    driver.subscribe(&mut Vec::new(), 1, "a", None);
+    driver.subscribe(&mut Vec::new(), 2, "b", None);
+    assert_eq!(event_of(&mut driver, b"\xd0\0"), Event::Other);
+    assert_eq!(event_of(&mut driver, b"\x90\x03\0\x01\0"), Event::Other);
+    assert_eq!(event_of(&mut driver, b"\x90\x03\0\x02\0"), Event::Flushed);
+}
+
 fn delivery<'a>(subject: &'a [u8], payload: &'a [u8]) -> Event<'a> {
     Event::Message(Message {
         subscription: None,

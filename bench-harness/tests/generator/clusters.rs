@@ -1,30 +1,12 @@
 //! Runs, comparisons and trials with clusters of real servers, and small sizes.
 
-use crate::command::{Ran, ran, trunkline};
+use crate::command::{ran, ran_line, refusal, result};
 use bench_harness::load::Credentials;
 use bench_harness::record::Trials;
 use bench_harness::server::{Cluster, ServerTable, Started, Topology};
 use bench_harness::{Comparison, Record};
 use std::fs;
 use std::sync::atomic::AtomicBool;
-
-/// Runs the words of the line as a command, with JSON on standard output.
-fn ran_line(line: &str) -> Ran {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    ran(&[&words[..], &["--trunkline", trunkline(), "--json", "-"]].concat())
-}
-
-fn result<T: serde::de::DeserializeOwned>(line: &str) -> (T, String) {
-    let ran = ran_line(line);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    (serde_json::from_value(ran.json()).unwrap(), ran.err)
-}
-
-fn refusal(line: &str) -> String {
-    let ran = ran_line(line);
-    assert_eq!(ran.code, Some(2), "{ran:?}");
-    ran.err
-}
 
 fn addresses(servers: &[Started]) -> String {
     let addresses = servers.iter().map(|server| server.address.to_string());

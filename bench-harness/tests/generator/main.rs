@@ -23,6 +23,7 @@ mod load_over_unix;
 mod load_refusals;
 mod load_whole_scenarios;
 mod micro_command;
+mod mqtt;
 mod replicas;
 mod report_files;
 mod report_html;

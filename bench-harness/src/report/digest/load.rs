@@ -34,6 +34,9 @@ impl Case<'_> {
             (Exchange::Request { .. }, None) => text.push_str(", requests"),
             (Exchange::Publish, None) => {}
         }
+        if let Some(mqtt) = scenario.mqtt {
+            text.push_str(&format!(", {mqtt}"));
+        }
         if scenario.idle_connections > 0 {
             text.push_str(&format!(
                 ", {} idle",
@@ -55,6 +58,9 @@ impl Case<'_> {
             ("Rate", self.rate()),
             ("Duration", length(scenario)),
         ];
+        if let Some(mqtt) = scenario.mqtt {
+            list.push(("Protocol", mqtt.to_string()));
+        }
         if scenario.churn_per_s > 0.0 {
             list.push(("Subscription changes", rate(scenario.churn_per_s)));
         }

@@ -74,5 +74,23 @@ pub(crate) fn trunkline() -> &'static str {
     })
 }
 
+/// Runs the words of the line as a command, with JSON on standard output.
+pub(crate) fn ran_line(line: &str) -> Ran {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    ran(&[&words[..], &["--trunkline", trunkline(), "--json", "-"]].concat())
+}
+
+pub(crate) fn result<T: serde::de::DeserializeOwned>(line: &str) -> (T, String) {
+    let ran = ran_line(line);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    (serde_json::from_value(ran.json()).unwrap(), ran.err)
+}
+
+pub(crate) fn refusal(line: &str) -> String {
+    let ran = ran_line(line);
+    assert_eq!(ran.code, Some(2), "{ran:?}");
+    ran.err
+}
+
 /// A run of a few tenths of a second.
 pub(crate) const SHORT: [&str; 4] = ["--duration", "200ms", "--warm-up", "50ms"];
