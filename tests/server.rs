@@ -18,6 +18,7 @@ mod edges;
 mod jetstream;
 mod message_trace;
 mod monitor;
+mod mqtt;
 mod ordinary;
 mod system;
 mod transcripts;

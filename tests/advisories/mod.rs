@@ -47,4 +47,5 @@ mod jetstream;
 mod leaf_nodes;
 mod login;
 mod monitor;
+mod mqtt;
 mod permissions;

@@ -443,13 +443,8 @@ fn shapes_with_missing_features_are_refused_by_name() {
         return;
     };
     let image = pod(&network, 0, HTTP);
-    for (name, keys) in [
-        ("mqtt", r#""mqtt": { "port": 1883 },"#),
-        ("prof_port", r#""prof_port": 65432,"#),
-    ] {
-        configure(&image, keys);
-        let mut container = image.run(&ARGUMENTS);
-        container.await_log(&format!("{name} is not supported yet"));
-        assert_eq!(container.exit_code(), Some(1));
-    }
+    configure(&image, r#""prof_port": 65432,"#);
+    let mut container = image.run(&ARGUMENTS);
+    container.await_log("prof_port is not supported yet");
+    assert_eq!(container.exit_code(), Some(1));
 }

@@ -36,6 +36,7 @@ pub(crate) enum Port {
     Leaf,
     Gateway,
     Websocket,
+    Mqtt,
 }
 
 /// A test that fails prints its log.
@@ -48,7 +49,7 @@ pub(crate) struct Node {
     /// Fields for the `CONNECT` of its clients, each after a comma.
     pub(crate) login: String,
     config: String,
-    ports: [ClosedPort; 5],
+    ports: [ClosedPort; 6],
     store: Folder,
     earlier_logs: String,
 }
@@ -71,14 +72,14 @@ impl Node {
             name: name.to_owned(),
             login: String::new(),
             config: String::new(),
-            ports: [(); 5].map(|()| ClosedPort::reserve()),
+            ports: [(); 6].map(|()| ClosedPort::reserve()),
             store: Folder::create().expect("a folder"),
             earlier_logs: String::new(),
         }
     }
 
-    /// In `config`, `@route`, `@leaf`, `@gateway` and `@websocket` stand for the `listen` of these
-    /// ports, and `@store` for a `store_dir`.
+    /// In `config`, `@route`, `@leaf`, `@gateway`, `@websocket` and `@mqtt` stand for the `listen`
+    /// of these ports, and `@store` for a `store_dir`.
     pub(crate) fn start(brand: Brand, name: &str, config: &str) -> Node {
         let mut node = Node::plan(brand, name);
         node.run(config);
@@ -135,6 +136,7 @@ impl Node {
             .replace("@leaf", &listen(Port::Leaf))
             .replace("@gateway", &listen(Port::Gateway))
             .replace("@websocket", &listen(Port::Websocket))
+            .replace("@mqtt", &listen(Port::Mqtt))
             .replace("@store", &format!("store_dir: {:?}", self.store.path()))
     }
 

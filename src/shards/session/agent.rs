@@ -41,6 +41,10 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
 
+/// The trouble until JetStream answers.
+const UNANSWERED: &str = "JetStream is not enabled for the account, has no leader, or is behind a \
+    leaf node's link without js_domain or default_js_domain";
+
 /// The keys of its two subscriptions.
 const FRAMES: u64 = 1;
 const ANSWERS: u64 = 2;
@@ -90,6 +94,10 @@ pub struct Agent {
 }
 
 impl Uplinks {
+    pub(crate) fn connections(&self) -> usize {
+        self.by_account.values().map(|one| one.connections).sum()
+    }
+
     #[inline]
     pub(super) fn of(&mut self, account: AccountId) -> &mut Uplink {
         self.by_account.entry(account).or_default()
@@ -241,6 +249,10 @@ impl Agent {
     }
 
     fn create_stream(&self, reply: &str, context: &mut Context<'_>) {
+        let trouble = &mut context.requests.uplinks.of(self.account).trouble;
+        if trouble.is_empty() {
+            UNANSWERED.clone_into(trouble);
+        }
         let options = &context.settings.options;
         let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
             "" => format!("$JS.API.STREAM.CREATE.{STREAM}"),

@@ -61,6 +61,11 @@ impl<'a> Description<'a> {
         &self.user.profile.options.name
     }
 
+    /// The client id, if it speaks MQTT.
+    pub fn mqtt_client(self) -> Option<&'a str> {
+        self.user.endpoint.kind.is_mqtt().then(|| self.name())
+    }
+
     pub fn language(self) -> &'a str {
         &self.user.profile.options.lang
     }

@@ -50,6 +50,11 @@ pub struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
+    /// The client id, if it speaks MQTT.
+    pub fn mqtt_client(&self) -> Option<&str> {
+        (self.protocol == "mqtt").then_some(&self.name)
+    }
+
     /// The memory that the record takes.
     pub fn bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.language, &self.version];

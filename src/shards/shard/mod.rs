@@ -158,6 +158,8 @@ pub struct Shard {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     pub connections: usize,
+    /// Those that are logged in and speak MQTT.
+    pub mqtt_connections: usize,
     pub subscriptions: usize,
     pub patterns: usize,
     pub cached_subjects: usize,
@@ -496,6 +498,7 @@ impl Shard {
         let of_server = self.sessions.internal_subscriptions(..);
         Snapshot {
             connections: self.sessions.client_count(),
+            mqtt_connections: self.sessions.requests.uplinks.connections(),
             subscriptions: interest.subscription_count() - of_server,
             patterns: interest.pattern_count(),
             cached_subjects: interest.cached_count(),

@@ -214,6 +214,7 @@ pub struct WantedConnections {
     pub user: Option<Box<str>>,
     /// That a search for this text in lower case finds ([`mentions`]).
     pub mentioning: Option<Box<str>>,
+    pub mqtt_client: Option<Box<str>>,
     pub rank: Rank,
 }
 
@@ -445,7 +446,11 @@ impl<'a> Survey<'a> {
                 let names = [client.name(), client.user()];
                 mentions(text, client.number(), &names, client.address())
             });
-            if is_number && is_user && is_meant {
+            let is_device = wanted
+                .mqtt_client
+                .as_deref()
+                .is_none_or(|id| client.mqtt_client() == Some(id));
+            if is_number && is_user && is_meant && is_device {
                 ranked.push(Ranked {
                     id: client.id(),
                     number: client.number(),

@@ -92,7 +92,6 @@ fn a_server_starts_and_warns() {
 #[test]
 fn a_wish_for_a_missing_feature_is_still_refused() {
     for config in [
-        "mqtt { listen: '127.0.0.1:1883' }",
         "ocsp { mode: always }",
         "feature_flags { js_ack_fc_v2: true }",
     ] {

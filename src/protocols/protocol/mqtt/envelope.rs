@@ -23,8 +23,9 @@ pub const STORED: &str = "Nmqtt-Stored";
 const PREFIX: &[u8] = b"Nmqtt-";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
 
+const OF_REPUBLISHED: &[u8] = b"Nats-Last-Sequence";
 /// The server acts on such headers, after checks that a user property has not passed.
-const RESERVED: [&[u8]; 3] = [PREFIX, b"Nats-Trace", b"Nats-Request-Info"];
+const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", b"Nats-Request-Info"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope<'a> {
@@ -49,8 +50,9 @@ impl<'a> Envelope<'a> {
     }
 
     fn read_all(block: &'a [u8]) -> Envelope<'a> {
-        let mut own = Envelope::default();
+        let (mut own, mut is_republished) = (Envelope::default(), false);
         for (name, value) in headers::iter(block) {
+            is_republished |= name == OF_REPUBLISHED;
             match (name.strip_prefix(PREFIX).unwrap_or_default(), value) {
                 (b"Pub", [digit @ b'0'..=b'2']) => own.qos = digit - b'0',
                 (b"Retain", b"1") => own.is_retained = true,
@@ -60,6 +62,10 @@ impl<'a> Envelope<'a> {
                 (b"Properties", _) => own.properties = Some(value),
                 _ => {}
             }
+        }
+        if is_republished {
+            // The keeper has it under its first subject only.
+            own.keeper = 0;
         }
         own
     }

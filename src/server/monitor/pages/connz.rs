@@ -64,8 +64,8 @@ struct Wanted {
     account: Option<String>,
     /// Only connections that contain this text.
     mentioning: Option<Box<str>>,
-    /// Only MQTT clients, which do not exist yet.
-    mqtt_only: bool,
+    /// Only the MQTT client with this id.
+    mqtt_client: Option<Box<str>>,
     /// Only connections with a subscription that overlaps this pattern.
     meeting: Option<Box<[u8]>>,
 }
@@ -140,7 +140,7 @@ impl Wanted {
             user: some("user").map(Into::into),
             account: some("acc").map(str::to_owned),
             mentioning: None,
-            mqtt_only: some("mqtt_client").is_some(),
+            mqtt_client: some("mqtt_client").map(Into::into),
             meeting,
         })
     }
@@ -193,6 +193,7 @@ impl Wanted {
                     account,
                     user: self.user.clone(),
                     mentioning: self.mentioning.clone(),
+                    mqtt_client: self.mqtt_client.clone(),
                     rank: self.sort.rank(),
                 })
                 .await?;
@@ -223,9 +224,7 @@ impl Wanted {
                 candidates.extend(wanted.map(|closed| self.closed_candidate(closed)));
             }
         }
-        if self.mqtt_only {
-            candidates.clear();
-        }
+
         if let Some(filter) = &self.meeting {
             let numbers = with_overlapping_subscriptions(context, scan, account, filter).await?;
             candidates.retain(|one| match one.connection {
@@ -238,6 +237,10 @@ impl Wanted {
 
     fn takes(&self, record: &ConnectionRecord) -> bool {
         self.number.is_none_or(|number| number == record.number)
+            && self
+                .mqtt_client
+                .as_deref()
+                .is_none_or(|id| record.mqtt_client() == Some(id))
             && self
                 .user
                 .as_deref()

@@ -59,7 +59,7 @@ impl Client {
             ReloadVerdict::Same => Ok(()),
             ReloadVerdict::Changed(identity) => self.stay_as(identity, context),
             ReloadVerdict::Unproven => self.prove(Purpose::Confirmation, context),
-            ReloadVerdict::Gone => Err(CloseReason::ClientClosed),
+            ReloadVerdict::Gone => Err(self.lose_user()),
             ReloadVerdict::Evicted(why) => Err(self.evict(why, context)),
         }
     }
@@ -80,7 +80,7 @@ impl Client {
     /// The client goes on as this user, which may have other permissions than before.
     pub(super) fn stay_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if identity.account != self.user.profile.identity.account {
-            return Err(CloseReason::ClientClosed);
+            return Err(self.lose_user());
         }
         let before = std::mem::replace(&mut self.user.profile.identity, identity);
         self.login.ends = self.user.end(context);

@@ -1,7 +1,7 @@
 //! One connection as `/connz` shows it.
 //!
-//! Fields for proxies and MQTT are missing, as nats-server omits them for connections without
-//! these. The text of a token is missing too.
+//! The fields for proxies are missing, as nats-server omits them for connections without one. The
+//! text of a token is missing too.
 
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, rtt, text, uptime};
@@ -75,6 +75,8 @@ pub(super) struct ConnectionEntry<'a> {
     name_tag: Box<str>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tags: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mqtt_client: Option<Box<str>>,
 }
 
 impl<'a> ConnectionEntry<'a> {
@@ -187,6 +189,7 @@ impl<'a> ConnectionEntry<'a> {
                 "".into()
             },
             name_tag: name_tag.into(),
+            mqtt_client: record.mqtt_client().map(Into::into),
             tags: token_user.map_or_else(Vec::new, |(user, _)| user.tags.clone()),
         }
     }

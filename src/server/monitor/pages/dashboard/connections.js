@@ -1,7 +1,7 @@
 // The list of connections, and the consumers that were too slow.
 
 import { linkTo, open } from "./details.js";
-import { at, bar, bytes, clock, count, endpoint, fill, made, Rates, rateText, row, shorter } from "./figures.js";
+import { Rates, at, bar, bytes, client, clock, count, endpoint, fill, made, rateText, row, shorter } from "./figures.js";
 import { ask, isAsked } from "./questions.js";
 
 // How many are listed; "Show more" goes on to the next number.
@@ -67,7 +67,7 @@ function line(one, rate) {
     rateText(rate(one, RATES.rate_in)), rateText(rate(one, RATES.rate_out)), [count(one.in_msgs), "total"], [count(one.out_msgs), "total"],
     [bytes(one.in_bytes), "total"], [bytes(one.out_bytes), "total"], [count(one.subscriptions), "total"],
     [shorter(one.rtt) || "–", "total"], [one.reason || shorter(one.idle), one.reason ? "" : "total"],
-    [[one.lang, one.version].filter(Boolean).join(" ") || "–", "left long client"],
+    [client(one) || "–", "left long client"],
   ]);
   cells.dataset.cid = one.cid;
   return cells;

@@ -2,7 +2,7 @@
 // its subscriptions.
 
 import { bothWays, Chart, fromZero } from "./chart.js";
-import { at, bytes, clock, count, endpoint, fill, made, row, shorter, write } from "./figures.js";
+import { at, bytes, client, clock, count, endpoint, fill, made, row, shorter, write } from "./figures.js";
 import { ask } from "./questions.js";
 
 // A connection with more subscriptions shows only their number: the list would be long.
@@ -55,7 +55,7 @@ function facts(one) {
     Address: endpoint(one),
     User: one.authorized_user,
     Account: one.account || "$G",
-    Client: [one.lang, one.version].filter(Boolean).join(" "),
+    Client: client(one),
     TLS: [one.tls_version, one.tls_cipher_suite].filter(Boolean).join(", "),
     Connected: `${clock(new Date(one.start))}, for ${shorter(one.uptime)}`,
     "Last activity": `${clock(new Date(one.last_activity))}, ${shorter(one.idle)} ago`,

@@ -160,4 +160,5 @@ fn dropped(shard: &ShardCounts) -> u64 {
         + routed.dropped_interest_gone
         + routed.dropped_group_gone
         + routed.dropped_link_full
+        + routed.dropped_unfit
 }

@@ -122,3 +122,8 @@ export class Rates {
 
 /** @param {number | null} rate */
 export const rateText = rate => rate === null ? "–" : count(rate);
+
+// The library of a connection. An MQTT client names none.
+export function client(one) {
+  return one.type === "mqtt" ? "MQTT" : [one.lang, one.version].filter(Boolean).join(" ");
+}

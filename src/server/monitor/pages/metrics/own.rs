@@ -263,6 +263,11 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
             snapshot.connections as u64,
         ),
         (
+            "mqtt_connections",
+            "Connections of MQTT clients now",
+            snapshot.mqtt_connections as u64,
+        ),
+        (
             "subscriptions",
             "Subscriptions of the shard's connections now",
             snapshot.subscriptions as u64,
@@ -376,6 +381,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("interest_gone", routed.dropped_interest_gone),
         ("group_gone", routed.dropped_group_gone),
         ("link_full", routed.dropped_link_full),
+        ("unfit_for_mqtt", routed.dropped_unfit),
         ("lanes_full", snapshot.services.responses_congested),
     ] {
         let help = "Messages that went to nobody";

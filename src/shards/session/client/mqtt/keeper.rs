@@ -343,7 +343,11 @@ impl Client {
                     "another connection has the same client ID",
                 ))
             }
-            News::Dismissed { reason, .. } => Err(Fault(Reason(reason), FULL.1)),
+            News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
+            News::Dismissed { reason, .. } => Err(Fault(
+                Reason(reason),
+                "the stream of MQTT sessions has lost this session",
+            )),
             News::Answer { reason, count, .. } => self.hear_answers(Reason(reason), count, context),
             News::Deliver { delivery, .. } => self.deliver(&delivery, context),
             News::Release { id, .. } => {

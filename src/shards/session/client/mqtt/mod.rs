@@ -423,6 +423,14 @@ impl Client {
         reason
     }
 
+    /// A reload has removed the user. Only a device is told so.
+    pub(super) fn lose_user(&mut self) -> CloseReason {
+        if let Some(device) = &mut self.device {
+            device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, "the user was removed"));
+        }
+        CloseReason::ClientClosed
+    }
+
     /// Does what is due.
     pub(super) fn tick_device(&mut self, context: &mut Context<'_>) -> Handled {
         let (now, is_read) = (context.now, self.intake.is_open());

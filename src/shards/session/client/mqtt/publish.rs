@@ -229,7 +229,9 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let (token, slot) = (self.device().token, self.user.endpoint.id.slot);
-        let (outboxes, is_kept) = (&mut context.router.outboxes, id <= KEPT_ID_MAX);
+        // A session that was imported from nats-server may wait for `PUBCOMP` with any identifier.
+        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.device().is_persistent;
+        let outboxes = &mut context.router.outboxes;
         match ack {
             Ack::Pubrel => self.release_id(id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {

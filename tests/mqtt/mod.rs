@@ -1,0 +1,28 @@
+//! MQTT with real processes. A test with [`BOTH`] also runs on nats-server, which has only 3.1.1.
+
+pub(crate) mod device;
+mod logins;
+mod malformed;
+mod messages;
+mod servers;
+mod sessions;
+mod version_5;
+mod watching;
+
+use crate::edges::nodes::{Brand, Node};
+
+pub(crate) const OURS: [Brand; 2] = [Brand::Trunkline(1), Brand::Trunkline(2)];
+pub(crate) const BOTH: [Brand; 3] = [OURS[0], OURS[1], Brand::NatsServer];
+
+/// A server with JetStream. `inside` is in the block `mqtt`, and `outside` beside it.
+pub(crate) fn config(inside: &str, outside: &str) -> String {
+    format!("jetstream {{ @store }}\nmqtt {{ @mqtt, js_api_timeout: 60s\n{inside} }}\n{outside}")
+}
+
+pub(crate) fn server(brand: Brand, inside: &str, outside: &str) -> Node {
+    Node::start(brand, "one", &config(inside, outside))
+}
+
+fn plain(brand: Brand) -> Node {
+    server(brand, "", "")
+}
