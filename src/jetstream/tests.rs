@@ -49,6 +49,7 @@ impl Account {
             domain: String::new(),
             unknown_fields: UnknownFields::Refuse,
             max_payload: 1 << 20,
+            site: None,
             limits: ServerLimits::default(),
             capacity: Arc::new(Capacity::new(1 << 40, 1 << 40)),
         });

@@ -212,14 +212,18 @@ fn a_reload_takes_permissions_and_users_from_connected_devices() {
     let mut device = Hello::persistent("d")
         .login("a", "p")
         .at(&node)
-        .subscribed("secret", 1)
-        .subscribed("last", 1);
+        .subscribed("+", 1);
+    let mut narrow = Hello::clean("n")
+        .v5(&[])
+        .login("a", "p")
+        .at(&node)
+        .subscribed("secret", 0);
     let mut gone = Hello::clean("g").v5(&[]).login("gone", "p").at(&node);
     node.reload(&config(
         "",
         &users("{ user: a, password: p, permissions { subscribe { deny: secret } } }"),
     ));
-    assert_eq!(gone.await_end(), Some(0x87));
+    assert_eq!([gone.await_end(), narrow.await_end()], [Some(0x87); 2]);
     let mut publisher = Hello::clean("p").login("p", "p").at(&node);
     for (flags, topic) in [(0, "secret"), (QOS_1, "secret"), (QOS_1, "last")] {
         publisher.publish(flags, topic, "");

@@ -2,8 +2,9 @@
 
 use super::device::{Device, Hello, QOS_1, QOS_2, RETAIN};
 use super::{OURS, config};
-use crate::edges::nodes::{Brand, Node, Port, cluster, dialling, each, settle_all};
+use crate::edges::nodes::{Brand, Node, Port, cluster, dialling, each, settle_all, until_last};
 use crate::support::cluster::eventually;
+use std::time::Duration;
 
 /// The cluster may have no leader yet.
 fn join(hello: &Hello, node: &Node) -> Device {
@@ -101,7 +102,7 @@ fn a_leaf_node_without_jetstream_uses_the_sessions_of_its_hub() {
 }
 
 #[test]
-fn a_leaf_node_with_jetstream_has_its_own_sessions_and_passes_messages() {
+fn messages_reach_the_sessions_on_both_sides_of_a_leaf_node_once() {
     each(&[OURS[1], Brand::NatsServer], |brand| {
         let with_domain =
             |name: &str| config("", "").replace("@store", &format!("@store, domain: {name}"));
@@ -111,22 +112,53 @@ fn a_leaf_node_with_jetstream_has_its_own_sessions_and_passes_messages() {
             "leaf",
             &(with_domain("leaf") + &dialling(&hub.url(Port::Leaf, ""), "")),
         );
-        let mut devices = [&hub, &leaf].map(|node| {
-            Hello::persistent("same")
-                .at(node)
-                .subscribed("t", u8::from(node.is_trunkline()))
+        let nodes = [&hub, &leaf];
+        let [mut here, away] = ["here", "away"].map(|id| {
+            nodes.map(|node| {
+                Hello::persistent(&format!("{id}-{}", node.name))
+                    .at(node)
+                    .subscribed("t/+", 1)
+            })
         });
-        settle_all(&[&hub, &leaf]);
-        for node in [&hub, &leaf] {
-            Hello::clean("p").at(node).publish(
-                QOS_1 * u8::from(hub.is_trunkline()),
-                "t",
-                &node.name,
-            );
-            devices
-                .iter_mut()
+        away.into_iter().for_each(Device::leave);
+        let mut watcher = hub.subscriber(&["*.msgs.>", "last"]);
+        settle_all(&nodes);
+        for node in nodes {
+            let mut publisher = Hello::clean(&node.name).at(node);
+            publisher.publish(RETAIN, &format!("r/{}", node.name), "kept");
+            publisher.publish(QOS_1, "t/a", &node.name);
+            here.iter_mut()
                 .for_each(|device| assert_eq!(device.take().payload, node.name));
         }
-        assert!(devices.iter().all(|device| !device.has_session));
+        for node in nodes {
+            let mut back = Hello::persistent(&format!("away-{}", node.name)).at(node);
+            assert_eq!([back.take().payload, back.take().payload], ["hub", "leaf"]);
+            for topic in ["r/hub", "r/leaf"] {
+                eventually("it is retained", || {
+                    let mut device = Hello::clean("").at(node).subscribed(topic, 0);
+                    device.raw.patience(Duration::from_millis(500));
+                    device.read().map_err(|error| error.to_string())
+                });
+            }
+        }
+        hub.client().raw.publish_and_sync("last", b"");
+        assert!(!hub.is_trunkline() || until_last(&mut watcher).is_empty());
+    });
+}
+
+#[test]
+fn a_message_from_another_account_reaches_a_persistent_session_that_is_there() {
+    let mut nodes = ["a", "b"].map(|name| Node::plan(OURS[0], name));
+    let accounts = "accounts {
+        A { jetstream: true, users: [{ user: a, password: p }], exports: [{ stream: t }] }
+        B { jetstream: true, users: [{ user: b, password: p }], imports: [{ stream: { account: A, subject: t } }] } }";
+    let config = config("stream_replicas: 1", &(cluster("c", &nodes) + accounts));
+    nodes.iter_mut().for_each(|node| node.run(&config));
+    let mut device = join(&Hello::persistent("s").login("b", "p"), &nodes[1]).subscribed("t", 1);
+    let mut publisher = join(&Hello::clean("p").login("a", "p"), &nodes[0]);
+    device.raw.patience(Duration::from_millis(200));
+    eventually("it arrives", || {
+        publisher.publish(QOS_1, "t", "x");
+        device.read().map_err(|error| error.to_string())
     });
 }

@@ -4,12 +4,24 @@
 
 use super::table::Options;
 use super::tls::Tls;
+use crate::base::fnv::fnv_1a_64;
 use crate::model::Auth;
 use std::time::Duration;
 
 /// Begins the subjects between the shards with MQTT clients and their keeper. Clients can neither
 /// publish nor subscribe to them, and no wildcard matches them.
 pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
+
+/// Begin the subjects of copies for the sessions of other JetStreams. Clients cannot publish to
+/// them, and only patterns that begin with `$MQTT` match them.
+pub const COPY_PREFIXES: [&str; 2] = ["$MQTT.msgs.", "$MQTT.rmsgs."];
+
+#[inline]
+pub fn is_copy(subject: &[u8]) -> bool {
+    COPY_PREFIXES
+        .iter()
+        .any(|prefix| subject.starts_with(prefix.as_bytes()))
+}
 
 /// The listener for MQTT, and what holds for its clients, also over WebSocket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +99,20 @@ impl Options {
         wanted
             .filter(|wanted| Some(*wanted) != own)
             .map_or("", String::as_str)
+    }
+
+    /// A number that all servers of this JetStream have, and probably no other. `None` for a server
+    /// without links.
+    pub fn mqtt_site(&self, server_name: &str) -> Option<u32> {
+        let is_joined = self.cluster.is_some() || self.gateway.is_some();
+        let domain = self.jetstream.as_ref().map_or("", |own| &own.domain);
+        let name = if is_joined || !domain.is_empty() {
+            domain
+        } else {
+            server_name
+        };
+        let hash = u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("it has 31 bits");
+        (is_joined || self.has_edges()).then_some(hash + 1)
     }
 
     /// The replicas of a new stream for MQTT sessions.

@@ -38,6 +38,8 @@ pub struct Server {
     pub version: String,
     /// Empty: none.
     pub domain: String,
+    /// Tells this JetStream from those behind its links. `None` without links.
+    pub site: Option<u32>,
     pub unknown_fields: UnknownFields,
     pub limits: ServerLimits,
     /// Bytes of the largest message that a client can send.

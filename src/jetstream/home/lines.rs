@@ -7,6 +7,7 @@ use super::interests::{Place, Role, api_patterns};
 use super::letters::ToFront;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
+use crate::mqtt::records::Content;
 use crate::stream::{Ask, Line, Publication, Quota, Rest, Want};
 
 impl Host {
@@ -23,6 +24,22 @@ impl Host {
             held.stream.take_from_origin(id, message, &room, time);
         } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
             held.stream.take_for_keeper(message.payload, time);
+        } else if matches!(line, Line::QueuedCopies | Line::RetainedCopies) {
+            let Publication {
+                subject,
+                headers,
+                payload,
+                ..
+            } = *message;
+            let (copy, room) = (
+                Content {
+                    subject: subject.as_bytes(),
+                    headers,
+                    payload,
+                },
+                self.usage.room(held, Some(message)),
+            );
+            held.stream.take_copy_for_keeper(copy, &room, time);
         } else {
             held.stream.take_for_transfer(line, message, time);
         }

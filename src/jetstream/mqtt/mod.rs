@@ -14,6 +14,7 @@
 //! | `subscribing` | the subscriptions of persistent sessions |
 //! | `storing` | published messages, and their removal |
 //! | `delivering` | queued and retained messages on their way to a client |
+//! | `peers` | copies for, and from, the sessions of other JetStreams |
 //! | `loading` | the start from a log |
 //! | `import` | the sessions of nats-server |
 //!
@@ -29,6 +30,7 @@ mod claims;
 mod delivering;
 pub mod import;
 mod loading;
+mod peers;
 pub mod records;
 mod session;
 mod storing;

@@ -48,6 +48,9 @@ impl Keeper {
             return Reason::SUCCESS;
         }
         let reason = self.store(content, io);
+        if reason == Reason::SUCCESS {
+            self.tell_peers(content, io);
+        }
         if id != 0 && reason == Reason::SUCCESS {
             self.note(key, Note::Accepted { id });
             (io.say)(io.log, [content.subject, content.headers, content.payload]);
@@ -83,6 +86,9 @@ impl Keeper {
             content.headers
         };
         let reason = self.store(Content { headers, ..content }, io);
+        if reason == Reason::SUCCESS {
+            self.tell_peers(Content { headers, ..content }, io);
+        }
         let answer = match reason {
             Reason::SUCCESS => format!(r#"{{"stream":"{STREAM}","seq":{}}}"#, io.log.state().last),
             Reason::INVALID_TOPIC => return,
@@ -103,7 +109,7 @@ impl Keeper {
     }
 
     #[inline]
-    fn store(&mut self, content: Content<'_>, io: &mut Io<'_>) -> Reason {
+    pub(super) fn store(&mut self, content: Content<'_>, io: &mut Io<'_>) -> Reason {
         let subject = content.subject;
         if Subject::new(subject).is_none() || has_white_space(subject) {
             return Reason::INVALID_TOPIC;
@@ -158,7 +164,7 @@ impl Keeper {
         })
     }
 
-    fn retain(&mut self, content: Content<'_>, io: &mut Io<'_>) {
+    pub(super) fn retain(&mut self, content: Content<'_>, io: &mut Io<'_>) {
         let name = [RETAINED, content.subject].concat();
         let (has_earlier, is_deletion) =
             (io.log.subject(&name).is_some(), content.payload.is_empty());

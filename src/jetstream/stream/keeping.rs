@@ -4,10 +4,12 @@ use super::job::Rest;
 use super::{Line, Quota, Role, Stream, Want};
 use crate::consumer::Moment;
 use crate::mqtt::channel::keeper_subject;
+use crate::mqtt::records::Content;
 use crate::mqtt::{Io, Keeper, STREAM};
 use crate::store::{Log, Storage};
 use std::collections::VecDeque;
 use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 
 #[derive(Debug, Default)]
 pub(super) struct Keeping {
@@ -49,7 +51,7 @@ impl Stream {
             .saturating_sub(self.log.room_for_copies());
         let has_room = quota.has_index && self.log.fault().is_none() && !self.is_disk_full();
         let room = match self.log.storage() {
-            _ if !has_room => 0,
+            _ if !has_room || self.config.sealed => 0,
             Storage::File => quota.account.min(quota.server).min(disk),
             Storage::Memory => quota.account.min(quota.server),
         };
@@ -74,14 +76,26 @@ impl Stream {
             return Rest::Idle;
         };
         let (log, created) = (&self.log, self.created.nanos());
-        let keeper =
-            (own.keeper).get_or_insert_with(|| Keeper::new(log, created, self.random.next_u64()));
+        let keeper = (own.keeper).get_or_insert_with(|| {
+            let mut keeper = Keeper::new(log, created, self.random.next_u64());
+            self.server
+                .site
+                .into_iter()
+                .for_each(|site| keeper.join(site));
+            keeper
+        });
         if keeper.is_loaded() && !std::mem::replace(&mut own.is_listening, true) {
             let domain = Some(&*self.server.domain).filter(|it| !it.is_empty());
             own.wants.extend([
                 Want::Listen(Line::Agents, Some(keeper_subject(""))),
                 Want::Listen(Line::AgentsOfDomain, domain.map(keeper_subject)),
             ]);
+            let lines = [Line::QueuedCopies, Line::RetainedCopies]
+                .into_iter()
+                .zip(COPY_PREFIXES);
+            let wants = lines.map(|(line, prefix)| Want::Listen(line, Some(format!("{prefix}>"))));
+            own.wants
+                .extend(wants.filter(|_| self.server.site.is_some()));
         }
         self.time = time;
         self.with_keeper(quota, Keeper::run).unwrap_or(Rest::Idle)
@@ -93,12 +107,23 @@ impl Stream {
         self.with_keeper(&Quota::UNLIMITED, |keeper, io| keeper.take(frame, io));
     }
 
+    /// Takes the message of another JetStream's client. The stream must run then.
+    pub fn take_copy_for_keeper(&mut self, copy: Content<'_>, quota: &Quota, time: Moment) {
+        self.time = time;
+        self.with_keeper(quota, |keeper, io| keeper.take_copy(copy, io));
+    }
+
     /// The stream is deleted, or ceases to lead, or the server stops.
     pub fn stop_keeper(&mut self) {
         if let Some(own) = &mut self.keeping {
             (own.keeper, own.is_listening) = (None, false);
-            own.wants
-                .extend([Line::Agents, Line::AgentsOfDomain].map(|it| Want::Listen(it, None)));
+            let lines = [
+                Line::Agents,
+                Line::AgentsOfDomain,
+                Line::QueuedCopies,
+                Line::RetainedCopies,
+            ];
+            own.wants.extend(lines.map(|it| Want::Listen(it, None)));
         }
     }
 

@@ -14,6 +14,9 @@ pub enum Line {
     /// The frames for a keeper, under its own subject and under that of the domain.
     Agents,
     AgentsOfDomain,
+    /// Messages of MQTT clients elsewhere: for queues, and retained ones.
+    QueuedCopies,
+    RetainedCopies,
 }
 
 /// What the host must do, in this order.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use trunkline_configuration::base::budget::{Budget, price};
 use trunkline_configuration::base::ids::{ShardSet, Slot};
 use trunkline_configuration::base::limits::{SCRATCH_KEPT, SHARDS_MAX};
-use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
+use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_configuration::subject::Subject;
 
 /// An answer, with what delivering needs beside it.
@@ -173,6 +173,10 @@ impl Interest {
         }
         if bytes.starts_with(PRIVATE_PREFIX.as_bytes()) {
             scratch.patterns.retain(|id| !patterns[*id].is_wildcard());
+        } else if is_copy(bytes) {
+            scratch
+                .patterns
+                .retain(|id| patterns[*id].text().starts_with(b"$"));
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
         let mut has_groups = false;

@@ -42,7 +42,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const NAME_IN_USE: u64 = 10_058;
 
 /// The trouble until JetStream answers.
-const UNANSWERED: &str = "JetStream is not enabled for the account, has no leader, or is behind a \
+const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link without js_domain or default_js_domain";
 
 /// The keys of its two subscriptions.

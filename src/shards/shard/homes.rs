@@ -408,6 +408,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
         name: settings.info.server_name.clone(),
         version: settings.info.version.clone(),
         domain: options.domain.clone(),
+        site: settings.options.mqtt_site(&settings.info.server_name),
         unknown_fields: match options.strict {
             true => UnknownFields::Refuse,
             false => UnknownFields::Ignore,

@@ -32,7 +32,11 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             "js_api_timeout" => mqtt.api_timeout = span(reader, &part),
             "max_ack_pending" => mqtt.max_ack_pending = number(reader, &part, 0..=0xffff),
             "js_domain" => mqtt.js_domain = domain(reader, &part),
-            "stream_replicas" => mqtt.stream_replicas = number(reader, &part, 0..=5),
+            "stream_replicas" => {
+                mqtt.stream_replicas = number::<i64>(reader, &part, i64::MIN..=5)
+                    .try_into()
+                    .unwrap_or(0)
+            }
             "reject_qos2_publish" => mqtt.rejects_qos2 = part.switch(),
             "downgrade_qos2_subscribe" => mqtt.downgrades_qos2 = part.switch(),
             "max_session_bytes" => mqtt.max_session_bytes = number(reader, &part, 1..=i64::MAX),

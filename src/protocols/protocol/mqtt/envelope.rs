@@ -19,6 +19,11 @@ use trunkline_configuration::base::bytes::write_decimal;
 
 /// The headers of most messages.
 pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";
+/// Those of QoS 1 and 2 from a device on nats-server, whose stream has the message.
+const OF_NATS_SERVER: [&[u8]; 2] = [
+    b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
+    b"NATS/1.0\r\nNmqtt-Pub:2\r\n\r\n",
+];
 pub const STORED: &str = "Nmqtt-Stored";
 const PREFIX: &[u8] = b"Nmqtt-";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
@@ -63,7 +68,9 @@ impl<'a> Envelope<'a> {
                 _ => {}
             }
         }
-        if is_republished {
+        if OF_NATS_SERVER.contains(&block) {
+            own.keeper = u64::MAX;
+        } else if is_republished {
             // The keeper has it under its first subject only.
             own.keeper = 0;
         }
@@ -114,6 +121,16 @@ impl<'a> Envelope<'a> {
             }
         }
     }
+}
+
+/// The id of a keeper with its site, which all keepers of one JetStream share.
+pub fn keeper_at(site: u32, id: u64) -> u64 {
+    u64::from(site) << 32 | id & u64::from(u32::MAX)
+}
+
+#[inline]
+pub fn site_of(keeper: u64) -> u64 {
+    keeper >> 32
 }
 
 fn number(digits: &[u8]) -> Option<u64> {

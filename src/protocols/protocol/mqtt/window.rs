@@ -9,7 +9,7 @@
 //! - Live messages wait while retained ones are to come, so no old value follows a new one.
 
 use super::delivery::{self, Delivery, RESPONSES_SID, Scratch, Sid};
-use super::envelope::Envelope;
+use super::envelope::{Envelope, site_of};
 use super::properties::{self, Value};
 use super::{Ack, Reason, Version, write};
 use crate::protocol::dialect::client::split_head;
@@ -30,6 +30,8 @@ pub struct Window {
     pub holds: u32,
     next_id: u16,
     in_flight: VecDeque<u16>,
+    /// Kept messages for which `PUBREC` has come, and `PUBREL` has not left.
+    received: VecDeque<u16>,
     /// Kept packets, then live ones.
     waiting: Option<Box<[VecDeque<Waiting>; 2]>>,
     waiting_bytes: usize,
@@ -60,6 +62,8 @@ pub enum Taken {
     Skipped,
     /// Its subject is no topic, or it is larger than the client allows.
     Unfit,
+    /// The keeper has not heard that the client has received it.
+    Received,
 }
 
 impl Waiting {
@@ -78,6 +82,7 @@ impl Window {
             holds: 0,
             next_id: u16::MAX,
             in_flight: VecDeque::new(),
+            received: VecDeque::new(),
             waiting: None,
             waiting_bytes: 0,
         }
@@ -114,7 +119,7 @@ impl Window {
         delivery.qos = options.qos().min(envelope.qos);
         if sid.skips_dollar && subject.starts_with(b"$")
             || options.is_no_local() && (is_own || is_persistent && envelope.from == self.terms.own)
-            || is_persistent && delivery.qos > 0 && envelope.keeper == self.terms.keeper
+            || is_persistent && delivery.qos > 0 && self.comes_from_keeper(envelope.keeper)
         {
             return Taken::Skipped;
         }
@@ -133,6 +138,14 @@ impl Window {
         }
         delivery.properties = &own;
         self.take(&mut delivery, false, scratch, into)
+    }
+
+    /// Whether its own keeper has a message of this one. It gets copies from other sites, but none
+    /// from the other accounts of its site.
+    #[inline]
+    fn comes_from_keeper(&self, other: u64) -> bool {
+        let own = self.terms.keeper;
+        other == own || other != 0 && site_of(other) != site_of(own)
     }
 
     #[cold]
@@ -170,7 +183,9 @@ impl Window {
         into: &mut Vec<u8>,
     ) -> Taken {
         let id = delivery.id;
-        if delivery.is_duplicate {
+        if delivery.is_duplicate && self.received.contains(&id) {
+            return Taken::Received;
+        } else if delivery.is_duplicate {
             let mut waiting = self.waiting.iter().flat_map(|all| &all[0]);
             let is_sent = self.in_flight.contains(&id);
             if is_sent && is_reminder {
@@ -239,15 +254,31 @@ impl Window {
         let place = self.in_flight.iter().position(|own| *own == id);
         let passed = place.unwrap_or(self.in_flight.len());
         self.in_flight.remove(passed);
+        self.forget_received(id);
         self.send_waiting(into);
         if self.in_flight.is_empty() && self.in_flight.capacity() > QUEUE_KEPT {
-            self.in_flight = VecDeque::new();
+            (self.in_flight, self.received) = Default::default();
         }
         passed
     }
 
+    /// `PUBREC` has come for a message of the keeper.
+    pub fn note_received(&mut self, id: u16) {
+        if self.received.len() < self.in_flight.len() {
+            self.received.push_back(id);
+        }
+    }
+
+    #[inline]
+    fn forget_received(&mut self, id: u16) {
+        if let Some(place) = self.received.iter().position(|own| *own == id) {
+            self.received.remove(place);
+        }
+    }
+
     /// Sends `PUBREL`. A copy of its message must not follow: the client would take it as new.
     pub fn release(&mut self, id: u16, into: &mut Vec<u8>) {
+        self.forget_received(id);
         if let Some([kept, _]) = self.waiting.as_deref_mut()
             && let Some(place) = kept.iter().position(|one| one.id() == Some(id))
             && let Some(copy) = kept.remove(place)

@@ -59,7 +59,7 @@ impl Client {
             ReloadVerdict::Same => Ok(()),
             ReloadVerdict::Changed(identity) => self.stay_as(identity, context),
             ReloadVerdict::Unproven => self.prove(Purpose::Confirmation, context),
-            ReloadVerdict::Gone => Err(self.lose_user()),
+            ReloadVerdict::Gone => Err(self.dismiss("the user was removed")),
             ReloadVerdict::Evicted(why) => Err(self.evict(why, context)),
         }
     }
@@ -80,7 +80,7 @@ impl Client {
     /// The client goes on as this user, which may have other permissions than before.
     pub(super) fn stay_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if identity.account != self.user.profile.identity.account {
-            return Err(self.lose_user());
+            return Err(self.dismiss("the user was removed"));
         }
         let before = std::mem::replace(&mut self.user.profile.identity, identity);
         self.login.ends = self.user.end(context);
@@ -93,6 +93,13 @@ impl Client {
         };
         if is_same {
             return Ok(());
+        }
+        if permissions
+            .as_deref()
+            .is_some_and(|it| self.loses_filter(it, context))
+        {
+            // MQTT cannot end one subscription, and the client would wait for messages for ever.
+            return Err(self.dismiss("a subscription is no longer allowed"));
         }
         let mut unseen = Vec::new();
         if permissions.is_some() {

@@ -8,6 +8,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
 use crate::session::role::Context;
 use bytes::Bytes;
+use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_configuration::subject::{self, Mapped};
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
@@ -266,7 +267,7 @@ impl ConnectedUser {
         context: &Context<'_>,
     ) -> bool {
         let is_system = self.member.rules.account == context.settings.accounts.system();
-        is_server_subject(subject, is_system)
+        is_server_subject(subject, is_system) || self.member.rules.has_mqtt && is_copy(subject)
     }
 
     /// Answers a request that no subscription has got.

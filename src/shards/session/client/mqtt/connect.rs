@@ -110,9 +110,14 @@ impl Client {
             let text = "when client ID is empty, clean session flag must be set to 1";
             return Err(Fault(Reason::INVALID_CLIENT_ID, text));
         }
+        let from = if wanted_expiry > 0 {
+            from_of(connect.client_id.as_bytes())
+        } else {
+            0
+        };
         device.will = connect
             .will
-            .map(|will| read_will(&will, options))
+            .map(|will| read_will(&will, from, options))
             .transpose()?;
         let signs = match (
             properties.bytes(kind::AUTHENTICATION_METHOD),
@@ -208,6 +213,13 @@ impl Client {
         &mut self,
         context: &mut Context<'_>,
     ) -> Handled {
+        if self.lacks_jetstream(context) {
+            let fault = Fault(
+                Reason::UNAVAILABLE,
+                "JetStream is not enabled for the account, and MQTT needs it",
+            );
+            return Err(self.fail(fault, context));
+        }
         let written = self.device().will.take();
         if let Some(will) = written
             .as_deref()
@@ -247,6 +259,23 @@ impl Client {
         self.claim_session(context);
         self.begin_to_wait(context);
         Ok(())
+    }
+
+    /// Whether the account should use the server's own JetStream, and may not.
+    fn lacks_jetstream(&self, context: &Context<'_>) -> bool {
+        let (options, accounts, id) = (
+            &context.settings.options,
+            &context.settings.accounts,
+            self.user.account(),
+        );
+        let name = accounts.name(id);
+        let is_elsewhere =
+            !options.mqtt_domain(name).is_empty() || options.default_js_domains.contains_key(name);
+        options.jetstream.is_some()
+            && !is_elsewhere
+            && accounts
+                .get(id)
+                .is_some_and(|account| account.jetstream.is_none())
     }
 
     /// The keeper has granted the session.
@@ -319,7 +348,7 @@ impl Client {
     }
 }
 
-fn read_will(will: &Publish<'_>, options: &Mqtt) -> Result<Box<[u8]>, Fault> {
+fn read_will(will: &Publish<'_>, from: u64, options: &Mqtt) -> Result<Box<[u8]>, Fault> {
     if will.qos == 2 && options.rejects_qos2 {
         return Err(QOS_2_REJECTED);
     }
@@ -328,6 +357,7 @@ fn read_will(will: &Publish<'_>, options: &Mqtt) -> Result<Box<[u8]>, Fault> {
     let envelope = Envelope {
         qos: will.qos,
         is_retained: will.is_retained,
+        from,
         expiry: will.properties.number(kind::MESSAGE_EXPIRY),
         ..Envelope::default()
     };

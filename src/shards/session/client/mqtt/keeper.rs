@@ -27,6 +27,7 @@ const LOST: Fault = Fault(
     Reason::UNAVAILABLE,
     "the stream of MQTT sessions was lost during a request",
 );
+const SESSION_LOST: &str = "the stream of MQTT sessions has lost this session";
 const FULL: Fault = Fault(
     Reason::QUOTA_EXCEEDED,
     "the stream of MQTT sessions has no room",
@@ -324,6 +325,12 @@ impl Client {
                 ..
             } => {
                 self.device().keeper = keeper;
+                if self.device().stage == Stage::Connected
+                    && self.device().is_persistent
+                    && !has_session
+                {
+                    return Err(self.fail(Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
+                }
                 if self.device().stage == Stage::Claiming {
                     self.accept_device(has_session, context);
                     self.restore_filters(subscriptions, context);
@@ -344,10 +351,7 @@ impl Client {
                 ))
             }
             News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
-            News::Dismissed { reason, .. } => Err(Fault(
-                Reason(reason),
-                "the stream of MQTT sessions has lost this session",
-            )),
+            News::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
             News::Answer { reason, count, .. } => self.hear_answers(Reason(reason), count, context),
             News::Deliver { delivery, .. } => self.deliver(&delivery, context),
             News::Release { id, .. } => {
@@ -447,6 +451,10 @@ impl Client {
                     let token = self.device().token;
                     return self.tell_keeper(&Request::Done { token, id: kept.id }, context);
                 }
+            }
+            Some(Taken::Received) => {
+                let token = self.device().token;
+                return self.tell_keeper(&Request::Received { token, id: kept.id }, context);
             }
             Some(Taken::Skipped) | None => {}
         }

@@ -423,10 +423,10 @@ impl Client {
         reason
     }
 
-    /// A reload has removed the user. Only a device is told so.
-    pub(super) fn lose_user(&mut self) -> CloseReason {
+    /// A reload has taken what the connection rests on. Only a device is told so.
+    pub(super) fn dismiss(&mut self, why: &'static str) -> CloseReason {
         if let Some(device) = &mut self.device {
-            device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, "the user was removed"));
+            device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
         }
         CloseReason::ClientClosed
     }

@@ -235,6 +235,7 @@ impl Client {
         match ack {
             Ack::Pubrel => self.release_id(id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
+                outboxes.with_window(slot, |window, _, _| window.note_received(id));
                 self.tell_keeper(&Request::Received { token, id }, context)
             }
             Ack::Pubrec if !reason.is_failure() => {

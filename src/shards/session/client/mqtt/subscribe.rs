@@ -15,6 +15,7 @@ use trunkline_protocols::protocol::mqtt::properties::{self, Properties};
 use trunkline_protocols::protocol::mqtt::{
     Fault, Reason, SubscriptionOptions, delivery, topic, write,
 };
+use trunkline_routing::auth::Permissions;
 
 const FILTERS_MAX: usize = 16_384;
 /// A packet is handled in one piece.
@@ -313,6 +314,23 @@ impl Client {
                 .charge(granted.permissions().price_of_subscribe());
             granted.permissions().may_subscribe(subject, group)
         })
+    }
+
+    /// Whether it is a device with a filter that these permissions forbid.
+    pub(in crate::session::client) fn loses_filter(
+        &self,
+        permissions: &Permissions,
+        context: &mut Context<'_>,
+    ) -> bool {
+        self.device
+            .iter()
+            .flat_map(|device| &device.filters)
+            .any(|filter| {
+                let mut words = filter.name.split(|byte| *byte == b' ');
+                let [pattern, group] = [(); 2].map(|()| words.next().unwrap_or_default());
+                context.router.charge(permissions.price_of_subscribe());
+                !permissions.may_subscribe(pattern, group)
+            })
     }
 
     /// Live messages wait until [`Client::release_deliveries`].

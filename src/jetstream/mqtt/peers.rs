@@ -1,0 +1,98 @@
+//! Copies for the sessions of other JetStreams, behind leaf nodes or on nats-servers.
+//!
+//! Their streams and this keeper listen to the subjects under which nats-server stores messages,
+//! and the copies have its headers.
+//!
+//! Invariant: a keeper sends copies of its own clients' messages only, so none goes round.
+
+use super::records::Content;
+use super::{Io, Keeper, QUEUED, RETAINED};
+use crate::store::MESSAGE_BYTES_MAX;
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
+use trunkline_protocols::protocol::mqtt::properties::Properties;
+use trunkline_protocols::protocol::mqtt::topic;
+
+/// The flags of `PUBLISH` in hexadecimal, behind a minus for a deletion.
+const FLAGS: &str = "Nmqtt-RFlags";
+const TOPIC: &str = "Nmqtt-RTopic";
+
+impl Keeper {
+    /// The server has links to others. `site` tells its JetStream from theirs, and is not 0.
+    pub fn join(&mut self, site: u32) {
+        self.id = envelope::keeper_at(site, self.id);
+    }
+
+    /// A client has published a message, and this keeper has taken it.
+    #[inline]
+    pub(super) fn tell_peers(&self, content: Content<'_>, io: &mut Io<'_>) {
+        if envelope::site_of(self.id) == 0 {
+            return;
+        }
+        let Content {
+            subject, payload, ..
+        } = content;
+        let envelope = Envelope::read(content.headers);
+        if envelope.qos > 0 {
+            (io.say)(
+                io.log,
+                [&[QUEUED, subject].concat(), content.headers, payload],
+            );
+        }
+        let mut topic = Vec::new();
+        if envelope.is_retained
+            && topic::to_topic(subject, &mut topic)
+            && !topic.iter().any(u8::is_ascii_control)
+        {
+            let sign = if payload.is_empty() { "-" } else { "" };
+            let flags = format!("{sign}{}", envelope.qos << 1 | 1);
+            let mut block = headers::with(content.headers, TOPIC, &topic);
+            block = headers::with(&block, FLAGS, flags.as_bytes());
+            block = headers::with(&block, envelope::STORED, self.id.to_string().as_bytes());
+            (io.say)(io.log, [&[RETAINED, subject].concat(), &block, payload]);
+        }
+    }
+
+    /// Takes a message to one of the subjects for copies. [`Keeper::run`] must follow.
+    pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
+        let mut envelope = Envelope::read(copy.headers);
+        if !self.is_loaded() || envelope.keeper == self.id {
+            return;
+        } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
+            self.store(Content { subject, ..copy }, io);
+            return;
+        }
+        let flags = headers::iter(copy.headers).find(|(name, _)| *name == FLAGS.as_bytes());
+        let (Some(subject), Some((_, flags))) = (copy.subject.strip_prefix(RETAINED), flags) else {
+            return;
+        };
+        let mut own = Vec::new();
+        if envelope.is_retained && envelope.qos > 0 {
+            // The copy for the queues has come, and is retained.
+            return;
+        } else if !envelope.is_retained {
+            // It is from nats-server.
+            let digit = flags
+                .last()
+                .and_then(|digit| char::from(*digit).to_digit(16));
+            envelope.qos = [0, 1, 2, 2][digit.unwrap_or(0) as usize >> 1 & 3];
+            envelope.is_retained = true;
+            envelope.write(Properties::default(), &mut own);
+        }
+        let content = Content {
+            subject,
+            headers: if own.is_empty() { copy.headers } else { &own },
+            payload: if flags.starts_with(b"-") {
+                b""
+            } else {
+                copy.payload
+            },
+        };
+        let bytes = (copy.subject.len() + content.headers.len() + content.payload.len()) as u64;
+        if content.payload.is_empty() || bytes <= io.room.min(MESSAGE_BYTES_MAX as u64 / 2) {
+            self.retain(content, io);
+        } else {
+            self.warn("has no room for a retained message of another server".to_owned());
+        }
+    }
+}
