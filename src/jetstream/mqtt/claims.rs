@@ -7,6 +7,7 @@ use super::records::{Claim, Content, News, Note, Record, Terms, Will};
 use super::session::{Kept, Session};
 use super::{Io, Keeper, Key, SECOND, state_of};
 use crate::stream::Rest;
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use trunkline_configuration::base::budget::price;
 use trunkline_protocols::protocol::headers;
@@ -14,6 +15,33 @@ use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 
 /// A connection whose channel or keeper has ended counts as lost after this time.
 const RENEWAL_WAIT: u64 = 30 * SECOND;
+
+/// The connections whose wills were lately published or cancelled. A farewell can still come from one, after a
+/// takeover or again on a new channel.
+#[derive(Debug, Default)]
+pub(super) struct Mourned {
+    tokens: BTreeSet<u64>,
+    /// Each with its time, the oldest first.
+    order: VecDeque<(u64, u64)>,
+}
+
+impl Mourned {
+    const KEPT_FOR: u64 = 10 * RENEWAL_WAIT;
+    const COUNT_MAX: usize = 1 << 17;
+
+    /// Returns whether the token is new.
+    fn insert(&mut self, token: u64, wall: u64) -> bool {
+        let is_new = self.tokens.insert(token);
+        self.order.extend(is_new.then_some((token, wall)));
+        while let Some(&(oldest, at)) = self.order.front()
+            && (wall.saturating_sub(at) > Self::KEPT_FOR || self.order.len() > Self::COUNT_MAX)
+        {
+            self.order.pop_front();
+            self.tokens.remove(&oldest);
+        }
+        is_new
+    }
+}
 
 impl Keeper {
     pub(super) fn with_id(&self, id: &[u8]) -> Option<Key> {
@@ -42,13 +70,9 @@ impl Keeper {
 
     /// A new session. A persistent one must be saved.
     pub(super) fn begin(&mut self, id: &[u8], is_persistent: bool, io: &Io<'_>) -> Key {
+        self.last_number += u64::from(is_persistent);
         let kept = || Kept {
-            number: self
-                .by_number
-                .last_key_value()
-                .map_or(0, |(last, _)| *last)
-                .max(self.unreadable)
-                + 1,
+            number: self.last_number,
             next: io.log.next_sequence(),
             ..Kept::default()
         };
@@ -89,6 +113,8 @@ impl Keeper {
                 known = None;
             } else if session.will().is_some_and(|will| will.delay_seconds == 0) {
                 self.publish_will_of(key, io);
+            } else if session.will.is_some() {
+                self.mourned.insert(session.token, io.time.wall);
             }
         }
         let key = known.unwrap_or_else(|| self.begin(claim.id, is_persistent, io));
@@ -109,6 +135,10 @@ impl Keeper {
                 self.save(key, io.log);
             }
         }
+        // A connection claims again if its channel has ended before the answer.
+        let session = &mut self.sessions[key];
+        session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
+        let has_session = !session.is_new;
         self.attach(key, (agent, handle));
         let mut subscriptions = Vec::new();
         let kept = self.sessions[key].kept.iter().filter(|_| !claim.is_renewal);
@@ -118,7 +148,7 @@ impl Keeper {
         let granted = News::Granted {
             handle,
             keeper: self.id,
-            has_session: known.is_some(),
+            has_session,
             subscriptions: &subscriptions,
         };
         self.tell_agent(agent, &granted);
@@ -169,10 +199,11 @@ impl Keeper {
         io: &mut Io<'_>,
     ) {
         let Some(key) = self.with_id(id) else {
-            // The connection is older than this keeper.
-            return will
-                .into_iter()
-                .for_each(|will| self.publish_will(will.content, io));
+            // The connection may be older than this keeper.
+            if let Some(will) = will.filter(|_| self.mourned.insert(token, io.time.wall)) {
+                self.publish_will(will.content, io);
+            }
+            return;
         };
         let session = &self.sessions[key];
         if session.token == token && session.is_held() {
@@ -232,8 +263,7 @@ impl Keeper {
         self.publish_will_of(key, io);
         let session = self.sessions.remove(key).expect("it ends once");
         self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
-        let sent = session.in_flight().filter(|sent| sent.needs_message());
-        sent.for_each(|sent| self.let_go(sent.sequence));
+        session.in_flight().for_each(|sent| self.let_go_of(sent));
         if let Some(kept) = session.kept {
             self.queued -= kept.queue.len() as u64;
             self.let_go_later(kept.queue);
@@ -247,6 +277,7 @@ impl Keeper {
     fn publish_will_of(&mut self, key: Key, io: &mut Io<'_>) {
         let will = self.sessions[key].will.take();
         if let Some(will) = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes)) {
+            self.mourned.insert(self.sessions[key].token, io.time.wall);
             self.publish_will(will.content, io);
         }
     }

@@ -41,7 +41,12 @@ pub fn from_of(id: &[u8]) -> u64 {
 }
 
 impl Sent {
-    /// Whether its message must stay in the log for it. A retained one may be replaced meanwhile.
+    /// Whether its message is a retained one, which must stay in the log for it.
+    pub(super) fn pins_message(&self) -> bool {
+        !self.is_released && self.is_retained
+    }
+
+    /// The same for a queued message.
     pub(super) fn needs_message(&self) -> bool {
         !self.is_released && !self.is_retained
     }
@@ -344,7 +349,10 @@ impl Keeper {
         let bytes = content.subject.len() + content.headers.len() + content.payload.len();
         let mut id = 0;
         if qos > 0 {
-            id = self.sessions[key].flow.get_or_insert_default().new_id();
+            id = self.sessions[key].new_id();
+            if sent.is_retained {
+                *self.pinned.entry(sent.sequence).or_default() += 1;
+            }
             self.note(
                 key,
                 Note::Sent {
@@ -501,9 +509,7 @@ impl Keeper {
     }
 
     fn finish(&mut self, key: Key, sent: &Sent, wall: u64) {
-        if sent.needs_message() {
-            self.let_go(sent.sequence);
-        }
+        self.let_go_of(sent);
         // A client that answers needs no reminder yet. Half of the time is exact enough.
         let session = &self.sessions[key];
         let half = u64::from(session.terms.resend_millis) * 500_000;

@@ -48,8 +48,9 @@ impl Keeper {
         let (number, saved) = (number_in(name).unwrap_or(0), io.log.states().get(name));
         let session = saved.and_then(|saved| Session::read(number, saved));
         io.log.meter.count(price::SESSION);
+        self.last_number = self.last_number.max(number);
         let Some(session) = session.filter(|it| self.with_id(&it.id).is_none()) else {
-            self.unreadable = self.unreadable.max(number);
+            self.has_unreadable = true;
             let text = "has an MQTT session that cannot be read. It keeps the messages that were \
                         queued until now";
             return self.warn(text.to_owned());
@@ -64,6 +65,13 @@ impl Keeper {
                 .entry(sequence)
                 .or_insert(Needed { users: 0, bytes: 0 })
                 .users += 1;
+        }
+        for sent in session.in_flight() {
+            // Its shared subscription may have ended, and no other one may get that number.
+            self.last_number = self.last_number.max(sent.group);
+            if sent.pins_message() {
+                *self.pinned.entry(sent.sequence).or_default() += 1;
+            }
         }
         self.subscriptions += kept.subscriptions.len() as u64;
         let patterns = queued_in(&session, false);
@@ -106,7 +114,7 @@ impl Keeper {
                 .meter
                 .count(price::STORED + takers.len() * price::LOOK_UP);
             takers.retain(|key| self.wants(*key, subject, sequence));
-            if self.unreadable > 0 {
+            if self.has_unreadable {
                 self.needed
                     .entry(sequence)
                     .or_insert(Needed { users: 0, bytes: 0 })

@@ -41,9 +41,10 @@ use crate::patterns::Patterns;
 use crate::store::{Log, SavedState, Sequence};
 use crate::stream::Rest;
 use agents::Agent;
+use claims::Mourned;
 pub use delivering::from_of;
 use hashbrown::HashMap;
-use records::{Note, Record};
+use records::{Content, Note, Record};
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -88,16 +89,23 @@ pub struct Keeper {
     ready: VecDeque<Key>,
     reading: Vec<Key>,
     needed: HashMap<Sequence, Needed, Keyed>,
+    /// Retained messages that await acknowledgements, and how many. They outlast their successors.
+    pinned: BTreeMap<Sequence, u32>,
     removals: VecDeque<Removal>,
+    mourned: Mourned,
     /// The notes of the present call, by the numbers of their sessions.
     notes: BTreeMap<u64, Vec<u8>>,
+    /// The messages that the present call publishes, as [`Content`]. They wait for its notes.
+    published: Vec<u8>,
     /// While it starts: the states that are not read yet, then the next message to look at.
     loading: Option<(Vec<Box<[u8]>>, Sequence)>,
     /// Entries of all queues, and subscriptions of all persistent sessions.
     queued: u64,
     subscriptions: u64,
-    /// The highest number of a session that a start could not read, or 0.
-    unreadable: u64,
+    /// The highest number that a session has or has had, as far as anything still names it.
+    last_number: u64,
+    /// Whether the start could not read a session.
+    has_unreadable: bool,
     /// Lines for the log, each the rest of a sentence about the stream.
     pub warnings: Vec<String>,
 }
@@ -159,12 +167,16 @@ impl Keeper {
             ready: VecDeque::new(),
             reading: Vec::new(),
             needed: HashMap::with_hasher(Keyed::with_seed(!seed)),
+            pinned: BTreeMap::new(),
             removals: VecDeque::new(),
+            mourned: Mourned::default(),
+            published: Vec::new(),
             notes: BTreeMap::new(),
             loading: Some((states.cloned().collect(), 0)),
             queued: 0,
             subscriptions: 0,
-            unreadable: 0,
+            last_number: 0,
+            has_unreadable: false,
             warnings: Vec::new(),
         }
     }
@@ -184,6 +196,10 @@ impl Keeper {
         rest = rest.or(self.deliver_some(io)).or(self.remove_some(io));
         for (number, notes) in std::mem::take(&mut self.notes) {
             io.log.change_state(&state_of(number), &notes);
+        }
+        let mut published = &std::mem::take(&mut self.published)[..];
+        while let Some(content) = Content::read(&mut published) {
+            (io.say)(io.log, [content.subject, content.headers, content.payload]);
         }
         self.speak(io);
         if self.ready.is_empty() {
@@ -221,6 +237,16 @@ impl Keeper {
         if let Some(kept) = &session.kept {
             note.write(self.notes.entry(kept.number).or_default());
         }
+    }
+
+    /// Publishes a message when all changes of the present call are durable.
+    fn say(&mut self, subject: &[u8], headers: &[u8], payload: &[u8]) {
+        let content = Content {
+            subject,
+            headers,
+            payload,
+        };
+        content.write(&mut self.published);
     }
 
     /// Writes the state of a persistent session anew.

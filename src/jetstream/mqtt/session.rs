@@ -22,6 +22,10 @@ pub(super) struct Session {
     /// Its time in [`super::Keeper::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
+    /// It has begun with the claim of that connection.
+    pub(super) is_new: bool,
+    /// Of the last delivery. An acknowledgement that comes twice must not meet the next one.
+    pub(super) last_id: u16,
     pub(super) flow: Option<Box<Flow>>,
     /// `None` unless it is persistent.
     pub(super) kept: Option<Box<Kept>>,
@@ -41,7 +45,6 @@ pub(super) struct Flow {
     /// Bytes of QoS 0 since the last mark.
     pub(super) unmarked_bytes: usize,
     pub(super) awaits_drain: bool,
-    pub(super) last_id: u16,
 }
 
 /// The retained messages for a new subscription.
@@ -143,8 +146,8 @@ impl Session {
             Note::Sent { sent } => {
                 let flow = self.flow.get_or_insert_default();
                 flow.in_flight.push_back(sent);
-                flow.last_id = sent.id;
                 flow.sizes.insert(sent.id, 0);
+                self.last_id = sent.id;
             }
             Note::Released { id } | Note::Done { id } => {
                 let flow = self.flow.get_or_insert_default();
@@ -196,15 +199,13 @@ impl Session {
         notes.for_each(|note| note.write(&mut state));
         state
     }
-}
 
-impl Flow {
     /// An identifier that is not in use. There is one, as the window is smaller than their number.
     pub(super) fn new_id(&self) -> u16 {
         let mut id = self.last_id;
         loop {
             id = id % KEPT_ID_MAX + 1;
-            if !self.sizes.contains_key(&id) {
+            if (self.flow.as_ref()).is_none_or(|flow| !flow.sizes.contains_key(&id)) {
                 return id;
             }
         }

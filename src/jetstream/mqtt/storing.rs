@@ -5,10 +5,11 @@
 //! - A message is in the log once, however many queues have it, and goes with the last of them.
 //! - Of the retained messages of a subject, only the last one counts. An empty one means none. So
 //!   a crash before the removal of the others brings nothing back.
+//! - A retained message stays while a delivery of it awaits its acknowledgement.
 
-use super::records::{Content, Note};
+use super::records::{Content, Note, Sent};
 use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
-use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence};
+use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use crate::stream::Rest;
 use std::collections::VecDeque;
 use trunkline_configuration::base::budget::price;
@@ -27,8 +28,10 @@ pub(super) struct Needed {
 #[derive(Debug)]
 pub(super) enum Removal {
     Message(Sequence),
-    /// The messages of this subject before a sequence.
+    /// The messages of this subject before a sequence, up to the first one that is pinned.
     Retained(Vec<u8>, Sequence),
+    /// A retained message, unless it is pinned or the last one of its subject.
+    Replaced(Sequence),
     /// The queue of a session that has ended.
     Queue(VecDeque<Sequence>),
 }
@@ -53,7 +56,7 @@ impl Keeper {
         }
         if id != 0 && reason == Reason::SUCCESS {
             self.note(key, Note::Accepted { id });
-            (io.say)(io.log, [content.subject, content.headers, content.payload]);
+            self.say(content.subject, content.headers, content.payload);
         }
         reason
     }
@@ -99,12 +102,12 @@ impl Keeper {
         };
         // A will that cannot be stored still reaches those who are there.
         match reason {
-            Reason::SUCCESS => (io.say)(io.log, [subject, headers, payload]),
-            _ if reply.is_empty() => (io.say)(io.log, [subject, content.headers, payload]),
+            Reason::SUCCESS => self.say(subject, headers, payload),
+            _ if reply.is_empty() => self.say(subject, content.headers, payload),
             _ => {}
         }
         if !reply.is_empty() && !has_white_space(reply) {
-            (io.say)(io.log, [reply, b"", answer.as_bytes()]);
+            self.say(reply, b"", answer.as_bytes());
         }
     }
 
@@ -144,7 +147,7 @@ impl Keeper {
         }
         if let Some(subject) = &certificate {
             self.retain(Content { subject, ..content }, io);
-            (io.say)(io.log, [subject, envelope::OF_QOS_0, content.payload]);
+            self.say(subject, envelope::OF_QOS_0, content.payload);
         }
         if !takers.is_empty() {
             let before = io.log.bytes();
@@ -166,12 +169,16 @@ impl Keeper {
 
     pub(super) fn retain(&mut self, content: Content<'_>, io: &mut Io<'_>) {
         let name = [RETAINED, content.subject].concat();
-        let (has_earlier, is_deletion) =
-            (io.log.subject(&name).is_some(), content.payload.is_empty());
-        if has_earlier || !is_deletion {
-            let sequence = append(&name, content, io) + u64::from(is_deletion);
+        let earlier = io.log.subject(&name).map(|(_, state)| state);
+        let is_deletion = content.payload.is_empty();
+        if earlier.is_none() && is_deletion {
+            return;
+        }
+        let end = append(&name, content, io) + u64::from(is_deletion);
+        if let Some(SubjectState { first, last, .. }) = earlier {
             self.removals
-                .extend(has_earlier.then_some(Removal::Retained(name, sequence)));
+                .extend((first != last).then_some(Removal::Replaced(last)));
+            self.removals.push_back(Removal::Retained(name, end));
         }
     }
 
@@ -240,6 +247,22 @@ impl Keeper {
         }
     }
 
+    /// A delivery does not need its message any more.
+    #[inline]
+    pub(super) fn let_go_of(&mut self, sent: &Sent) {
+        if sent.needs_message() {
+            self.let_go(sent.sequence);
+        } else if sent.pins_message() {
+            let count = self.pinned.get_mut(&sent.sequence);
+            let count = count.expect("each delivery is counted");
+            *count -= 1;
+            if *count == 0 {
+                self.pinned.remove(&sent.sequence);
+                self.removals.push_back(Removal::Replaced(sent.sequence));
+            }
+        }
+    }
+
     pub(super) fn let_go_later(&mut self, all: VecDeque<Sequence>) {
         self.removals
             .extend((!all.is_empty()).then_some(Removal::Queue(all)));
@@ -257,8 +280,18 @@ impl Keeper {
                 Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
                 Removal::Retained(name, end) => {
                     let first = io.log.subject(name).map(|(_, state)| state.first);
-                    first.filter(|first| first < end)
+                    first.filter(|first| first < end && !self.pinned.contains_key(first))
                 }
+                Removal::Replaced(sequence)
+                    if io.log.contains(*sequence) && !self.pinned.contains_key(sequence) =>
+                {
+                    let Some((_, subject, _)) = io.log.sizes(*sequence).next() else {
+                        return Rest::Reading;
+                    };
+                    let state = io.log.subject_state(subject);
+                    Some(*sequence).filter(|it| state.is_some_and(|state| state.last > *it))
+                }
+                Removal::Replaced(_) => None,
                 Removal::Queue(queue) => {
                     if let Some(sequence) = queue.pop_front() {
                         self.let_go(sequence);
