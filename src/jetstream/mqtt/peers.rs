@@ -25,7 +25,7 @@ impl Keeper {
 
     /// A client has published a message, and this keeper has taken it.
     #[inline]
-    pub(super) fn tell_peers(&self, content: Content<'_>, io: &mut Io<'_>) {
+    pub(super) fn tell_peers(&mut self, content: Content<'_>) {
         if envelope::site_of(self.id) == 0 {
             return;
         }
@@ -34,10 +34,7 @@ impl Keeper {
         } = content;
         let envelope = Envelope::read(content.headers);
         if envelope.qos > 0 {
-            (io.say)(
-                io.log,
-                [&[QUEUED, subject].concat(), content.headers, payload],
-            );
+            self.say(&[QUEUED, subject].concat(), content.headers, payload);
         }
         let mut topic = Vec::new();
         if envelope.is_retained
@@ -49,7 +46,7 @@ impl Keeper {
             let mut block = headers::with(content.headers, TOPIC, &topic);
             block = headers::with(&block, FLAGS, flags.as_bytes());
             block = headers::with(&block, envelope::STORED, self.id.to_string().as_bytes());
-            (io.say)(io.log, [&[RETAINED, subject].concat(), &block, payload]);
+            self.say(&[RETAINED, subject].concat(), &block, payload);
         }
     }
 

@@ -52,7 +52,7 @@ impl Keeper {
         }
         let reason = self.store(content, io);
         if reason == Reason::SUCCESS {
-            self.tell_peers(content, io);
+            self.tell_peers(content);
         }
         if id != 0 && reason == Reason::SUCCESS {
             self.note(key, Note::Accepted { id });
@@ -90,7 +90,7 @@ impl Keeper {
         };
         let reason = self.store(Content { headers, ..content }, io);
         if reason == Reason::SUCCESS {
-            self.tell_peers(Content { headers, ..content }, io);
+            self.tell_peers(Content { headers, ..content });
         }
         let answer = match reason {
             Reason::SUCCESS => format!(r#"{{"stream":"{STREAM}","seq":{}}}"#, io.log.state().last),

@@ -21,6 +21,8 @@ use trunkline_protocols::protocol::mqtt::window::{self, KEPT_ID_MAX, Window};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, topic, write};
 use trunkline_routing::auth::Nonce;
 
+/// The headers that the server gives a message count against `max_payload`.
+const OWN_HEADER_BYTES: u32 = 128;
 const NKEY_METHOD: &[u8] = b"nats-nkey";
 /// Log lines, pages and the keeper have the id.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
@@ -313,7 +315,7 @@ impl Client {
             (
                 true,
                 kind::MAXIMUM_PACKET_SIZE,
-                Value::Number(payload_max.max(1)),
+                Value::Number(payload_max.saturating_sub(OWN_HEADER_BYTES).max(1)),
             ),
             (
                 options_of(context).rejects_qos2,
