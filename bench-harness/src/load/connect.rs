@@ -8,7 +8,7 @@ use super::socket::Socket;
 use super::subscriber::Ignore;
 use super::websocket::WebSocket;
 use super::{Address, LoadError, Target};
-use crate::wire::{Greeting, Handshake, Wire, mqtt};
+use crate::wire::{Greeting, Handshake, Protocol, Wire, mqtt};
 use mio::{Events, Interest, Poll, Token};
 use std::io;
 use std::net::Ipv4Addr;
@@ -141,8 +141,12 @@ impl<'a, W: Wire> Batch<'a, W> {
     }
 
     fn start_some(&mut self) -> Result<(), LoadError> {
+        let at_a_time = match W::PROTOCOL {
+            Protocol::Mqtt => MQTT_AT_A_TIME,
+            Protocol::Nats | Protocol::Resp => AT_A_TIME,
+        };
         while self.opening.len() < self.specs.len()
-            && self.opening.len() - self.finished < AT_A_TIME
+            && self.opening.len() - self.finished < at_a_time
         {
             let index = self.opening.len();
             let spec = &self.specs[index];
@@ -441,6 +445,8 @@ pub(super) fn machine(what: &'static str) -> impl Fn(io::Error) -> LoadError {
 }
 
 const AT_A_TIME: usize = 128;
+/// The accept queue of Mosquitto holds 100. A connection beyond them waits for a second.
+const MQTT_AT_A_TIME: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
 const TICK: Duration = Duration::from_millis(50);
 const TIMEOUT_S: u64 = 5;

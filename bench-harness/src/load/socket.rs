@@ -151,8 +151,8 @@ pub(super) fn source_of(connection: u32, target: &Address) -> Option<Ipv4Addr> {
     (address.ip().is_loopback() && block > 0).then(|| Ipv4Addr::new(127, 0, 1, block))
 }
 
-/// Linux has 28,232 by default.
-const PORTS_PER_ADDRESS: u32 = 20_000;
+/// Linux has 28,232 by default, and searches slowly for a free one once half of them are in use.
+const PORTS_PER_ADDRESS: u32 = 10_000;
 
 #[cfg(test)]
 mod tests {
@@ -166,8 +166,8 @@ mod tests {
         let address = listener.local_addr().unwrap().into();
         for (connection, expected) in [
             (0, [127, 0, 0, 1]),
-            (20_000, [127, 0, 1, 1]),
-            (59_999, [127, 0, 1, 2]),
+            (10_000, [127, 0, 1, 1]),
+            (29_999, [127, 0, 1, 2]),
         ] {
             let _socket = Socket::connect(&address, source_of(connection, &address)).unwrap();
             let (_, from) = listener.accept().unwrap();
