@@ -129,6 +129,22 @@ impl Host {
         self.sockets[socket].to_server.extend(says.bytes());
     }
 
+    /// Connects an MQTT client, on the first socket that is free. Returns that.
+    pub(crate) fn connect_device(&mut self, rngs: &mut Rngs) -> usize {
+        let index = self.some_shard(rngs);
+        self.connections += 1;
+        let (number, shard) = (ClientNumber(self.connections), &mut self.shards[index]);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        let id = shard.admit(number, address, ConnectionType::Mqtt);
+        shard.greet(id, Greeting::PLAIN);
+        shard.open(id, ClientFacts::default());
+        let free = self.sockets.iter().position(Socket::is_closed);
+        let socket = free.unwrap_or(self.sockets.len());
+        self.plug(socket, index, id, number);
+        self.sockets[socket].may_be_closed = true;
+        socket
+    }
+
     /// Takes in a link to another server.
     pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
         let Link { number, shard } = facts.link;

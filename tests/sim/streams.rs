@@ -18,11 +18,14 @@
 //! | `picture` | what the server shows at rest, compared with that |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
 //! | `replicas` | the same disks in a cluster, with a simulator of its own |
+//! | `devices` | the same server with MQTT clients, with a simulator of its own |
 
 #[path = "streams/client.rs"]
 mod client;
 #[path = "streams/consumer.rs"]
 mod consumer;
+#[path = "streams/devices.rs"]
+mod devices;
 // It uses `crate::store`, which `tests/sim.rs` imports for it.
 #[path = "../../src/jetstream/store/tests/disk.rs"]
 #[allow(dead_code, reason = "the tests of the store use the rest")]

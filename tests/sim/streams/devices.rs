@@ -1,0 +1,83 @@
+//! MQTT clients (*devices*) on real shards with the real keeper. Connections are lost and taken
+//! over, and the server crashes. One seed is one run.
+//!
+//! `cargo test --test sim -- devices` runs some seeds, and the mutants. `SIM_SEED`, `SIM_SEEDS` and
+//! `SIM_TRACE` work as for streams.
+//!
+//! | file | what |
+//! |---|---|
+//! | `plan` | what kind of run a seed is |
+//! | `world` | the run |
+//! | `wire` | packets, written and read without the server's code |
+//! | `ledger` | what devices know |
+//! | `saying`, `hearing` | what devices send, and how they answer |
+//! | `rules` | the promises, checked at each delivery and at rest |
+//! | `mutants` | mistakes that must be noticed |
+
+#[path = "devices/hearing.rs"]
+mod hearing;
+#[path = "devices/ledger.rs"]
+mod ledger;
+#[path = "devices/mutants.rs"]
+mod mutants;
+#[path = "devices/plan.rs"]
+mod plan;
+#[path = "devices/rules.rs"]
+mod rules;
+#[path = "devices/saying.rs"]
+mod saying;
+#[path = "devices/wire.rs"]
+mod wire;
+#[path = "devices/world.rs"]
+mod world;
+
+use mutants::Mutant;
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+use world::World;
+
+/// Seeds of the quick run.
+const SEEDS: u64 = 60;
+
+/// What the quick run must meet, so that its checks mean something.
+const CASES: [&str; 14] = [
+    "crashes",
+    "outages",
+    "takeovers",
+    "resumed sessions",
+    "expired sessions",
+    "repeated publishes of QoS 2",
+    "repeated deliveries",
+    "deliveries of QoS 2",
+    "retained deliveries",
+    "shared deliveries",
+    "wills",
+    "forbidden publishes",
+    "full windows",
+    "full queues",
+];
+
+#[test]
+fn devices_keep_their_promises() {
+    let (mut all, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
+    // A long run goes on after a failure, to find the others too.
+    for seed in crate::seeds(SEEDS) {
+        match catch_unwind(|| run_or_panic(seed)) {
+            Ok(met) => (met.into_iter()).for_each(|it| *all.entry(it.0).or_default() += it.1),
+            Err(_) => failed.push(seed),
+        }
+    }
+    println!("{all:#?}");
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    for case in CASES.iter().filter(|_| crate::seeds(SEEDS) == (0..SEEDS)) {
+        assert!(all.contains_key(case), "no run has {case}");
+    }
+}
+
+fn run_or_panic(seed: u64) -> BTreeMap<&'static str, u64> {
+    let mut world = World::new(seed, Mutant::None);
+    if let Err(broken) = world.run() {
+        panic!("SIM_SEED={seed}: {broken:?}\n{:?}", world.plan);
+    }
+    world.met
+}
