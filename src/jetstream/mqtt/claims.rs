@@ -16,8 +16,8 @@ use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 /// A connection whose channel or keeper has ended counts as lost after this time.
 const RENEWAL_WAIT: u64 = 30 * SECOND;
 
-/// The connections whose wills were lately published or cancelled. A farewell can still come from one, after a
-/// takeover or again on a new channel.
+/// The connections whose wills were lately published or cancelled. A farewell can still come from
+/// one, after a takeover or again on a new channel.
 #[derive(Debug, Default)]
 pub(super) struct Mourned {
     tokens: BTreeSet<u64>,
@@ -90,9 +90,12 @@ impl Keeper {
         let mut known = self.with_id(claim.id);
         let is_same = known.is_some_and(|key| self.sessions[key].token == claim.token);
         let is_kept = known.is_some_and(|key| self.sessions[key].kept.is_some());
+        // Its dismissal may have been lost with a channel.
+        let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
+            || self.mourned.tokens.contains(&claim.token);
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
-        } else if claim.is_renewal && !is_same && (known.is_some() || is_persistent) {
+        } else if !is_same && is_displaced {
             Some(Reason::TAKEN_OVER)
         } else if is_persistent && !is_kept && !io.may_grow {
             self.warn("has no room for a new MQTT session".to_owned());
