@@ -74,6 +74,12 @@ fn devices_keep_their_promises() {
     }
 }
 
+#[test]
+fn seeds_that_have_found_mistakes_pass() {
+    // A connection missed its takeover, claimed its id again, and had its will published twice.
+    run_or_panic(2_850);
+}
+
 fn run_or_panic(seed: u64) -> BTreeMap<&'static str, u64> {
     let mut world = World::new(seed, Mutant::None);
     if let Err(broken) = world.run() {

@@ -3,13 +3,15 @@
 
 use super::plan::{Plan, WATCHER};
 use super::rules::Rule;
-use super::wire::{PUBCOMP, PUBREL, Packet};
+use super::wire::{PUBCOMP, PUBREC, PUBREL, Packet};
 use super::world::World;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mutant {
     None,
-    /// `PUBREC` leaves, and the disk has synced nothing.
+    /// The disk says that it has synced, and has not.
+    LyingDisk,
+    /// `PUBREC` comes at once, before the message is stored.
     AnswerBeforeDurable,
     /// `PUBCOMP` comes, and the keeper still has the identifier.
     CompleteBeforeRelease,
@@ -46,10 +48,8 @@ impl Mutant {
         (plan.crashes, plan.outages, plan.failures) = (0, 0, 0);
         plan.has_short_queues = self == Mutant::EndlessQueue;
         match self {
-            Mutant::AnswerBeforeDurable => {
-                (plan.crashes, plan.usual_qos, plan.leaves) = (3, 2, 1);
-                (plan.rounds, plan.steps, plan.diligence) = (6, 300, 2);
-            }
+            Mutant::LyingDisk => plan.crashes = 6,
+            Mutant::AnswerBeforeDurable => (plan.crashes, plan.usual_qos) = (6, 2),
             Mutant::ForgetIdentifiers => (plan.leaves, plan.usual_qos) = (15, 2),
             Mutant::ResendOutOfOrder => (plan.leaves, plan.diligence) = (5, 5),
             _ => {}
@@ -66,6 +66,11 @@ impl World {
         let is_persistent = device.plan.is_persistent();
         match (self.mutant, &mut packet) {
             _ if own.device == WATCHER => {}
+            (Mutant::AnswerBeforeDurable, Packet::Publish(it)) if it.qos == 2 => {
+                // Its code tells it from the true one.
+                let early = [PUBREC, 3, 0, it.id.to_be_bytes()[1], 0x10];
+                (self.server.host.sockets[own.socket?].to_client).extend(early);
+            }
             (Mutant::CompleteBeforeRelease, Packet::Ack(PUBREL, id, _)) if is_persistent => {
                 let socket = &mut self.server.host.sockets[own.socket?];
                 socket
@@ -106,6 +111,7 @@ impl World {
         let outgoing = &self.devices[own.device].session.outgoing;
         for packet in all {
             match (self.mutant, packet) {
+                (Mutant::AnswerBeforeDurable, Packet::Ack(PUBREC, _, 0)) => {}
                 (Mutant::ForgetIdentifiers, Packet::Ack(PUBCOMP, id, _))
                     if outgoing.iter().any(|it| it.id == id && !it.is_received) => {}
                 (Mutant::ReuseIdentifier, Packet::Publish(mut it)) if it.qos > 0 => {
@@ -179,6 +185,7 @@ fn broken_limits_are_caught() {
 #[test]
 fn mistakes_with_sessions_and_wills_are_caught() {
     assert_caught(Mutant::EvictNotAwaited, Rule::OneHolder);
+    assert_caught(Mutant::LyingDisk, Rule::Present);
     assert_caught(Mutant::ForgetSession, Rule::Present);
     assert_caught(Mutant::IgnoreGoodbye, Rule::Will);
     assert_caught(Mutant::ForgetWill, Rule::Will);

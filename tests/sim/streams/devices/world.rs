@@ -92,12 +92,13 @@ impl World {
         self.settle(1)?;
         self.subscribe(WATCHER, "will/#", 2, false);
         self.settle(1)?;
+        self.server.disks.lies = u32::from(self.mutant == Mutant::LyingDisk);
         for _ in 0..self.plan.rounds {
             (self.is_resting, self.outages_left) = (false, self.plan.outages);
             for _ in 0..self.plan.steps {
                 self.step()?;
             }
-            if chance(&mut self.rngs.faults, 50) || self.mutant != Mutant::None {
+            if chance(&mut self.rngs.faults, 50) {
                 self.come_to_rest()?;
             }
         }
@@ -295,8 +296,6 @@ impl World {
     fn come_to_rest(&mut self) -> Checked {
         self.settle(self.devices.len())?;
         self.judge_rest()?;
-        // From now on, the sessions and most of their subscriptions are on the disk.
-        self.server.disks.lies = u32::from(self.mutant == Mutant::AnswerBeforeDurable);
         let queued = self.queued()?;
         require(queued == 0, Rule::Bounded, || {
             format!("the stream keeps {queued} messages that no session needs")
