@@ -24,7 +24,8 @@ pub enum Dialect {
     /// The same for the server's own sessions, but always with the subject by which a message was
     /// routed. They act on it, and only that one has passed permissions and exports.
     Internal,
-    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here give the form for the log.
+    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here
+    /// give the form for the log.
     Mqtt,
 }
 

@@ -133,7 +133,7 @@ pub struct Counters {
     pub to_links: Traffic,
     /// Messages for which a link had no room, or whose control line cannot go on a link.
     pub dropped_link_full: u64,
-    /// Messages for MQTT clients whose subject is no topic, or that are larger than the client allows.
+    /// Messages for MQTT clients whose subject is no topic, or that are larger than they allow.
     pub dropped_unfit: u64,
 }
 

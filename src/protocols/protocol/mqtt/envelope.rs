@@ -112,7 +112,8 @@ impl<'a> Envelope<'a> {
             return into.extend_from_slice(&sent);
         }
         let mut has_type = false;
-        let texts = |(name, value): &(&[u8], &[u8])| as_text(name).and(as_text(value)).is_some();
+        let texts =
+            |(name, value): &(&[u8], &[u8])| as_text(name).and_then(|_| as_text(value)).is_some();
         for (name, value) in headers::iter(block).filter(texts) {
             if !name.starts_with(PREFIX) {
                 properties::put(properties::USER_PROPERTY, Value::Pair(name, value), into);
