@@ -138,7 +138,7 @@ fn many_retained_messages_come_whole_through_a_small_window() {
     let payload = "x".repeat(4000);
     (0..2000).for_each(|number| {
         publisher.publish(
-            RETAIN | (number % 2 * 2) as u8,
+            RETAIN | [0, QOS_1][number % 2],
             &format!("r/{number}"),
             &payload,
         )

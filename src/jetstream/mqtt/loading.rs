@@ -2,7 +2,7 @@
 //!
 //! It reads the states of the sessions, then the index of the queued messages. It reads no message.
 
-use super::session::Session;
+use super::session::{Session, Text};
 use super::storing::{Needed, Removal};
 use super::{Io, Keeper, Key, QUEUED, number_in};
 use crate::store::{Filter, Found, Sequence};
@@ -131,7 +131,7 @@ impl Keeper {
 }
 
 /// Group and pattern of the subscriptions that get a queue: the shared ones, or the others.
-fn queued_in(session: &Session, are_shared: bool) -> Vec<(Box<[u8]>, Box<[u8]>)> {
+fn queued_in(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
     let all = session.kept.iter().flat_map(|kept| &kept.subscriptions);
     let wanted =
         all.filter(|(group, _, own)| own.options.qos() > 0 && group.is_empty() != are_shared);

@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
+/// A group or a pattern.
+pub(super) type Text = Box<[u8]>;
+
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) id: Box<[u8]>,
@@ -64,7 +67,7 @@ pub(super) struct Kept {
     pub(super) number: u64,
     pub(super) left_at: u64,
     /// Sorted by group and pattern.
-    pub(super) subscriptions: Vec<(Box<[u8]>, Box<[u8]>, Subscribed)>,
+    pub(super) subscriptions: Vec<(Text, Text, Subscribed)>,
     pub(super) next: Sequence,
     pub(super) queue: VecDeque<Sequence>,
     pub(super) queue_bytes: u64,

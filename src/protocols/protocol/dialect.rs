@@ -16,6 +16,9 @@ use client::Line;
 /// The form of the deliveries on a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dialect {
+    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here
+    /// give the form for the log.
+    Mqtt,
     /// `MSG`, without headers: the client does not understand them.
     #[default]
     Msg,
@@ -24,20 +27,14 @@ pub enum Dialect {
     /// The same for the server's own sessions, but always with the subject by which a message was
     /// routed. They act on it, and only that one has passed permissions and exports.
     Internal,
-    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here
-    /// give the form for the log.
-    Mqtt,
 }
 
 impl Dialect {
     /// Whether a delivery ends with the tail that the publisher has sent.
     #[inline(always)]
     pub fn keeps_tail(self, message: &Message<'_>) -> bool {
-        match self {
-            Dialect::Msg => message.header_len.is_none(),
-            Dialect::Hmsg | Dialect::Internal => true,
-            Dialect::Mqtt => false,
-        }
+        // One comparison, by the order of the variants: never, without headers, or always.
+        self as u8 > u8::from(message.header_len.is_some())
     }
 
     /// Writes a whole delivery, and returns the size of the message in it.

@@ -382,11 +382,10 @@ impl ConnectedUser {
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
             kind: endpoint.role().to_owned(),
             client_type: endpoint.protocol().to_owned(),
-            client_id: endpoint
-                .kind
-                .is_mqtt()
-                .then(|| options.name.clone())
-                .unwrap_or_default(),
+            client_id: match endpoint.kind.is_mqtt() {
+                true => options.name.clone(),
+                false => String::new(),
+            },
             ..little
         }
     }

@@ -548,7 +548,7 @@ impl<'a> Survey<'a> {
             .as_ref()
             .is_none_or(|slots| slots.contains(&slot))
             && self.sessions.slots.client_in(slot).is_some_and(is_of)
-            && wanted.takes(interest.wish_of(id).1, &interest.queue_of(id))
+            && wanted.takes(interest.wish_of(id).1, interest.queue_of(id))
     }
 }
 

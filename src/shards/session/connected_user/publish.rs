@@ -13,7 +13,6 @@ use trunkline_configuration::subject::{self, Mapped};
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
-
 use trunkline_routing::interest::Memo;
 use trunkline_routing::router::{Published, Publisher, Router};
 use trunkline_routing::services;

@@ -26,7 +26,6 @@ mod staging;
 use super::directory::{self, StoreDirectory};
 use crate::runtime::files::ownership;
 use crate::runtime::machine::capacity;
-use foldhash::quality::FixedState;
 use nats_reader::NatsReader;
 use nats_writer::NatsWriter;
 use own::OwnStore;
@@ -36,6 +35,7 @@ use staging::{Fingerprint, Staging};
 use std::hash::BuildHasher;
 use std::io;
 use std::path::{Path, PathBuf};
+use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
@@ -485,7 +485,7 @@ impl Tally {
     /// Returns the count of messages.
     fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        self.digest = FixedState::default().hash_one((self.digest, sequence, message.time, parts));
+        self.digest = Keyed::with_seed(0).hash_one((self.digest, sequence, message.time, parts));
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
         self.messages += 1;
