@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
+use trunkline_jetstream::mqtt;
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
 pub use super::format::is_store;
@@ -39,6 +40,12 @@ pub struct StoreDirectory {
     accounts: AccountDirectories,
     is_replicated: bool,
     has_layers: AtomicBool,
+    has_sessions: AtomicBool,
+    #[allow(
+        clippy::disallowed_types,
+        reason = "only threads that may wait raise the format"
+    )]
+    raising: std::sync::Mutex<()>,
     key: Option<Arc<StoreKey>>,
     /// The lock ends when it is dropped.
     format_file: File,
@@ -204,6 +211,7 @@ impl StoreDirectory {
         Format {
             is_replicated: self.is_replicated,
             has_layers: self.has_layers(),
+            has_sessions: self.has_sessions.load(Ordering::SeqCst),
         }
     }
 
@@ -214,13 +222,24 @@ impl StoreDirectory {
 
     /// Raises the format for the first compressed file.
     pub(super) fn begin_layers(&self) -> io::Result<()> {
-        if !self.has_layers() {
-            Format {
-                has_layers: true,
-                ..self.format()
-            }
-            .write(&self.format_file)?;
-            self.has_layers.store(true, Ordering::SeqCst);
+        self.raise(&self.has_layers, |format| format.has_layers = true)
+    }
+
+    /// Raises the format before a stream gets a file, if it is that of MQTT clients.
+    pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
+        match directory.stream == mqtt::STREAM {
+            true => self.raise(&self.has_sessions, |format| format.has_sessions = true),
+            false => Ok(()),
+        }
+    }
+
+    fn raise(&self, is_raised: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
+        if !is_raised.load(Ordering::SeqCst) {
+            let _alone = self.raising.lock();
+            let mut format = self.format();
+            change(&mut format);
+            format.write(&self.format_file)?;
+            is_raised.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -236,6 +255,8 @@ impl StoreDirectory {
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
             is_replicated: format.is_replicated,
             has_layers: AtomicBool::new(format.has_layers),
+            has_sessions: AtomicBool::new(format.has_sessions),
+            raising: ().into(),
             key: None,
             format_file,
         })
@@ -603,7 +624,7 @@ pub(super) mod tests {
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
         let format = scratch.0.join("jetstream").join(format::FILE);
-        for unknown in ["trunkline store 7\n", "something else"] {
+        for unknown in ["trunkline store 11\n", "something else"] {
             fs::write(&format, unknown).unwrap();
             let refused = StoreDirectory::open(&scratch.0).unwrap_err();
             assert!(refused.contains(unknown.trim_end()), "{refused}");

@@ -187,7 +187,10 @@ impl Chain<'_> {
             index_files::remove(&self.index_path(number))?;
         }
         match *work {
-            Work::Make => self.make(number)?,
+            Work::Make => {
+                store.admit(&order.directory)?;
+                self.make(number)?;
+            }
             Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
             Work::SyncDirectory => {
                 // Those above the stream's may be new, too.
