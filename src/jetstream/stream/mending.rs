@@ -10,6 +10,7 @@ use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
+use crate::mqtt;
 use crate::store::{Doubt, Log, Report, SavedState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,6 +95,7 @@ impl Mended {
                 }
             }
         }
+        kept.extend(sessions(&states, report, others, &mut notes));
         if damage.is_unconfirmed {
             notes.push("check its configuration and that no consumer is missing, and update the stream. Until then its limits remove no message".to_owned());
         }
@@ -147,6 +149,34 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
         },
     );
     Some((kept, is_set_back))
+}
+
+/// The states of MQTT sessions. One that has lost its value goes on from an earlier record.
+fn sessions(
+    found: &States,
+    report: &Report,
+    others: &[&States],
+    notes: &mut Vec<String>,
+) -> States {
+    let names = found.keys().chain(report.doubts.keys());
+    let names: BTreeSet<_> = names.filter(|name| mqtt::is_state(name)).collect();
+    let mut kept = States::new();
+    for name in names {
+        let all = std::iter::once(&found).chain(others);
+        let mut records = all.filter_map(|states| states.get(name));
+        let shown = String::from_utf8_lossy(name);
+        let Some(saved) = records.find(|saved| mqtt::is_readable(saved)) else {
+            notes.push(format!("LOST: the MQTT session {shown:?}"));
+            continue;
+        };
+        if report.doubts.contains_key(name) || found.get(name) != Some(saved) {
+            notes.push(format!(
+                "the MQTT session {shown:?} may lack a subscription, or get some messages again"
+            ));
+        }
+        kept.insert(name.clone(), saved.clone());
+    }
+    kept
 }
 
 fn whole(value: Vec<u8>) -> SavedState {

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::config::StoreKeys;
+use trunkline_jetstream::mqtt;
 use trunkline_jetstream::store::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
@@ -295,8 +296,9 @@ impl Checked {
             self.faults.push(fault);
         }
         for (name, doubt) in &report.doubts {
-            let name = String::from_utf8_lossy(name);
+            let (is_session, name) = (mqtt::is_state(name), String::from_utf8_lossy(name));
             let what = match name.strip_suffix('.') {
+                _ if is_session => format!("the MQTT session {name:?}"),
                 Some("") => "its configuration".to_owned(),
                 Some(name) => format!("the configuration of consumer {name:?}"),
                 None => format!("the progress of consumer {name:?}"),
