@@ -9,6 +9,7 @@
 //! | [`progress`] | `o.dat`: how far a consumer is |
 //! | [`sources`] | `sources.db`: how far the sources are |
 //! | [`sealing`] | `*.key`: encryption |
+//! | [`mqtt`] | the messages of the streams for MQTT |
 //!
 //! Invariant: the files may be damaged or may lie. No count or length from a file is used before
 //! it has been compared with what is left.
@@ -16,6 +17,7 @@
 pub mod block;
 pub mod index;
 pub mod meta;
+pub mod mqtt;
 pub mod progress;
 pub mod sealing;
 pub mod sources;

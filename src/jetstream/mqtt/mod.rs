@@ -16,7 +16,7 @@
 //! | `delivering` | queued and retained messages on their way to a client |
 //! | `peers` | copies for, and from, the sessions of other JetStreams |
 //! | `loading` | the start from a log |
-//! | `import` | the sessions of nats-server |
+//! | `import`, `export` | from and to the streams of nats-server |
 //!
 //! Invariants
 //! - Nothing that the keeper says leaves before the log is durable up to there.
@@ -28,6 +28,7 @@ mod agents;
 pub mod channel;
 mod claims;
 mod delivering;
+pub mod export;
 pub mod import;
 mod loading;
 mod peers;

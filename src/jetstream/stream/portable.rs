@@ -9,6 +9,7 @@ use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
+use crate::mqtt;
 use crate::store::{Change, Log, Sequence};
 use std::collections::BTreeMap;
 
@@ -18,6 +19,8 @@ pub struct PortableStream {
     pub created: Time,
     pub consumers: BTreeMap<String, PortableConsumer>,
     pub sources: SourcePositions,
+    /// The states of MQTT sessions, by their names.
+    pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
     /// The last sequence that was used, and its time.
     pub last: Sequence,
     pub last_time: u64,
@@ -44,6 +47,7 @@ impl PortableStream {
             created,
             consumers: BTreeMap::new(),
             sources: SourcePositions::default(),
+            sessions: BTreeMap::new(),
             last: 0,
             last_time: 0,
         }
@@ -86,6 +90,10 @@ impl PortableStream {
                 stream.sources.add_run(run);
             }
         }
+        for (name, saved) in states.iter().filter(|(name, _)| mqtt::is_state(name)) {
+            let notes = [saved.value.clone(), saved.changes.concat()].concat();
+            stream.sessions.insert(name.clone(), notes);
+        }
         stream.fit_consumers();
         Some(stream)
     }
@@ -109,6 +117,9 @@ impl PortableStream {
             if let Some(progress) = &consumer.progress {
                 log.put_state(name.as_bytes(), &progress.to_state(config, now_seconds));
             }
+        }
+        for (name, notes) in &self.sessions {
+            log.put_state(name, notes);
         }
         if !self.sources.0.is_empty() {
             log.put_state(POSITIONS, &self.sources.to_run());

@@ -40,6 +40,9 @@ fn migrate(
     let jetstream = options.jetstream.as_ref();
     let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
     transfer.keys = jetstream.keys.clone();
+    if transfer.domain.is_empty() {
+        transfer.domain.clone_from(&jetstream.domain);
+    }
     let directory = jetstream.store_dir.as_deref().ok_or(
         "This server has no store_dir, and the two programs have different defaults. Set one, and \
          fill it with `trunkline store import` or `store export`",

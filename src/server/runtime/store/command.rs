@@ -69,6 +69,7 @@ fn usage(program: &str) -> String {
     format!(
         "Usage: {program} store check|repair|detach DIR [-c FILE]\n       {program} store \
          import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+         --domain NAME is the JetStream domain of the nats-server that gets MQTT sessions\n\
          -c names the configuration with the key of an encrypted store"
     )
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
 //! | `own` | reads and writes our logs |
+//! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
 //! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
 //! | `staging` | the directory of the new store until it is whole, and the last step |
 //! | `report` | the lines for the operator |
@@ -16,6 +17,7 @@
 //! - The source is only read.
 //! - The new store gets its name in one step, when all of it is verified and durable.
 
+mod mqtt;
 mod nats_reader;
 mod nats_writer;
 mod own;
@@ -26,17 +28,20 @@ mod staging;
 use super::directory::{self, StoreDirectory};
 use crate::runtime::files::ownership;
 use crate::runtime::machine::capacity;
+use mqtt::{Joined, Split};
 use nats_reader::NatsReader;
 use nats_writer::NatsWriter;
 use own::OwnStore;
 use report::{Findings, Status, megabytes};
 use rustix::rand::{GetRandomFlags, getrandom};
 use staging::{Fingerprint, Staging};
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::io;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::config::StoreKeys;
+use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
 
@@ -56,14 +61,18 @@ pub struct Transfer {
     /// Each is `STREAM` or `ACCOUNT/STREAM`.
     pub skipped: Vec<String>,
     pub keys: StoreKeys,
+    /// The JetStream domain of the nats-server that is to find MQTT sessions, or empty.
+    pub domain: String,
 }
 
 /// The directory of one stream.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
     account: String,
     name: String,
     path: PathBuf,
+    /// The streams that it is made of, if the source does not have it as it is.
+    origins: Vec<Entry>,
 }
 
 #[derive(Debug)]
@@ -121,6 +130,13 @@ impl Transfer {
                 ("--skip", _) => {
                     let name = words.next().ok_or("flag needs an argument: --skip")?;
                     transfer.skipped.push(name.clone());
+                }
+                ("--domain", _) => {
+                    let is_name = |name: &&String| {
+                        Subject::new(name.as_bytes()).is_some() && !has_white_space(name.as_bytes())
+                    };
+                    let name = words.next().filter(is_name);
+                    transfer.domain = name.ok_or("flag needs a name: --domain")?.clone();
                 }
                 (_, Some(name)) => transfer.skipped.push(name.to_owned()),
                 (_, None) => others.push(word.clone()),
@@ -223,7 +239,8 @@ impl Transfer {
         if self.is_dry_run {
             return self.try_all(source, &entries, to, say);
         }
-        let bytes = entries.iter().map(|one| Fingerprint::of(&one.path).bytes);
+        let paths: BTreeSet<&Path> = entries.iter().flat_map(Entry::paths).collect();
+        let bytes = paths.into_iter().map(|path| Fingerprint::of(path).bytes);
         check_space(to, bytes.sum())?;
         let staging = Staging::create(to)?;
         let is_whole = self.check_configurations(source, &entries, say)
@@ -259,13 +276,20 @@ impl Transfer {
             say(&format!("{} is no stream, and stays", path.display()));
         }
         entries.retain(|entry| {
-            let is_skipped = self.skipped.iter().any(|name| entry.is_named(name));
+            let is_skipped = self.is_skipped(entry);
             if is_skipped {
                 say(&format!("{entry}: left out"));
             }
             !is_skipped
         });
-        Ok(entries)
+        Ok(match self.is_export {
+            true => mqtt::split(entries),
+            false => mqtt::join(entries),
+        })
+    }
+
+    fn is_skipped(&self, entry: &Entry) -> bool {
+        self.skipped.iter().any(|name| entry.is_named(name))
     }
 
     /// Finds what is refused before the long work begins. Our own streams take long to open.
@@ -339,14 +363,17 @@ impl Transfer {
             for entry in entries {
                 status.begin_stream(entry);
                 let mut attempts = (0..LIVE_ATTEMPTS).filter_map(|_| {
-                    let before = Fingerprint::of(&entry.path);
+                    let before = entry.fingerprints();
                     let result = self.copy_stream(source, entry, None, status);
-                    (result.is_ok() || Fingerprint::of(&entry.path) == before).then_some(result)
+                    (result.is_ok() || entry.fingerprints() == before).then_some(result)
                 });
                 let result = attempts.next().unwrap_or_else(|| {
                     self.open(source, entry, &mut Findings::new(self.accepts_loss))?;
                     let line = format!("{entry}: it changes, so its messages are not checked");
-                    Ok((Fingerprint::of(&entry.path).bytes, vec![line]))
+                    Ok((
+                        entry.fingerprints().iter().map(|it| it.bytes).sum(),
+                        vec![line],
+                    ))
                 });
                 match result {
                     Ok((own, lines)) => {
@@ -404,6 +431,7 @@ impl Transfer {
                 account: account.clone(),
                 name: stream.config.name.clone(),
                 path: writer.finish(&stream)?,
+                origins: Vec::new(),
             };
             drop(writer);
             status.begin_step("verifying");
@@ -439,7 +467,7 @@ impl Transfer {
             let consumers = stream.consumers.iter();
             let consumers = consumers.map(|(name, one)| (name, one.created, &one.progress));
             let consumers: Vec<_> = consumers.collect();
-            (stream.created, stream.last, consumers)
+            (stream.created, stream.last, consumers, &stream.sessions)
         });
         match (found, tally) == (source, expected.1) {
             true => Ok(()),
@@ -457,6 +485,10 @@ impl Transfer {
         findings: &mut Findings,
     ) -> Result<Option<Box<dyn Reader + 'a>>, Failure> {
         Ok(match store {
+            Store::Nats(_) if !entry.origins.is_empty() => Joined::open(self, entry, findings)?
+                .map(|reader| Box::new(reader) as Box<dyn Reader>),
+            Store::Own(store) if !entry.origins.is_empty() => (store.open(entry, findings)?)
+                .map(|keeper| Box::new(Split::new(self, entry, keeper)) as Box<dyn Reader>),
             Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?
                 .map(|reader| Box::new(reader) as Box<dyn Reader>),
             Store::Own(store) => {
@@ -476,6 +508,16 @@ impl Store {
 }
 
 impl Entry {
+    /// The directories that it is read from.
+    fn paths(&self) -> BTreeSet<&Path> {
+        let all = std::iter::once(self).chain(&self.origins);
+        all.map(|entry| entry.path.as_path()).collect()
+    }
+
+    fn fingerprints(&self) -> Vec<Fingerprint> {
+        self.paths().into_iter().map(Fingerprint::of).collect()
+    }
+
     fn is_named(&self, name: &str) -> bool {
         name == self.name || name.rsplit_once('/') == Some((&self.account, &self.name))
     }

@@ -74,6 +74,7 @@ pub(super) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
                     account,
                     name,
                     path,
+                    origins: Vec::new(),
                 });
             }
         }

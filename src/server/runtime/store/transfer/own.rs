@@ -63,6 +63,7 @@ impl OwnStore {
             path: self.directory.of(&found.directory),
             account: found.directory.account,
             name: found.directory.stream,
+            origins: Vec::new(),
         });
         Ok((entries.collect(), listed.foreign))
     }
@@ -124,16 +125,30 @@ impl<'a> OwnWriter<'a> {
     }
 }
 
+impl OwnReader<'_> {
+    pub(super) fn log(&self) -> &Log {
+        &self.log
+    }
+
+    pub(super) fn read_all(
+        &self,
+        findings: &mut Findings,
+        each: &mut EachMessage<'_>,
+    ) -> Result<(), Failure> {
+        match read_messages(&self.log, self.files, each)? {
+            0 => Ok(()),
+            missing => findings.lose(format_args!("{missing} messages are damaged")),
+        }
+    }
+}
+
 impl Reader for OwnReader<'_> {
     fn stream(&self) -> &PortableStream {
         &self.stream
     }
 
     fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
-        match read_messages(&self.log, self.files, each)? {
-            0 => Ok(()),
-            missing => findings.lose(format_args!("{missing} messages are damaged")),
-        }
+        self.read_all(findings, each)
     }
 }
 

@@ -67,6 +67,7 @@ pub(in crate::runtime::store) fn run(
             account: directory.account.clone(),
             name: directory.stream.clone(),
             path: store.of(directory),
+            origins: Vec::new(),
         };
         match repair(&store, parent, found, &entry) {
             Ok(lines) => {

@@ -1,0 +1,147 @@
+//! The five streams in which nats-server keeps the MQTT clients of an account.
+//!
+//! | stream | subject after `$MQTT.` | message |
+//! |---|---|---|
+//! | `$MQTT_sess` | `sess.[DOMAIN.]HASH` | a [`SessionRecord`] |
+//! | `$MQTT_out` | `out.pubrel.HASH` | a `PUBREL` without its `PUBCOMP` |
+//! | `$MQTT_rmsgs` | `rmsgs.SUBJECT` | a retained message |
+//! | `$MQTT_msgs` | `msgs.SUBJECT` | one of QoS 1 or 2. Each such subscription has a consumer |
+//! | `$MQTT_qos2in` | `qos2.in.CLIENT.ID` | one of QoS 2 that its publisher has yet to release |
+//!
+//! `HASH` stands for a client id.
+
+use super::meta;
+use crate::json::{self, Time};
+use crate::store::NewMessage;
+use crate::stream::PortableStream;
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use trunkline_protocols::protocol::headers;
+
+pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
+
+/// In the order in which an import needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    Sessions,
+    Releases,
+    Retained,
+    Queued,
+    Held,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SessionRecord {
+    pub id: String,
+    pub clean: bool,
+    /// The QoS of each pattern.
+    pub subs: BTreeMap<String, u8>,
+    /// The configurations of its consumers, by [`consumer_key`].
+    pub cons: BTreeMap<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pubrel: Option<Value>,
+}
+
+impl Part {
+    pub const ALL: [Part; 5] = [
+        Part::Sessions,
+        Part::Releases,
+        Part::Retained,
+        Part::Queued,
+        Part::Held,
+    ];
+
+    pub fn named(stream: &str) -> Option<Part> {
+        Part::ALL.into_iter().find(|part| part.name() == stream)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Part::Sessions => "$MQTT_sess",
+            Part::Releases => "$MQTT_out",
+            Part::Retained => "$MQTT_rmsgs",
+            Part::Queued => "$MQTT_msgs",
+            Part::Held => "$MQTT_qos2in",
+        }
+    }
+
+    /// Begins its subjects.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Part::Sessions => "$MQTT.sess.",
+            Part::Releases => "$MQTT.out.",
+            Part::Retained => "$MQTT.rmsgs.",
+            Part::Queued => "$MQTT.msgs.",
+            Part::Held => "$MQTT.qos2.in.",
+        }
+    }
+
+    /// The empty stream.
+    pub fn stream(self, created: Time) -> PortableStream {
+        let has_consumers = matches!(self, Part::Releases | Part::Queued);
+        let config = json!({
+            "Created": created,
+            "name": self.name(),
+            "subjects": [format!("{}>", self.prefix())],
+            "storage": "file",
+            "retention": if has_consumers { "interest" } else { "limits" },
+            "max_msgs_per_subject": if has_consumers { -1 } else { 1 },
+            "discard": if self == Part::Held { "new" } else { "old" },
+            "discard_new_per_subject": self == Part::Held,
+        });
+        let stream = meta::read_stream(self.name(), &json::write(&config), &mut Vec::new());
+        stream.expect("the configuration is valid")
+    }
+}
+
+/// The key of the consumer for `part` of a subscription: `a.>` has a second one for `a`.
+pub fn consumer_key(pattern: &str, part: &[u8]) -> String {
+    match pattern.strip_suffix(".>") {
+        Some(above) if above.as_bytes() == part => format!("{above} fwc"),
+        _ => pattern.to_owned(),
+    }
+}
+
+pub fn header<'a>(message: &NewMessage<'a>, name: &str) -> Option<&'a [u8]> {
+    let mut all = headers::iter(message.headers);
+    all.find_map(|(own, value)| (own == name.as_bytes()).then_some(value))
+}
+
+/// The QoS and the payload of a retained message. An empty one is deleted.
+pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)> {
+    /// Early versions of 2.10 have no headers.
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct AsJson {
+        flags: u8,
+        msg: String,
+    }
+    let (flags, payload) = match header(message, "Nmqtt-RFlags") {
+        Some(flags) => {
+            let digits = std::str::from_utf8(flags).ok()?.trim_start_matches('-');
+            (u8::from_str_radix(digits, 16).ok()?, message.payload.into())
+        }
+        None => {
+            let own: AsJson = serde_json::from_slice(message.payload).ok()?;
+            (own.flags, BASE64.decode(own.msg.as_bytes()).ok()?.into())
+        }
+    };
+    Some((flags >> 1 & 3, payload)).filter(|(qos, _)| *qos <= 2)
+}
+
+pub fn retained_headers(topic: &[u8], qos: u8) -> Vec<u8> {
+    let flags = format!("\r\nNmqtt-RFlags:{:x}\r\n\r\n", qos << 1 | 1);
+    [b"NATS/1.0\r\nNmqtt-RTopic:", topic, flags.as_bytes()].concat()
+}
+
+/// The subject of a held message, and whether it is to be retained.
+pub fn read_held<'a>(message: &NewMessage<'a>) -> Option<(&'a [u8], bool)> {
+    let flags = header(message, "Nmqtt-Pub")?.get(1);
+    let flags = flags.and_then(|digit| char::from(*digit).to_digit(16));
+    let is_retained = flags.is_some_and(|flags| flags & 1 == 1);
+    Some((header(message, "Nmqtt-Subject")?, is_retained))
+}
