@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod content;
+mod mqtt;
 mod ways;
 
 use crate::support::jetstream::ApiClient;

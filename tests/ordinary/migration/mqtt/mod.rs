@@ -1,0 +1,235 @@
+//! MQTT sessions, their queues and retained messages outlast the commands of `trunkline store`.
+//!
+//! `tests/store/7.tar.gz` has a store with them. `WRITE_STORE=DIR` writes one with this version.
+
+mod device;
+mod scene;
+
+use super::{LATEST, files, nats, text_of, trunkline};
+use crate::support::cluster::{Cluster, Member, eventually, require};
+use crate::support::{ClosedPort, Folder, Launch};
+use device::{QOS_1, RETAIN};
+use scene::{assert_retained, assert_sessions, connect, fill, subscriber};
+use serde_json::Value;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+const BROUGHT: &str = "MQTT sessions: 5, subscriptions: 6, queued messages: 7, retained messages: \
+                       2, held messages of QoS 2: 1, pending PUBRELs: 1";
+
+/// One server or a cluster, with listeners for MQTT.
+struct Brokers {
+    cluster: Cluster,
+    ports: Vec<ClosedPort>,
+}
+
+impl Brokers {
+    fn plan(launch: Launch, size: usize) -> Brokers {
+        let mut cluster = Cluster::plan(launch, size);
+        let listen = |member: &mut Member| {
+            let port = ClosedPort::reserve();
+            member.lines = format!("mqtt {{ listen: \"{}\" }}", port.address());
+            member.routes.retain(|_| size > 1);
+            port
+        };
+        let ports = cluster.members.iter_mut().map(listen).collect();
+        Brokers { cluster, ports }
+    }
+
+    fn in_domain(mut self, domain: &str) -> Brokers {
+        self.cluster[0].jetstream = Some(format!("domain: {domain}"));
+        self
+    }
+
+    /// Returns the address of the first one.
+    fn start(&mut self) -> SocketAddr {
+        self.cluster.members.iter_mut().for_each(Member::start);
+        if self.ports.len() > 1 {
+            self.cluster.await_health();
+        }
+        self.ports[0].address()
+    }
+
+    fn store(&self) -> &Path {
+        self.cluster[0].store()
+    }
+
+    /// Stops nats-servers after [`fill`], when each has noted all of it.
+    fn stop_when_settled(&mut self) {
+        for member in &self.cluster.members {
+            eventually("nats-server has noted all", || {
+                let page = member.page("/jsz?consumers=true");
+                let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+                let accounts = list(&page["account_details"]);
+                let streams = accounts.iter().flat_map(|it| list(&it["stream_detail"]));
+                let streams: Vec<Value> = streams.collect();
+                let of_sessions = streams.iter().filter(|it| it["name"] != "$MQTT_rmsgs");
+                let consumers = of_sessions.flat_map(|it| list(&it["consumer_detail"]));
+                let consumers: Vec<Value> = consumers.collect();
+                let sum = |all: &[Value], path| -> u64 {
+                    all.iter().filter_map(|it| it.pointer(path)?.as_u64()).sum()
+                };
+                // Of 5 sessions, 2 retained, 6 queued, 1 held and 1 released message.
+                let found = [
+                    sum(&streams, "/state/messages"),
+                    sum(&consumers, "/delivered/consumer_seq"),
+                    sum(&consumers, "/num_ack_pending"),
+                ];
+                require(found == [15, 5, 3], format!("{found:?}"))
+            });
+        }
+        self.cluster.stop_all("INT");
+    }
+}
+
+/// Runs `trunkline store WORDS PATHS`, which must end with this code. Returns all that it says.
+#[track_caller]
+fn store_command(words: &[&str], paths: &[&Path], code: i32) -> String {
+    let mut command = Command::new(trunkline().command().get_program());
+    let output = command.arg("store").args(words).args(paths).output();
+    let output = output.expect("the command starts");
+    let text = text_of(&output);
+    assert_eq!(output.status.code(), Some(code), "{words:?}: {text}");
+    text
+}
+
+fn format_of(store: &Path) -> String {
+    fs::read_to_string(store.join("jetstream/trunkline")).expect("it is a store")
+}
+
+fn assert_all(address: SocketAddr, is_trunkline: bool) {
+    assert_retained(address);
+    assert_sessions(address, is_trunkline);
+}
+
+fn filled_nats_server() -> Brokers {
+    let mut theirs = Brokers::plan(nats(LATEST), 1).in_domain("hub");
+    fill(theirs.start());
+    theirs.stop_when_settled();
+    theirs
+}
+
+#[test]
+fn the_clients_of_nats_server_go_on_after_an_import() {
+    let (theirs, mut ours) = (filled_nats_server(), Brokers::plan(trunkline(), 1));
+    for words in [&["import", "--dry-run"][..], &["import"]] {
+        let report = store_command(words, &[theirs.store(), ours.store()], 0);
+        assert!(report.contains(BROUGHT), "{report}");
+        assert!(!report.contains("left out"), "{report}");
+    }
+    assert_eq!(format_of(ours.store()), "trunkline store 7\n");
+    let report = store_command(&["check"], &[ours.store()], 0);
+    assert!(report.contains("streams: 1, damaged: 0"), "{report}");
+    assert_all(ours.start(), true);
+}
+
+#[test]
+fn an_import_names_what_the_store_lacks() {
+    let (theirs, mut ours) = (filled_nats_server(), Brokers::plan(trunkline(), 1));
+    let streams = theirs.store().join("jetstream/$G/streams");
+    fs::remove_dir_all(streams.join("$MQTT_rmsgs")).expect("it is there");
+    fs::remove_dir_all(streams.join("$MQTT_msgs/obs")).expect("it is there");
+    let paths = [theirs.store(), ours.store()];
+    let report = store_command(&["import"], &paths, 1);
+    assert!(report.contains("$MQTT_rmsgs is not in this"), "{report}");
+    let report = store_command(&["import", "--accept-loss"], &paths, 0);
+    for line in ["LOST: $MQTT_rmsgs", r#""a.*" of "busy" has no consumer"#] {
+        assert!(report.contains(line), "{report}");
+    }
+    let mut busy = connect(ours.start(), "busy");
+    for expected in ["a/1 early 1", "a/2 early 1", "a/3 early 1", "a/4 later 1"] {
+        assert_eq!(busy.message().0, expected);
+    }
+}
+
+#[test]
+fn the_clients_of_a_cluster_go_on_after_an_import() {
+    let mut theirs = Brokers::plan(nats(LATEST), 3);
+    fill(theirs.start());
+    theirs.stop_when_settled();
+    let mut ours = Brokers::plan(trunkline(), 3);
+    for (from, to) in theirs.cluster.members.iter().zip(&ours.cluster.members) {
+        let report = store_command(&["import"], &[from.store(), to.store()], 0);
+        assert!(report.contains(BROUGHT), "{report}");
+    }
+    ours.cluster.members.iter_mut().for_each(Member::start);
+    assert_all(ours.ports[0].address(), true);
+    assert_eq!(format_of(ours.store()), "trunkline store 8\n");
+}
+
+#[test]
+fn clients_go_on_with_nats_server_after_an_export() {
+    let mut ours = Brokers::plan(trunkline(), 1);
+    let address = ours.start();
+    assert_eq!(format_of(ours.store()), "trunkline store 3\n");
+    subscriber(address, "worker", &[("$share/team/jobs", 1)]).leave();
+    connect(address, "with.dot").leave();
+    connect(address, "").publish("keep/with space", "x", RETAIN | QOS_1);
+    fill(address);
+    ours.cluster.stop_all("KILL");
+    assert_eq!(format_of(ours.store()), "trunkline store 7\n");
+
+    let mut theirs = Brokers::plan(nats(LATEST), 1).in_domain("hub");
+    let paths = [ours.store(), theirs.store()];
+    let report = store_command(&["export", "--domain", "hub"], &paths, 0);
+    let left = report.lines().filter(|line| line.contains("LEFT BEHIND"));
+    let left: Vec<&str> = left.collect();
+    let expected = ["worker", "team", "with.dot", "sender", "topic"];
+    let is_named = |word: &&str| left.iter().any(|line| line.contains(word));
+    assert!(left.len() == 5 && expected.iter().all(is_named), "{report}");
+
+    let mut again = Brokers::plan(trunkline(), 1);
+    store_command(&["import"], &[theirs.store(), again.store()], 0);
+    assert_all(theirs.start(), false);
+    assert_all(again.start(), false);
+}
+
+/// A server on the sample. It does not run yet.
+fn sample() -> Brokers {
+    let ours = Brokers::plan(trunkline(), 1);
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/7.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(archive).arg("-C").arg(ours.store());
+    assert!(tar.status().expect("tar runs").success());
+    ours
+}
+
+#[test]
+fn a_store_of_format_7_is_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let mut ours = Brokers::plan(trunkline(), 1);
+        fill(ours.start());
+        ours.cluster.stop_all("INT");
+        for (name, bytes) in files(ours.store()) {
+            let path = Path::new(&folder).join(name);
+            fs::create_dir_all(path.parent().expect("a directory")).expect("it can be made");
+            fs::write(path, bytes).expect("it can be written");
+        }
+        return;
+    }
+    let mut ours = sample();
+    store_command(&["check"], &[ours.store()], 0);
+    let report = store_command(&["repair"], &[ours.store()], 0);
+    assert!(report.contains("repaired: 0"), "{report}");
+    assert_all(ours.start(), true);
+}
+
+#[test]
+fn a_repair_keeps_the_sessions() {
+    let mut ours = sample();
+    for (name, mut bytes) in files(ours.store()) {
+        if let Some(at) = bytes.windows(6).position(|it| it == b"dotted") {
+            bytes[at] ^= 1;
+            fs::write(ours.store().join(name), bytes).expect("the file exists");
+        }
+    }
+    store_command(&["check"], &[ours.store()], 1);
+    let elsewhere = Folder::create().expect("a folder");
+    store_command(&["export"], &[ours.store(), elsewhere.path()], 1);
+    let report = store_command(&["repair"], &[ours.store()], 0);
+    assert!(report.contains("LOST: message 1\n"), "{report}");
+    store_command(&["check"], &[ours.store()], 0);
+    assert_sessions(ours.start(), true);
+}
