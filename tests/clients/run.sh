@@ -6,7 +6,8 @@
 #   tests/clients/run.sh [--only LANGUAGE,...] [--set-up-only] SERVER_BINARY [server flags...]
 #
 # e.g. tests/clients/run.sh --only go,cli target/release/trunkline --shards 2, or
-# tests/clients/run.sh nats-server. The languages are python, node, c, rust, go, java and cli.
+# tests/clients/run.sh nats-server. The languages are python, node, c, rust, go, java and cli; paho
+# (with mosquitto_pub and mosquitto_sub) and mqttjs are MQTT clients, and need version 5.
 # Exits 1 if any behaviour failed; the last line is the total. Go and Java cannot be had everywhere:
 # without them a line says which suite is skipped, and why.
 set -euo pipefail
@@ -27,7 +28,7 @@ stop() {
 }
 
 usage="usage: tests/clients/run.sh [--only LANGUAGE,...] [--set-up-only] SERVER_BINARY [server flags...]"
-languages=(python node c rust go java cli)
+languages=(python node c rust go java cli paho mqttjs)
 set_up_only=false
 while [ $# -gt 0 ]; do
   case $1 in
@@ -68,6 +69,13 @@ set_up_node() {
     echo "$stamp" >"$here/node/node_modules/.installed"
   fi
 }
+
+set_up_paho() {
+  set_up_python
+  command -v mosquitto_sub >/dev/null || "$root/scripts/debian-packages" mosquitto-clients
+}
+
+set_up_mqttjs() { set_up_node; }
 
 set_up_c() {
   if ! echo '#include <nats/nats.h>' | cc -E - >/dev/null 2>&1; then
@@ -135,11 +143,12 @@ set_up_cli() {
 suite_of() {
   case $1 in
     python) suite=("$here/.venv/bin/python" "$here/python/suite.py") ;;
-    node)
+    paho) suite=("$here/.venv/bin/python" "$here/python/mqtt.py") ;;
+    node | mqttjs)
       suite=(node)
       # The client needs the global `crypto`, which Node has by default since 19 (Debian 12 has 18).
       [ "$(node --print 'typeof globalThis.crypto')" = object ] || suite+=(--experimental-global-webcrypto)
-      suite+=("$here/node/suite.js")
+      if [ "$1" = node ]; then suite+=("$here/node/suite.js"); else suite+=("$here/node/mqtt.js"); fi
       ;;
     c) suite=("$built/suite-c") ;;
     rust) suite=("$root/target/debug/trunkline-client-rust") ;;
@@ -171,6 +180,9 @@ trap 'rm -f "$output" "$settings"' EXIT
 # How this server is told to leave soon after a signal. nats-server has no flags for that, and takes no duration under
 # 30 s from its configuration file, but closes at least one connection a second.
 if [ "$(basename "$server")" = nats-server ]; then
+  for language in "${languages[@]}"; do
+    [[ $language != paho && $language != mqttjs ]] || skip "nats-server has no MQTT 5"
+  done
   printf 'lame_duck_duration: "30s"\nlame_duck_grace_period: "300ms"\n' >"$settings"
   export LAME_DUCK_FLAGS="-c $settings"
 else

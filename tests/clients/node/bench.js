@@ -8,6 +8,7 @@ import { isDeepStrictEqual, inspect } from "node:util";
 import { connect } from "@nats-io/transport-node";
 
 const WAIT_MS_MAX = 10_000;
+const BEHAVIOUR_MS_MAX = 30_000;
 
 /** The server, or the client talking to it, did something else than promised. */
 export class Failure extends Error {}
@@ -160,4 +161,42 @@ export function collect(connection, subject, options = {}) {
       await eventually(() => seen.length >= count, () => `${what}: ${count} messages; ${seen.length} so far`);
     },
   };
+}
+
+/** Runs one behaviour; gives the reason of its failure, or undefined. */
+async function run(behaviour, command) {
+  const bench = new Bench(command);
+  try {
+    await within(behaviour(bench), behaviour.name, BEHAVIOUR_MS_MAX);
+    for (const server of bench.servers) check(server.alive(), "the server died");
+    return undefined;
+  } catch (error) {
+    const logs = bench.servers.map((server) => server.logTail()).join("\n");
+    return `${error instanceof Failure ? error.message : error.stack}\n${logs}`;
+  } finally {
+    await bench.close();
+  }
+}
+
+/** Runs the behaviours with the server of the command line, prints the results, and exits. */
+export async function runAll(suite, behaviours) {
+  const command = process.argv.slice(2);
+  if (command.length === 0) {
+    console.error(`usage: node ${process.argv[1]} SERVER_BINARY [server flags...]`);
+    process.exit(2);
+  }
+  let failed = 0;
+  for (const behaviour of behaviours) {
+    const started = performance.now();
+    const reason = await run(behaviour, command);
+    const took = `${((performance.now() - started) / 1000).toFixed(2)} s`;
+    if (reason === undefined) {
+      console.log(`ok   ${suite.padEnd(7)} ${behaviour.name} (${took})`);
+    } else {
+      failed++;
+      console.log(`FAIL ${suite.padEnd(7)} ${behaviour.name} (${took}): ${reason}`);
+    }
+  }
+  console.log(`${suite}: ${behaviours.length - failed} passed, ${failed} failed`);
+  process.exit(failed === 0 ? 0 : 1);
 }

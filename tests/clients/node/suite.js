@@ -8,7 +8,7 @@
 
 import { isDeepStrictEqual, inspect } from "node:util";
 import { AuthorizationError, NoRespondersError, headers as newHeaders } from "@nats-io/transport-node";
-import { Bench, Failure, check, checkEqual, collect, eventually, numbers, pause, within } from "./bench.js";
+import { Failure, check, checkEqual, collect, eventually, numbers, pause, runAll, within } from "./bench.js";
 import {
   acknowledgements,
   key_value,
@@ -21,7 +21,6 @@ import {
   streams,
 } from "./jetstream.js";
 
-const BEHAVIOUR_MS_MAX = 30_000;
 const FLOW_MESSAGES = 100_000;
 const MIB = 1024 * 1024;
 
@@ -406,37 +405,4 @@ const BEHAVIOURS = [
   stored_and_killed,
 ];
 
-/** Runs one behaviour; gives the reason of its failure, or undefined. */
-async function run(behaviour, command) {
-  const bench = new Bench(command);
-  try {
-    await within(behaviour(bench), behaviour.name, BEHAVIOUR_MS_MAX);
-    for (const server of bench.servers) check(server.alive(), "the server died");
-    return undefined;
-  } catch (error) {
-    const logs = bench.servers.map((server) => server.logTail()).join("\n");
-    return `${error instanceof Failure ? error.message : error.stack}\n${logs}`;
-  } finally {
-    await bench.close();
-  }
-}
-
-const command = process.argv.slice(2);
-if (command.length === 0) {
-  console.error("usage: node suite.js SERVER_BINARY [server flags...]");
-  process.exit(2);
-}
-let failed = 0;
-for (const behaviour of BEHAVIOURS) {
-  const started = performance.now();
-  const reason = await run(behaviour, command);
-  const took = `${((performance.now() - started) / 1000).toFixed(2)} s`;
-  if (reason === undefined) {
-    console.log(`ok   node    ${behaviour.name} (${took})`);
-  } else {
-    failed++;
-    console.log(`FAIL node    ${behaviour.name} (${took}): ${reason}`);
-  }
-}
-console.log(`node: ${BEHAVIOURS.length - failed} passed, ${failed} failed`);
-process.exit(failed === 0 ? 0 : 1);
+await runAll("node", BEHAVIOURS);

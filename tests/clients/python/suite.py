@@ -471,22 +471,22 @@ async def run(behaviour, command):
         await bench.close()
 
 
-async def main(command):
+async def main(command, name, behaviours):
     failed = 0
-    for behaviour in BEHAVIOURS:
+    for behaviour in behaviours:
         started = time.monotonic()
         reason = await run(behaviour, command)
         took = f"{time.monotonic() - started:.2f} s"
         if reason is None:
-            print(f"ok   python  {behaviour.__name__} ({took})", flush=True)
+            print(f"ok   {name:7} {behaviour.__name__} ({took})", flush=True)
         else:
             failed += 1
-            print(f"FAIL python  {behaviour.__name__} ({took}): {reason}", flush=True)
-    print(f"python: {len(BEHAVIOURS) - failed} passed, {failed} failed", flush=True)
+            print(f"FAIL {name:7} {behaviour.__name__} ({took}): {reason}", flush=True)
+    print(f"{name}: {len(behaviours) - failed} passed, {failed} failed", flush=True)
     return 1 if failed else 0
 
 
 if __name__ == "__main__":
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    sys.exit(asyncio.run(main(sys.argv[1:])))
+    sys.exit(asyncio.run(main(sys.argv[1:], "python", BEHAVIOURS)))
