@@ -425,16 +425,17 @@ impl Keeper {
         let (has_window, wall) = (self.sessions[key].has_window(), io.time.wall);
         let flow = self.sessions[key].flow.get_or_insert_default();
         let walk = flow.walks.front_mut().expect("the caller has looked");
-        let Some(sequence) = walk.found.last().copied() else {
+        let Some((listed, subject)) = walk.found.last().copied() else {
             if let Some(at) = &mut walk.at {
                 let mut subjects = Vec::new();
                 walk.at = (!io.log.subjects(&walk.filter, at, &mut subjects)).then_some(*at);
                 io.log.meter.count(subjects.len() * price::NODE);
-                let states = subjects
+                let lasts = subjects
                     .into_iter()
-                    .filter_map(|id| io.log.subject_state(id));
-                walk.found.extend(states.map(|state| state.last));
-                walk.found.sort_unstable_by(|one, other| other.cmp(one));
+                    .filter_map(|id| Some((io.log.subject_state(id)?.last, id)));
+                walk.found.extend(lasts);
+                walk.found
+                    .sort_unstable_by(|one, other| other.0.cmp(&one.0));
             } else {
                 flow.walks.pop_front();
                 self.tell(key, |handle| News::Walked { handle });
@@ -444,9 +445,13 @@ impl Keeper {
         if flow.awaits_drain || !has_window && walk.subscribed.options.qos() > 0 {
             return Step::Idle;
         }
+        // A message that has replaced the listed one may have passed before the subscription.
+        let state = io.log.subject_state(subject);
+        let sequence = state.map_or(listed, |state| state.last);
         let stored = match io.log.get(sequence) {
             Lookup::Reading => return Step::Reading,
-            Lookup::Ready(stored) => Some(stored),
+            // The number of a subject that has ended may be that of another one by now.
+            Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
             Lookup::Gone | Lookup::Damaged => None,
         };
         walk.found.pop();

@@ -5,7 +5,7 @@
 
 use super::Key;
 use super::records::{NEVER, Note, Record, Sent, Subscription, Terms, Will, packed};
-use crate::store::{Filter, SavedState, Sequence};
+use crate::store::{Filter, SavedState, Sequence, SubjectId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
@@ -59,7 +59,7 @@ pub(super) struct Walk {
     /// Where the search goes on. `None` when it is done.
     pub(super) at: Option<u32>,
     /// The next one is the last.
-    pub(super) found: Vec<Sequence>,
+    pub(super) found: Vec<(Sequence, SubjectId)>,
 }
 
 #[derive(Debug, Default)]
