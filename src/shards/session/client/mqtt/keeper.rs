@@ -449,7 +449,12 @@ impl Client {
                 router.counters.dropped_unfit += u64::from(is_allowed);
                 if kept.qos > 0 {
                     let token = self.device().token;
-                    return self.tell_keeper(&Request::Done { token, id: kept.id }, context);
+                    // The client may keep the identifier of a first copy until it is released.
+                    let request = match kept.qos == 2 && kept.is_duplicate {
+                        true => Request::Received { token, id: kept.id },
+                        false => Request::Done { token, id: kept.id },
+                    };
+                    return self.tell_keeper(&request, context);
                 }
             }
             Some(Taken::Received) => {
