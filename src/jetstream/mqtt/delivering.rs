@@ -448,17 +448,6 @@ impl Keeper {
         // A message that has replaced the listed one may have passed before the subscription.
         let state = io.log.subject_state(subject);
         let sequence = state.map_or(listed, |state| state.last);
-        if !io.log.contains(sequence)
-            && let Some(state) = io
-                .log
-                .subject_state(subject)
-                .filter(|it| it.last > sequence)
-        {
-            // It was replaced, perhaps by a message that went out before the subscription.
-            walk.found.pop();
-            walk.found.push((state.last, subject));
-            return Step::Done;
-        }
         let stored = match io.log.get(sequence) {
             Lookup::Reading => return Step::Reading,
             // The number of a subject that has ended may be that of another one by now.
@@ -466,8 +455,6 @@ impl Keeper {
             Lookup::Gone | Lookup::Damaged => None,
         };
         walk.found.pop();
-        // Another subject may have got the id.
-        let stored = stored.filter(|stored| stored.subject.starts_with(RETAINED));
         let message = stored.and_then(|stored| Loaded::of(&stored, wall));
         let Some(message) = message.filter(|it| topic::matches(&walk.pattern, it.content.subject))
         else {

@@ -123,7 +123,10 @@ export class Rates {
 /** @param {number | null} rate */
 export const rateText = rate => rate === null ? "–" : count(rate);
 
-// The library of a connection. An MQTT client names none.
+/**
+ * The library of a connection. An MQTT client names none.
+ * @param {{ type?: string, lang?: string, version?: string }} one
+ */
 export function client(one) {
   return one.type === "mqtt" ? "MQTT" : [one.lang, one.version].filter(Boolean).join(" ");
 }
