@@ -12,7 +12,7 @@ use trunkline_configuration::base::clock::Now;
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A server repeats its offers with each beat, until they are taken or it withdraws them.
-const OFFER_FOR: Duration = Duration::from_secs(10);
+pub(super) const OFFER_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Offers {
@@ -30,6 +30,11 @@ fn key(account: &str, name: &str) -> (String, String) {
 impl Offers {
     pub(super) fn is_empty(&self) -> bool {
         self.copies.is_empty()
+    }
+
+    /// Of all streams.
+    pub(super) fn copy_count(&self) -> usize {
+        self.copies.values().map(BTreeMap::len).sum()
     }
 
     pub(super) fn has(&self, account: &str, name: &str) -> bool {

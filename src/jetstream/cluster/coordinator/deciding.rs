@@ -424,7 +424,7 @@ impl Coordinator {
         }
         // An empty stream must not take the name of one that waits for its adoption.
         let is_offered = |lead: &Lead| lead.offers.has(&asked.account, &config.name);
-        if self.lead.as_deref().is_some_and(is_offered) {
+        if self.lead.as_deref().is_some_and(is_offered) || self.awaits_offers() {
             return Ok(Outcome::Later);
         }
         self.check_account(&asked.account, &config, &tier, &[])?;

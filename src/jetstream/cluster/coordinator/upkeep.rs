@@ -184,6 +184,21 @@ impl Coordinator {
         new.into_iter().for_each(|new| draft.put(new));
     }
 
+    /// Whether servers have said that they have streams to offer, and a new leader has yet to hear
+    /// their names.
+    pub(super) fn awaits_offers(&self) -> bool {
+        self.lead.as_deref().is_some_and(|lead| {
+            let age = self
+                .time
+                .wall
+                .saturating_sub(lead.since.nanos().unsigned_abs());
+            let announced = self.servers.up().map(|(_, beat)| beat.offers);
+            u128::from(age) < offers::OFFER_FOR.as_nanos()
+                && announced.fold(self.own_offers(), usize::saturating_add)
+                    > lead.offers.copy_count()
+        })
+    }
+
     fn review_offers(&mut self) {
         if self.lead.as_ref().is_none_or(|lead| lead.offers.is_empty()) {
             return;
