@@ -41,7 +41,10 @@ fn await_catalog(nodes: &[&Node]) -> String {
 #[track_caller]
 fn await_place(client: &mut ApiClient, stream: &str, name: &str, replicas: usize) {
     eventually(&format!("{stream} is in {name}"), || {
-        let cluster = client.api(&format!("STREAM.INFO.{stream}"), "")["cluster"].take();
+        // A request can be lost while the stream changes its leader.
+        let subject = format!("$JS.API.STREAM.INFO.{stream}");
+        let answer = client.try_request(&subject, Duration::from_secs(5));
+        let cluster = answer?.json()["cluster"].take();
         let others = cluster["replicas"].as_array().into_iter().flatten();
         let servers: Vec<_> = others
             .map(|it| &it["name"])

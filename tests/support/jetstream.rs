@@ -136,6 +136,26 @@ impl ApiClient {
         }
     }
 
+    /// Sends an empty request, and fails if nothing comes for the time `within`.
+    pub(crate) fn try_request(
+        &mut self,
+        subject: &str,
+        within: Duration,
+    ) -> Result<Message, &'static str> {
+        self.requests += 1;
+        let reply = format!("{}.{}", self.inbox, self.requests);
+        self.send(subject, &reply, &[], b"");
+        let mut earlier = std::mem::take(&mut self.others);
+        let answer = loop {
+            match self.next_within(within) {
+                Some(message) if message.subject != reply => earlier.push_back(message),
+                answer => break answer,
+            }
+        };
+        self.others = earlier;
+        answer.ok_or("no answer")
+    }
+
     /// Asks `$JS.API.<request>`. The answer may be an error.
     pub(crate) fn api(&mut self, request: &str, body: &str) -> Value {
         self.request(&format!("$JS.API.{request}"), &[], body.as_bytes())

@@ -435,7 +435,7 @@ impl Keeper {
                     .filter_map(|id| Some((io.log.subject_state(id)?.last, id)));
                 walk.found.extend(lasts);
                 walk.found
-                    .sort_unstable_by(|one, other| other.0.cmp(&one.0));
+                    .sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
             } else {
                 flow.walks.pop_front();
                 self.tell(key, |handle| News::Walked { handle });

@@ -62,8 +62,8 @@ struct Reader {
 }
 
 impl Export {
-    /// `keeper` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty. `now`
-    /// is the time of day in nanoseconds.
+    /// `keeper` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
+    /// `now` is the time of day in nanoseconds.
     pub fn new(part: Part, (log, keeper): (&Log, &PortableStream), domain: &str, now: u64) -> Self {
         let mut own = Export {
             part,

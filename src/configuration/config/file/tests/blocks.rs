@@ -666,6 +666,8 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "certificate" => ("tls { certs: [{", "}] }"),
         "websocket" => ("websocket {", "}"),
         "websocket_authorization" => ("websocket { authorization {", "} }"),
+        "mqtt" => ("mqtt { port: 1\n", "}"),
+        "mqtt_authorization" => ("mqtt { port: 1, authorization {", "} }"),
         "proxies" => ("proxies {", "}"),
         "proxy" => ("proxies { trusted: [{", "}] }"),
         "resolver" => ("resolver {", "}"),
