@@ -253,7 +253,19 @@ fn the_pages_are_those_of_nats_server() {
 fn metrics_and_the_dashboard_show_the_traffic_of_links() {
     let scene = Scene::of_trunklines();
     let _clients = scene.talk();
-    let samples = samples(&scene.hub);
+    // On a busy machine, this gauge can lag behind the link.
+    let samples = crate::support::cluster::eventually("the gateway is up", || {
+        let all = samples(&scene.hub);
+        let is_down = |(key, value): (&String, &f64)| {
+            key.starts_with("trunkline_gateway_up{")
+                && key.contains("gateway=\"west\"")
+                && *value < 1.0
+        };
+        match all.iter().any(is_down) {
+            true => Err("it is down".to_owned()),
+            false => Ok(all),
+        }
+    });
     let of = |name: &str, label: &str| {
         let is_it = |(key, _): &(&String, &f64)| {
             key.starts_with(&format!("{name}{{")) && key.contains(label)
