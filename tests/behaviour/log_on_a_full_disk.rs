@@ -33,16 +33,16 @@ fn the_log_contains_whole_lines(shards: u32) {
     assert!(server.logs_within(why, TEST_TIMEOUT), "{}", server.log());
     let said = server.log();
     assert_eq!(said.matches(why).count(), 1, "it is told once: {said}");
-    let is_counted = || {
+    let dropped = || {
         let page = http::get(server.monitor(), "/metrics")
             .expect("the server replies")
             .text();
         let lost = page
             .lines()
             .find(|line| line.starts_with("trunkline_log_lines_dropped_total"));
-        let lost = lost.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-        lost.is_some_and(|lost| lost > 0.0)
+        lost.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
     };
+    let is_counted = || dropped().is_some_and(|lost| lost > 0.0);
     assert!(wait_until(TEST_TIMEOUT, is_counted), "the loss is counted");
     let before = whole_lines(&log);
     assert!(before.len() > 5, "{before:?}");
@@ -55,6 +55,13 @@ fn the_log_contains_whole_lines(shards: u32) {
             return true;
         }
         if is_full() {
+            // To take back a part of a line needs two calls, between which nobody may cut the file.
+            let is_quiet = || {
+                let before = dropped();
+                std::thread::sleep(std::time::Duration::from_millis(100));
+                dropped() == before
+            };
+            assert!(wait_until(TEST_TIMEOUT, is_quiet), "the log comes to rest");
             let file = OpenOptions::new().write(true).truncate(true).open(&log);
             file.expect("emptied");
         }

@@ -107,6 +107,11 @@ impl LogFile {
                     self.failure = Some(io::ErrorKind::StorageFull.into());
                     break;
                 }
+                // The file was emptied between two writes, and would begin inside a line.
+                Ok(more) if taken > 0 && self.has_only(more) => {
+                    self.shorten(more);
+                    taken = whole_lines(&lines[..taken]);
+                }
                 Ok(more) => taken += more,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
@@ -117,13 +122,17 @@ impl LogFile {
         }
         let whole = match taken == lines.len() {
             true => taken,
-            false => memchr::memrchr(b'\n', &lines[..taken]).map_or(0, |end| end + 1),
+            false => whole_lines(&lines[..taken]),
         };
         if whole < taken {
             self.shorten(taken - whole);
         }
         self.size_bytes += whole as u64;
         whole
+    }
+
+    fn has_only(&self, bytes: usize) -> bool {
+        (self.file.metadata()).is_ok_and(|it| it.is_file() && it.len() == bytes as u64)
     }
 
     /// Removes so many bytes from the end. It asks for the size of the file, because another
@@ -282,6 +291,11 @@ fn is_moment(text: &str) -> bool {
 
 /// The mode of nats-server's log files.
 const LOG_FILE_MODE: u32 = 0o640;
+
+/// The length of `text` up to its last line break.
+fn whole_lines(text: &[u8]) -> usize {
+    memchr::memrchr(b'\n', text).map_or(0, |end| end + 1)
+}
 
 #[cfg(test)]
 mod tests {
