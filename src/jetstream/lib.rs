@@ -11,6 +11,7 @@
 //! | `replica` | keeps a log in step with those on other servers |
 //! | `consensus` | Raft groups |
 //! | `mqtt` | the keeper of MQTT sessions, retained messages and wills |
+//! | `streaming` | serves the clients of NATS Streaming from streams and consumers |
 //! | `foreign` | the files of nats-server, for import and export |
 //! | `codec` | numbers and strings in entries and frames |
 //! | `account_directory` | the name of an account's directory |
@@ -51,6 +52,7 @@ pub mod replica;
 pub mod schedule;
 pub mod store;
 pub mod stream;
+pub mod streaming;
 
 #[cfg(test)]
 mod tests;

@@ -50,6 +50,7 @@ impl Account {
             unknown_fields: UnknownFields::Refuse,
             max_payload: 1 << 20,
             site: None,
+            streaming: None,
             limits: ServerLimits::default(),
             capacity: Arc::new(Capacity::new(1 << 40, 1 << 40)),
         });

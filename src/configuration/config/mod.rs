@@ -32,6 +32,7 @@ pub mod reference;
 pub mod reload;
 pub mod size;
 mod source;
+pub mod streaming;
 pub mod subjects;
 pub mod system_names;
 pub mod table;

@@ -34,6 +34,7 @@ use super::mqtt::Mqtt;
 use super::pin::Pin;
 use super::placement::Placement;
 use super::source::ConfigFile;
+use super::streaming::Streaming;
 use super::tls::Tls;
 use super::websocket::{HttpGateway, Websocket};
 use crate::base::ids::AccountId;
@@ -42,6 +43,7 @@ use crate::model::{Account, Auth, Callout, Secret};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use draft::Draft;
@@ -71,6 +73,8 @@ options! {
         pub cluster_name_without_port: Option<String>,
         /// `memory_limit`, or what the server has found at its start.
         pub memory: MemoryBudget,
+        /// `None` unless the clients of NATS Streaming are served.
+        pub streaming: Option<Arc<Streaming>>,
     }
 
     Server {

@@ -14,6 +14,7 @@ use super::errors::ApiError;
 use super::json::{self, UnknownFields};
 use serde::Serialize;
 use std::sync::Arc;
+use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::subject::tokens;
 
 pub use backups::{
@@ -40,6 +41,7 @@ pub struct Server {
     pub domain: String,
     /// Tells this JetStream from those behind its links. `None` without links.
     pub site: Option<u32>,
+    pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,
     pub limits: ServerLimits,
     /// Bytes of the largest message that a client can send.

@@ -328,6 +328,7 @@ fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
         unknown_fields: UnknownFields::Refuse,
         max_payload: 1 << 20,
         site: None,
+        streaming: None,
         limits: ServerLimits::default(),
         capacity,
     };

@@ -28,6 +28,7 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
         unknown_fields: UnknownFields::Refuse,
         max_payload: 1 << 20,
         site: None,
+        streaming: None,
         limits,
         capacity: Arc::default(),
     });

@@ -13,6 +13,7 @@
 //! | [`headers`] | header blocks |
 //! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
 //! | [`mqtt`] | MQTT 3.1.1 and 5 |
+//! | [`streaming`] | the messages of NATS Streaming |
 
 pub mod connect;
 pub mod dialect;
@@ -25,3 +26,4 @@ pub mod parser;
 pub mod refused;
 pub mod reply;
 pub mod route;
+pub mod streaming;

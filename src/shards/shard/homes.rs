@@ -409,6 +409,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
         version: settings.info.version.clone(),
         domain: options.domain.clone(),
         site: settings.options.mqtt_site(&settings.info.server_name),
+        streaming: settings.options.streaming.clone(),
         unknown_fields: match options.strict {
             true => UnknownFields::Refuse,
             false => UnknownFields::Ignore,

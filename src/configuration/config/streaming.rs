@@ -1,0 +1,75 @@
+//! How the server serves the clients of NATS Streaming.
+//!
+//! *Control path.* Pure.
+
+use crate::subject::matches;
+use std::time::Duration;
+
+/// The block `streaming`. Its defaults are those of nats-streaming-server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Streaming {
+    pub cluster_id: String,
+    pub discover_prefix: String,
+    /// Begins the subjects of the channels' streams.
+    pub subject_prefix: String,
+    /// The name of the account whose clients it serves.
+    pub account: String,
+    pub is_in_memory: bool,
+    pub replicas: u8,
+    pub heartbeat_interval: Duration,
+    pub heartbeat_timeout: Duration,
+    /// One more failure in a row closes the client.
+    pub heartbeat_failures_max: u32,
+    /// A duplicate durable closes the earlier subscription, and is not refused.
+    pub replaces_durables: bool,
+    /// 0 is unlimited.
+    pub max_channels: u64,
+    pub limits: ChannelLimits,
+    /// Patterns of channels with limits of their own, in which nothing is left to inherit. Of those
+    /// that match a channel, the last one holds.
+    pub channels: Vec<(String, ChannelLimits)>,
+}
+
+/// Of each, 0 is unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChannelLimits {
+    pub max_subscriptions: u64,
+    pub max_msgs: u64,
+    pub max_bytes: u64,
+    pub max_age: Duration,
+    pub max_inactivity: Duration,
+}
+
+impl Default for Streaming {
+    fn default() -> Streaming {
+        Streaming {
+            cluster_id: "test-cluster".into(),
+            discover_prefix: "_STAN.discover".into(),
+            subject_prefix: "STAN".into(),
+            account: "$G".into(),
+            is_in_memory: true,
+            replicas: 1,
+            heartbeat_interval: Duration::from_secs(30),
+            heartbeat_timeout: Duration::from_secs(10),
+            heartbeat_failures_max: 10,
+            replaces_durables: false,
+            max_channels: 100,
+            limits: ChannelLimits {
+                max_subscriptions: 1000,
+                max_msgs: 1_000_000,
+                max_bytes: 1_024_000_000,
+                max_age: Duration::ZERO,
+                max_inactivity: Duration::ZERO,
+            },
+            channels: Vec::new(),
+        }
+    }
+}
+
+impl Streaming {
+    pub fn limits_of(&self, channel: &str) -> ChannelLimits {
+        let mut own = self.channels.iter().rev();
+        own.find(|(pattern, _)| matches(pattern.as_bytes(), channel.as_bytes()))
+            .map_or(self.limits, |(_, limits)| *limits)
+    }
+}

@@ -1,0 +1,4 @@
+//! Serves the clients of NATS Streaming from streams and consumers.
+
+pub mod mapping;
+pub mod report;
