@@ -10,6 +10,7 @@
 //!
 //! - [`jetstream`] has a server that keeps its store over restarts, and a client of its API.
 //! - [`cluster`] has several such servers with routes between them.
+//! - [`streaming`] has a server and a client of NATS Streaming.
 //! - [`actors`] are clients that publish, subscribe and count on threads of their own.
 //! - [`peer`] plays another server of a cluster.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
@@ -35,6 +36,7 @@ mod log;
 pub(crate) mod peer;
 mod port;
 mod server;
+pub(crate) mod streaming;
 mod tls;
 pub(crate) mod tokens;
 pub(crate) mod websocket;

@@ -46,16 +46,9 @@ impl Launch {
     pub(crate) fn trunkline(shards: u32) -> Self {
         let program = env::var_os("TRUNKLINE")
             .map_or_else(|| env!("CARGO_BIN_EXE_trunkline").into(), PathBuf::from);
-        Self {
-            program,
-            flags: Vec::new(),
-            config: String::new(),
-            chooses_address: false,
-            prelude: None,
-            hindrance: None,
-        }
-        .flags(["--shards", &shards.to_string(), "--placement", "spread"])
-        .flags(env::var("TRUNKLINE_IO").map(|io| format!("--io={io}")))
+        Self::of(program)
+            .flags(["--shards", &shards.to_string(), "--placement", "spread"])
+            .flags(env::var("TRUNKLINE_IO").map(|io| format!("--io={io}")))
     }
 
     /// The real `nats-server`: the program in `$NATS_SERVER`, or the first one on the `PATH`. The
@@ -71,14 +64,23 @@ impl Launch {
                 program.display()
             ));
         }
-        Ok(Self {
+        Ok(Self::of(program))
+    }
+
+    /// The real `nats-streaming-server`, if `$NATS_STREAMING_SERVER` names it.
+    pub(crate) fn nats_streaming_server() -> Option<Self> {
+        env::var_os("NATS_STREAMING_SERVER").map(|program| Self::of(program.into()))
+    }
+
+    fn of(program: PathBuf) -> Self {
+        Self {
             program,
             flags: Vec::new(),
             config: String::new(),
             chooses_address: false,
             prelude: None,
             hindrance: None,
-        })
+        }
     }
 
     /// Whether this starts Trunkline, for checks of what nats-server does not promise.
