@@ -109,7 +109,7 @@ fn server_action(pid: i32) -> Option<Action> {
     let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
     let words: Vec<OsString> = words.map(|word| OsStr::from_bytes(word).into()).collect();
     let (identity, arguments) = Identity::from_command_line(&words);
-    let action = parse_command_line(&identity, arguments).ok()?;
+    let action = parse_command_line(&identity, arguments, &ProcessSurroundings).ok()?;
     match &action {
         Action::Run(_) => Some(action),
         Action::Configure(request) if !request.check_only => Some(action),

@@ -27,7 +27,7 @@ fn main() -> ExitCode {
     memory::save_address_space();
     let words: Vec<OsString> = std::env::args_os().collect();
     let (identity, arguments) = Identity::from_command_line(&words);
-    let action = match parse_command_line(&identity, arguments) {
+    let action = match parse_command_line(&identity, arguments, &ProcessSurroundings) {
         Ok(action) => action,
         Err(error) => {
             eprintln!("{error}");

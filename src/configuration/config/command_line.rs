@@ -19,9 +19,10 @@ use super::flags::{Flag, Flags};
 use super::help::{dashed, help_text, tls_help_text};
 use super::identity::Identity;
 use super::io::Io;
+use super::language::Surroundings;
 use super::pin::Pin;
 use super::table::{
-    Draft, OptionKind, Options, Request, ValueError, find_flag, parse_switch, rows,
+    Draft, OptionKind, Options, Request, STREAMING, ValueError, find_flag, parse_switch, rows,
 };
 use crate::base::go_text::go_quote;
 use clap::{Arg, ArgAction, Command};
@@ -133,13 +134,26 @@ impl std::error::Error for CommandLineError {}
 pub fn parse_command_line(
     identity: &Identity,
     arguments: &[OsString],
+    surroundings: &dyn Surroundings,
 ) -> Result<Action, CommandLineError> {
     let named = |text| CommandLineError(format!("{}: {text}", identity.program));
-    action(identity, arguments).map_err(named)
+    action(identity, arguments, surroundings).map_err(named)
 }
 
-fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String> {
-    let (flags, mut words) = flags(normalise(arguments)?)?;
+fn action(
+    identity: &Identity,
+    arguments: &[OsString],
+    surroundings: &dyn Surroundings,
+) -> Result<Action, String> {
+    let (mut flags, mut words) = flags(normalise(arguments)?)?;
+    let is_of_streaming = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
+    let has_streaming = identity.is_streaming_server() || flags.iter().any(is_of_streaming);
+    // On a command line of nats-streaming-server, this flag limits a channel, not a NATS client.
+    if has_streaming && let Some(of_channel) = find_flag("msu") {
+        for flag in flags.iter_mut().filter(|flag| flag.name == "max_subs") {
+            flag.row = of_channel;
+        }
+    }
     let mut draft = Draft::default();
     let mut requests = Requests::default();
     for flag in &flags {
@@ -187,8 +201,14 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
     if let Some(text) = requests.signal {
         return parse_signal(&text).map(Action::Signal);
     }
-    if let Some(path) = requests.config {
+    // As in nats-streaming-server, a single file is for both the server and streaming.
+    if let Some(path) = requests
+        .config
+        .or_else(|| requests.streaming_config.clone())
+    {
         return Ok(Action::Configure(Box::new(FileRequest {
+            streaming_path: requests.streaming_config.filter(|own| *own != path),
+            has_streaming,
             path,
             check_only: requests.check,
             flags: Flags(flags),
@@ -198,6 +218,8 @@ fn action(identity: &Identity, arguments: &[OsString]) -> Result<Action, String>
         let text = "must specify [-c, --config] option to check configuration file syntax";
         return Err(text.to_owned());
     }
+    draft.streaming.is_on = has_streaming;
+    draft.streaming.read_key_variable(surroundings);
     draft
         .finish()
         .map(|options| Action::Run(Box::new(options)))
@@ -222,6 +244,7 @@ fn directory_to_measure(words: &[String]) -> Result<Option<String>, String> {
 #[derive(Debug, Default)]
 struct Requests {
     config: Option<String>,
+    streaming_config: Option<String>,
     check: bool,
     help: bool,
     tls_help: bool,
@@ -240,6 +263,8 @@ impl Requests {
             Request::Check => self.check = switch()?,
             Request::Config if flag.value.is_empty() => self.config = None,
             Request::Config => self.config = Some(flag.value.clone()),
+            Request::StreamingConfig if flag.value.is_empty() => self.streaming_config = None,
+            Request::StreamingConfig => self.streaming_config = Some(flag.value.clone()),
             Request::Signal if flag.value.is_empty() => self.signal = None,
             Request::Signal => self.signal = Some(flag.value.clone()),
         }
@@ -342,7 +367,12 @@ fn command() -> Command {
 fn unknown_flag(name: &str) -> String {
     let mut text = format!("flag provided but not defined: -{name}");
     let nearest = rows()
-        .filter(|row| !matches!(row.kind, OptionKind::Unsupported { .. }))
+        .filter(|row| {
+            !matches!(
+                row.kind,
+                OptionKind::Unsupported { .. } | OptionKind::Replaced { .. }
+            )
+        })
         .flat_map(|row| row.flags)
         .map(|known| (strsim::damerau_levenshtein(name, known), known))
         .filter(|(distance, known)| *distance <= known.len() / 3)
@@ -364,6 +394,7 @@ fn bad_value(flag: &Flag, error: &ValueError) -> String {
         }
         ValueError::Invalid(reason) => format!("invalid value {value} for flag -{name}: {reason}"),
         ValueError::Unsupported => format!("{} is not supported yet", dashed(name)),
+        ValueError::Replaced(instead) => format!("{} is not supported: {instead}", dashed(name)),
     }
 }
 

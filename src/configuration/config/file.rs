@@ -35,6 +35,7 @@ mod operators;
 mod permissions;
 mod proxies;
 mod store_keys;
+mod streaming;
 mod tls;
 mod unused;
 mod users;
@@ -67,6 +68,10 @@ pub struct FileRequest {
     /// Only check whether the file is valid.
     pub check_only: bool,
     pub(super) flags: Flags,
+    /// A flag or the name of the program has turned streaming on.
+    pub(super) has_streaming: bool,
+    /// The file of `-sc`, if it is not `path`.
+    pub(super) streaming_path: Option<String>,
 }
 
 /// The options of a configuration file.
@@ -84,6 +89,8 @@ impl FileRequest {
             path: path.to_owned(),
             check_only: false,
             flags: Flags::default(),
+            has_streaming: false,
+            streaming_path: None,
         }
     }
 
@@ -106,16 +113,24 @@ impl FileRequest {
         surroundings: &dyn Surroundings,
         known: &[Account],
     ) -> Result<Configured, Vec<Fault>> {
-        let document = parse(&self.path, surroundings).map_err(|fault| vec![fault])?;
+        let parsed = |path| parse(path, surroundings).map_err(|fault| vec![fault]);
+        let document = parsed(&self.path)?;
+        let of_streaming = self.streaming_path.as_deref().map(parsed).transpose()?;
         let mut reader = Reader::new(&document, known, surroundings);
         if document.root.is_empty() {
             let text = format!("{}: config has no values or is empty", self.path);
             reader.warnings.push(Fault::general(text));
         }
-        reader.section("", &document.root);
+        reader.draft.streaming.is_on = self.has_streaming;
+        match &of_streaming {
+            Some(own) => reader.read_separate_files(own),
+            None => reader.read_shared_file(),
+        }
         reader.settle();
         self.flags.apply(&mut reader.draft);
+        reader.draft.streaming.read_key_variable(surroundings);
         reader.note_missing_jetstream();
+        reader.note_unused_directory();
         let finished = std::mem::take(&mut reader.draft).finish();
         if reader.faults.is_empty()
             && let Err(contradiction) = &finished
@@ -276,13 +291,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads all keys of a map of options. `section` is empty for the whole file.
-    fn section(&mut self, section: &str, map: &'a Map) {
-        for (key, entry) in map.in_order() {
+    /// Reads entries of a map of options. `section` is empty for the top level.
+    fn options_of(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) {
+        for (key, entry) in entries {
             let path = path(section, key);
             if is_section(&path) {
                 match &entry.value {
-                    Value::Map(map) => self.section(&path, map),
+                    Value::Map(map) => self.options_of(&path, map.in_order()),
                     other => self.fault(entry.position, wrong_type(key, "a map", other)),
                 }
             } else if let Some(row) = find_key(&path) {
@@ -307,8 +322,12 @@ impl<'a> Reader<'a> {
     /// The parts of a block in the order of the file. Unknown parts, and parts with a value of the
     /// wrong type, are faults and left out.
     fn parts(&mut self, section: &str, map: &'a Map) -> Vec<Field<'a>> {
+        self.parts_of(section, map.in_order())
+    }
+
+    fn parts_of(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) -> Vec<Field<'a>> {
         let mut parts = Vec::new();
-        for (key, entry) in map.in_order() {
+        for (key, entry) in entries {
             let path = path(section, key);
             match find_key(&path) {
                 None => self.unknown(section, &path, key, entry),

@@ -38,6 +38,7 @@ impl Draft {
             jetstream_on,
             mut jetstream,
             store_dir,
+            streaming,
             mut cluster,
             cluster_port,
         } = self;
@@ -86,12 +87,23 @@ impl Draft {
         if store_dir.is_some() {
             jetstream.store_dir = store_dir;
         }
-        options.jetstream = jetstream_on.then_some(jetstream);
+        let of_streaming = |text| Contradiction {
+            keys: &["streaming"],
+            text,
+        };
+        if streaming.is_on {
+            streaming.prepare(&mut jetstream).map_err(of_streaming)?;
+        }
+        options.jetstream = (jetstream_on || streaming.is_on).then_some(jetstream);
         name_cluster(&options, &mut cluster, cluster_port)?;
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port)?;
         sync_always_in_cluster(&mut options);
         give_jetstream_to_global_account(&mut options);
+        if streaming.is_on {
+            let finished = streaming.finish(&mut options).map_err(of_streaming)?;
+            options.streaming = Some(Arc::new(finished));
+        }
         map_domain(&mut options);
         map_default_domains(&mut options);
         options.trace_verbose &= options.trace;

@@ -3,7 +3,7 @@
 //! *Control path.* Pure.
 
 use super::identity::Identity;
-use super::table::{Group, Row, TABLE, rows};
+use super::table::{Group, Row, rows};
 use super::tls::{CIPHER_SUITES, CURVES, available};
 use std::fmt::Write;
 
@@ -15,21 +15,20 @@ pub(super) fn help_text(identity: &Identity) -> String {
     );
     for (group, title) in HEADINGS {
         let _ = write!(text, "\n{title}:\n");
-        for row in TABLE
-            .iter()
-            .filter(|row| row.group == *group && !row.flags.is_empty())
-        {
+        for row in rows().filter(|row| row.group == *group && !row.flags.is_empty()) {
             push_row(&mut text, row);
         }
     }
-    text.push_str("\nNot supported yet:\n");
-    let missing: Vec<String> = rows()
-        .filter(|row| row.group == Group::Unsupported)
-        .flat_map(|row| row.flags)
-        .map(|name| dashed(name))
-        .collect();
-    for line in missing.chunks(NAMES_PER_LINE) {
-        let _ = writeln!(text, "    {}", line.join(", "));
+    for (group, title) in LISTS {
+        let _ = write!(text, "\n{title}:\n");
+        let flags = rows().filter(|row| row.group == *group);
+        let names: Vec<String> = flags
+            .flat_map(|row| row.flags)
+            .map(|name| dashed(name))
+            .collect();
+        for line in names.chunks(NAMES_PER_LINE) {
+            let _ = writeln!(text, "    {}", line.join(", "));
+        }
     }
     text
 }
@@ -91,6 +90,7 @@ pub(super) const HEADINGS: &[(Group, &str)] = &[
     (Group::Server, "Server Options"),
     (Group::Logging, "Logging Options"),
     (Group::Jetstream, "JetStream Options"),
+    (Group::Streaming, "NATS Streaming Options"),
     (Group::Authorization, "Authorization Options"),
     (Group::Tls, "TLS Options"),
     (Group::Cluster, "Cluster Options"),
@@ -98,6 +98,13 @@ pub(super) const HEADINGS: &[(Group, &str)] = &[
     (Group::Monitor, "Monitoring Options"),
     (Group::Shards, "Shard Options"),
     (Group::Common, "Common Options"),
+];
+
+/// Groups of which the help text has only the names.
+const LISTS: &[(Group, &str)] = &[
+    (Group::Ignored, "Of NATS Streaming, without effect"),
+    (Group::Replaced, "Of NATS Streaming, refused"),
+    (Group::Unsupported, "Not supported yet"),
 ];
 
 const TLS_EXAMPLE: &str = r#"
@@ -118,4 +125,4 @@ TLS is configured in the configuration file:
 
 /// The column of the descriptions, as in nats-server.
 const HELP_COLUMN: usize = 37;
-const NAMES_PER_LINE: usize = 7;
+const NAMES_PER_LINE: usize = 4;

@@ -41,7 +41,9 @@ impl Identity {
     pub fn from_command_line(words: &[OsString]) -> (Identity, &[OsString]) {
         let is_name = |word: &OsString| {
             let name = std::path::Path::new(word).file_name();
-            name.is_some_and(|name| name == "nats-server" || name == OWN_NAME)
+            name.is_some_and(|name| {
+                name == "nats-server" || name == STREAMING_NAME || name == OWN_NAME
+            })
         };
         let at = usize::from(words.get(1).is_some_and(is_name));
         let identity = Identity::from_argument_zero(words.get(at).map(OsString::as_os_str));
@@ -52,6 +54,12 @@ impl Identity {
     /// nats-server's.
     pub fn is_nats_server(&self) -> bool {
         self.program == "nats-server"
+    }
+
+    /// Whether the program was started by a link called `nats-streaming-server`. Then streaming is
+    /// on.
+    pub fn is_streaming_server(&self) -> bool {
+        self.program == STREAMING_NAME
     }
 
     /// The line that `--version` prints, without its end.
@@ -68,6 +76,7 @@ impl Identity {
 }
 
 const OWN_NAME: &str = "trunkline";
+const STREAMING_NAME: &str = "nats-streaming-server";
 
 #[cfg(test)]
 mod tests {

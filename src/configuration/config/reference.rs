@@ -4,7 +4,7 @@
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
-use super::table::{Effect, Group, OptionKind, Row, Seconds, TABLE, rows, shown_range};
+use super::table::{Effect, Group, OptionKind, Row, Seconds, rows, shown_range};
 use std::fmt::Write;
 
 /// All options: first those that work, by group, then those without effect, then those that are
@@ -14,7 +14,7 @@ pub fn reference() -> String {
     for (group, title) in HEADINGS {
         // `--help` and its like are not options of a server.
         let is_option = |row: &&Row| !matches!(row.kind, OptionKind::Request(_));
-        let of_group = TABLE.iter().filter(|row| row.group == *group);
+        let of_group = rows().filter(|row| row.group == *group);
         let mut rows = of_group.filter(is_option).peekable();
         if rows.peek().is_none() {
             continue;
@@ -29,7 +29,7 @@ pub fn reference() -> String {
         text.push('\n');
     }
     text.push_str("### Commands\n\n| flag | what it does |\n|---|---|\n");
-    for row in TABLE {
+    for row in rows() {
         if matches!(row.kind, OptionKind::Request(_)) {
             let _ = writeln!(text, "| {} | {} |", flags(row), one_line(row.help));
         }
@@ -47,9 +47,14 @@ pub fn reference() -> String {
         }
         text.push('\n');
     }
-    text.push_str("### Without effect\n\n| key | why it may be ignored |\n|---|---|\n");
+    text.push_str("### Without effect\n\n| key or flag | why it may be ignored |\n|---|---|\n");
     for row in rows().filter(|row| row.group == Group::Ignored) {
-        let _ = writeln!(text, "| {} | {} |", keys(row), one_line(row.help));
+        let _ = writeln!(text, "| {} | {} |", names(row), one_line(row.help));
+    }
+    text.push_str("\n### Of NATS Streaming, refused\n\n");
+    text.push_str("| key or flag, unless `false` or empty | instead |\n|---|---|\n");
+    for row in rows().filter(|row| row.group == Group::Replaced) {
+        let _ = writeln!(text, "| {} | {} |", names(row), one_line(row.help));
     }
     text.push_str("\n### Not supported yet\n\n");
     text.push_str("A block that asks for nothing, such as `mqtt {}`, gets only a warning.\n\n");
@@ -69,6 +74,12 @@ pub fn reference() -> String {
 fn flags(row: &Row) -> String {
     let names = row.flags.iter().map(|name| format!("`{}`", dashed(name)));
     names.collect::<Vec<_>>().join(", ")
+}
+
+fn names(row: &Row) -> String {
+    let both = [keys(row), flags(row)].into_iter();
+    let named: Vec<String> = both.filter(|names| !names.is_empty()).collect();
+    named.join(", ")
 }
 
 fn push_row(text: &mut String, row: &Row) {
@@ -135,6 +146,7 @@ fn nested(section: &str, key: &str) -> String {
     match section {
         "account_jetstream" => format!("accounts {{ NAME {{ jetstream {{ {key} }} }} }}"),
         "jetstream_limits" => format!("jetstream {{ limits {{ {key} }} }}"),
+        "store_limits" => format!("streaming {{ store_limits {{ {key} }} }}"),
         _ => format!("{section} {{ {key} }}"),
     }
 }
@@ -160,6 +172,7 @@ fn value(row: &Row) -> String {
         OptionKind::Request(_)
         | OptionKind::Unsupported { .. }
         | OptionKind::UnlessZero
+        | OptionKind::Replaced { .. }
         | OptionKind::Ignored(_) => String::new(),
     }
 }

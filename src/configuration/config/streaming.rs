@@ -2,6 +2,8 @@
 //!
 //! *Control path.* Pure.
 
+pub(super) mod draft;
+
 use crate::subject::matches;
 use std::time::Duration;
 

@@ -5,6 +5,7 @@
 //!
 //! - A new option is a row here and the code that uses its field. `declare` explains the form.
 //! - The parts of blocks (users, accounts, TLS) have their rows in [`blocks`].
+//! - The keys and flags of NATS Streaming have theirs in `streaming`.
 //! - Options of nats-server that are refused or have no effect are in `refused`.
 
 pub mod blocks;
@@ -14,6 +15,7 @@ mod draft;
 mod refused;
 mod row;
 mod search;
+mod streaming;
 mod value;
 
 use self::blocks::{LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP, TEXTS};
@@ -55,6 +57,7 @@ pub use search::{find_flag, find_key, is_section, may_be_quoted, rows};
 
 pub(super) use draft::TlsFlags;
 pub(super) use row::{shown_range, shown_span};
+pub(super) use streaming::STREAMING;
 
 options! {
     /// How the server runs. [`super::parse_command_line`] and [`super::FileRequest`] make checked
@@ -73,8 +76,6 @@ options! {
         pub cluster_name_without_port: Option<String>,
         /// `memory_limit`, or what the server has found at its start.
         pub memory: MemoryBudget,
-        /// `None` unless the clients of NATS Streaming are served.
-        pub streaming: Option<Arc<Streaming>>,
     }
 
     Server {
@@ -285,7 +286,7 @@ options! {
     }
 
     Jetstream {
-        _ = switch(|draft, on| { draft.jetstream_on = on; Ok(()) }) {
+        _ = switch(|draft, on| { draft.turn_jetstream(on); Ok(()) }) {
             help: "Enable JetStream functionality",
             flags: &["js", "jetstream"],
         }
@@ -298,6 +299,15 @@ options! {
             help: "Set the storage directory",
             flags: &["sd", "store_dir"], operand: "<dir>", keys: &["store_dir", "storedir"],
             reload: Elsewhere(Effect::Refused),
+        }
+    }
+
+    Streaming {
+        // `None` unless the clients of NATS Streaming are served.
+        streaming: Option<Arc<Streaming>> = block(MAP) {
+            help: "Serves the clients of NATS Streaming, and turns JetStream on. So does each flag below, and the program name \
+                   `nats-streaming-server`; then the keys may stand at the top level of a file without this block",
+            keys: &["streaming"], reload: Compared("Streaming", Effect::Refused, compare::streaming),
         }
     }
 

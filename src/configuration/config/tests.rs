@@ -9,10 +9,23 @@ use std::time::Duration;
 use table::{Draft, Group, OptionKind, TABLE, rows};
 use tls::CertificateFiles;
 
+/// No files, and an empty environment.
+struct Nothing;
+
+impl language::Surroundings for Nothing {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        Err(format!("open {path}: no such file or directory"))
+    }
+
+    fn variable(&self, _: &str) -> Option<String> {
+        None
+    }
+}
+
 fn read(words: &[&str]) -> Result<Action, String> {
     let words: Vec<OsString> = words.iter().map(OsString::from).collect();
     let identity = Identity::from_argument_zero(Some(OsStr::new("/usr/bin/trunkline")));
-    parse_command_line(&identity, &words).map_err(|error| error.to_string())
+    parse_command_line(&identity, &words, &Nothing).map_err(|error| error.to_string())
 }
 
 fn options(words: &[&str]) -> Options {
@@ -377,7 +390,7 @@ fn an_advertised_address_may_lack_a_port() {
 
 #[test]
 fn the_limits_of_every_range_fit_their_fields() {
-    for row in TABLE {
+    for row in TABLE.iter().chain(table::STREAMING) {
         let mut draft = Draft::default();
         let ends = match &row.kind {
             OptionKind::Integer(range, ..) | OptionKind::Size(range, ..) => {

@@ -70,7 +70,9 @@ fn migrate(
 
 fn configure(identity: &Identity, words: &[String]) -> Result<Options, String> {
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
-    match parse_command_line(identity, &arguments).map_err(|error| error.to_string())? {
+    match parse_command_line(identity, &arguments, &ProcessSurroundings)
+        .map_err(|error| error.to_string())?
+    {
         Action::Configure(request) => {
             let read = request.configure(&ProcessSurroundings);
             let configured = read.map_err(|faults| config_file::lines(&faults))?;

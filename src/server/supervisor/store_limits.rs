@@ -142,6 +142,8 @@ pub(super) fn keep(
     options.memory = old.memory;
     match (&mut options.jetstream, opened) {
         (None, _) => Ok(()),
+        // The comparison of the options refuses this by the name of streaming.
+        (Some(_), None) if options.streaming.is_some() => Ok(()),
         (Some(_), None) => {
             Err("config reload not supported for JetStream: old=false, new=true".to_owned())
         }

@@ -26,7 +26,7 @@ impl Surroundings for OneFile<'_> {
 
 fn request() -> FileRequest {
     let words = ["-c", "a"].map(Into::into);
-    match parse_command_line(&Identity::from_argument_zero(None), &words) {
+    match parse_command_line(&Identity::from_argument_zero(None), &words, &OneFile(b"")) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
     }

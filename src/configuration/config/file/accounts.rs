@@ -99,7 +99,11 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
             "mappings" => account.mappings = mappings::read(reader, &part),
             "limits" => account.limits = limits(reader, part.map()),
             "msg_trace" => account.message_trace = message_trace(reader, &part),
-            "jetstream" => account.jetstream = jetstream::of_account(reader, &part),
+            "jetstream" => {
+                account.jetstream = jetstream::of_account(reader, &part);
+                let without = account.jetstream.is_none().then(|| account.name.clone());
+                reader.draft.streaming.without_jetstream.extend(without);
+            }
             _ => part.misshapen(),
         }
     }

@@ -4,7 +4,7 @@
 
 use super::{
     Field, Reader, accounts, callout, cluster, default_domains, gateway, jetstream, labels,
-    leafnodes, mappings, mqtt, operators, permissions, proxies, tls, users, websocket,
+    leafnodes, mappings, mqtt, operators, permissions, proxies, streaming, tls, users, websocket,
 };
 
 /// Reads a block.
@@ -31,6 +31,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "resolver_tls" => operators::resolver_tls,
         "server_metadata" => labels::metadata,
         "server_tags" => labels::tags,
+        "streaming" => streaming::read,
         "system_account" => accounts::system_account,
         "tls" => tls::of_clients,
         "trusted_keys" => operators::trusted_keys,

@@ -267,7 +267,7 @@ impl Reader<'_> {
 
     /// Notes settings that need JetStream, if the server has none. Must come after the flags.
     pub(super) fn note_missing_jetstream(&mut self) {
-        if self.draft.jetstream_on {
+        if self.draft.jetstream_on || self.draft.streaming.is_on {
             return;
         }
         let why = "the server has no JetStream; add a jetstream block at the top level, or -js";

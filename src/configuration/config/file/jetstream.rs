@@ -19,7 +19,7 @@ pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         }
         _ => switch(reader, field),
     };
-    reader.draft.jetstream_on = is_on;
+    reader.draft.turn_jetstream(is_on);
 }
 
 /// The block of an account. `None` if the account has no JetStream.

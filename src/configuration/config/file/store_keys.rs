@@ -1,6 +1,8 @@
 //! The keys of an encrypted store, ours or nats-server's.
 
-use crate::config::language::{Fault, Surroundings, Value, parse};
+use crate::config::language::{Fault, Map, Surroundings, Value, parse};
+use crate::config::streaming::draft::StreamingDraft;
+use crate::model::Secret;
 use std::fmt;
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -19,7 +21,7 @@ pub enum StoreCipher {
 }
 
 impl StoreCipher {
-    pub(super) fn named(name: &str) -> Option<StoreCipher> {
+    pub(in crate::config) fn named(name: &str) -> Option<StoreCipher> {
         match name.to_lowercase().as_str() {
             "chacha" | "chachapoly" => Some(StoreCipher::ChaCha),
             "aes" => Some(StoreCipher::Aes),
@@ -42,25 +44,44 @@ impl StoreKeys {
     /// If the file cannot be parsed.
     pub fn read(path: &str, surroundings: &dyn Surroundings) -> Result<StoreKeys, Fault> {
         let (document, mut keys) = (parse(path, surroundings)?, StoreKeys::default());
-        let top = document.root.in_order().into_iter();
-        let blocks = top.filter_map(|(name, entry)| match &entry.value {
-            Value::Map(map) if name.eq_ignore_ascii_case("jetstream") => Some(map),
-            _ => None,
-        });
-        for (name, entry) in blocks.flat_map(|block| block.in_order()) {
-            let Value::Text(text) = &entry.value else {
+        for (name, value) in values_in(&document.root, "jetstream") {
+            let Value::Text(text) = value else {
                 continue;
             };
             let secret = (!text.is_empty()).then(|| text.to_string());
-            match name.to_lowercase().as_str() {
+            match name.as_str() {
                 "key" | "ek" | "encryption_key" => keys.key = secret,
                 "prev_key" | "prev_ek" | "prev_encryption_key" => keys.previous = secret,
                 "cipher" => keys.cipher = StoreCipher::named(text).unwrap_or_default(),
                 _ => {}
             }
         }
+        let mut streaming = StreamingDraft::default();
+        for (name, value) in values_in(&document.root, "streaming") {
+            match (name.as_str(), value) {
+                ("encrypt", Value::Boolean(on)) => streaming.encrypts = *on,
+                ("encryption_key", Value::Text(key)) => streaming.key = Some(Secret::new(&**key)),
+                ("encryption_cipher", Value::Text(name)) => {
+                    streaming.cipher = StoreCipher::named(name);
+                }
+                _ => {}
+            }
+        }
+        streaming.read_key_variable(surroundings);
+        streaming.lend_key(&mut keys);
         Ok(keys)
     }
+}
+
+/// The values of a block at the top level, by their keys in lower case.
+fn values_in<'a>(root: &'a Map, block: &str) -> impl Iterator<Item = (String, &'a Value)> {
+    let top = root.in_order().into_iter();
+    let maps = top.filter_map(move |(name, entry)| match &entry.value {
+        Value::Map(map) if name.eq_ignore_ascii_case(block) => Some(map),
+        _ => None,
+    });
+    let entries = maps.flat_map(|map| map.in_order());
+    entries.map(|(name, entry)| (name.to_lowercase(), &entry.value))
 }
 
 impl fmt::Debug for StoreKeys {

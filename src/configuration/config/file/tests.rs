@@ -12,6 +12,7 @@ mod blocks;
 mod crossings;
 mod edges;
 mod jetstream;
+mod streaming;
 mod tls;
 
 /// One file, `a.conf`, and an empty environment.
@@ -33,7 +34,7 @@ impl Surroundings for OneFile<'_> {
 pub(super) fn configure(words: &[&str], text: &str) -> Result<Configured, String> {
     let words: Vec<OsString> = words.iter().map(OsString::from).collect();
     let identity = Identity::from_argument_zero(Some(OsStr::new("trunkline")));
-    match parse_command_line(&identity, &words) {
+    match parse_command_line(&identity, &words, &OneFile(text)) {
         Ok(Action::Configure(request)) => request.configure(&OneFile(text)).map_err(|faults| {
             let reasons: Vec<String> = faults.into_iter().map(|fault| fault.reason).collect();
             reasons.join("\n")
@@ -283,7 +284,6 @@ fn every_row_has_the_flags_and_keys_that_its_kind_needs() {
         assert!(has_key || !row.flags.is_empty(), "a row without a name");
         match row.kind {
             OptionKind::Request(_) => assert!(!has_key, "{}", row.name()),
-            OptionKind::Ignored(_) => assert!(has_key, "{}", row.name()),
             OptionKind::Address(..) | OptionKind::Block(..) => {
                 assert!(has_key && row.flags.is_empty(), "{}", row.name());
             }

@@ -85,11 +85,15 @@ impl Reader<'_> {
             (OptionKind::Unsupported { .. }, value) => why_without_effect(row.name(), value)
                 .map(|why| self.note_no_effect(entry.position, key, why))
                 .ok_or(ValueError::Unsupported),
+            (OptionKind::Replaced { .. }, Value::Boolean(false)) => Ok(()),
+            (OptionKind::Replaced { .. }, Value::Text(text)) if text.is_empty() => Ok(()),
+            (OptionKind::Replaced { .. }, _) => Err(ValueError::Replaced(row.help)),
             (OptionKind::Ignored(expected), value) => {
                 let wanted = match (expected, value) {
                     (Expected::Boolean, Value::Boolean(_))
                     | (Expected::Integer, Value::Integer(_))
                     | (Expected::Size, Value::Integer(_) | Value::Text(_))
+                    | (Expected::Map, Value::Map(_))
                     | (Expected::Text, Value::Text(_)) => {
                         self.note_no_effect(entry.position, key, row.help);
                         return Ok(());
@@ -98,6 +102,7 @@ impl Reader<'_> {
                     (Expected::Integer, _) => "a whole number",
                     (Expected::Size, _) => "a size such as 512k or 8MB",
                     (Expected::Text, _) => "a text",
+                    (Expected::Map, _) => "a map",
                 };
                 return Err(wrong_type(key, wanted, value));
             }
@@ -108,6 +113,7 @@ impl Reader<'_> {
         };
         taken.map_err(|error| match error {
             ValueError::Unsupported => format!("{key} is not supported yet"),
+            ValueError::Replaced(instead) => format!("{key} is not supported: {instead}"),
             ValueError::Invalid(reason) => {
                 let value = shown_value(&entry.value);
                 format!("invalid value {value} for {key}: {reason}")

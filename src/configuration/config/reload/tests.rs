@@ -27,7 +27,7 @@ fn request(flags: &[&str]) -> FileRequest {
         .map(OsString::from)
         .collect();
     let identity = Identity::from_argument_zero(None);
-    match parse_command_line(&identity, &words) {
+    match parse_command_line(&identity, &words, &Text("")) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
     }
@@ -49,7 +49,7 @@ fn between(old: &str, new: &str) -> Result<Vec<String>, String> {
 fn every_option_has_a_rule_for_reloads() {
     for row in rows() {
         let name = row.name();
-        let is_refused = row.group == Group::Unsupported;
+        let is_refused = matches!(row.group, Group::Unsupported | Group::Replaced);
         let can_change = !row.keys.is_empty() && !is_refused;
         assert_eq!(row.reload.effect().is_some(), can_change, "{name}");
         if matches!(row.reload, Reload::Applied(_) | Reload::Refused(_)) {

@@ -15,6 +15,7 @@ use crate::config::cluster::Cluster;
 use crate::config::duration::GoDuration;
 use crate::config::jetstream::{Jetstream, SyncInterval, friendly_bytes};
 use crate::config::mqtt::Mqtt;
+use crate::config::streaming::Streaming;
 use crate::config::tls::{HandshakeFirst, Tls};
 use crate::model::{Auth, Credentials, User, is_default_user};
 use std::fmt::Display;
@@ -181,6 +182,34 @@ pub(super) fn mqtt(old: &Options, new: &Options) -> Lines {
     line(&without_tls(old), &without_tls(new), || {
         "Reloaded: MQTT".to_owned()
     })
+}
+
+/// Limits, heartbeats and `replace_durable` can change.
+pub(super) fn streaming(old: &Options, new: &Options) -> Lines {
+    let (old, new) = match (&old.streaming, &new.streaming) {
+        (Some(old), Some(new)) => (old, new),
+        (None, None) => return Ok(Vec::new()),
+        (old, new) => {
+            let (old, new) = (old.is_some().shown(), new.is_some().shown());
+            return Err(not_supported("Streaming", &old, &new));
+        }
+    };
+    let lasting = |of: &Streaming| {
+        let store = if of.is_in_memory { "memory" } else { "file" };
+        [
+            ("cluster_id", of.cluster_id.clone()),
+            ("discover_prefix", of.discover_prefix.clone()),
+            ("subject_prefix", of.subject_prefix.clone()),
+            ("account", of.account.clone()),
+            ("store", store.to_owned()),
+            ("replicas", of.replicas.shown()),
+        ]
+    };
+    let mut pairs = lasting(old).into_iter().zip(lasting(new));
+    match pairs.find(|(old, new)| old != new) {
+        Some(((key, old), (_, new))) => Err(not_supported(&format!("Streaming {key}"), &old, &new)),
+        None => line(old, new, || "Reloaded: streaming".to_owned()),
+    }
 }
 
 pub(super) fn accounts(old: &Options, new: &Options) -> Lines {

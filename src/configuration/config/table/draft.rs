@@ -6,6 +6,7 @@ use super::{Options, TABLE};
 use crate::base::ids::AccountId;
 use crate::config::cluster::{Cluster, split_url};
 use crate::config::jetstream::Jetstream;
+use crate::config::streaming::draft::StreamingDraft;
 use crate::model::{self, Secret, Trust, User};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub struct Draft {
     pub(in crate::config) jetstream: Jetstream,
     /// From outside of that block, or from a flag.
     pub(in crate::config) store_dir: Option<PathBuf>,
+    pub(in crate::config) streaming: StreamingDraft,
     /// The settings of its block and its flags, also without a port.
     pub(in crate::config) cluster: Cluster,
     /// `None`: the server is in no cluster.
@@ -49,6 +51,11 @@ pub(in crate::config) struct TlsFlags {
 }
 
 impl Draft {
+    pub(in crate::config) fn turn_jetstream(&mut self, on: bool) {
+        self.jetstream_on = on;
+        self.streaming.asked_jetstream = Some(on);
+    }
+
     /// Takes the URL of `--cluster`. As in nats-server, it replaces the login of the file, and an
     /// empty text turns the route port off.
     pub(super) fn listen_for_routes(&mut self, url: &str) -> Result<(), &'static str> {
@@ -93,6 +100,7 @@ impl Default for Draft {
             jetstream_on: false,
             jetstream: Jetstream::default(),
             store_dir: None,
+            streaming: StreamingDraft::default(),
             cluster: Cluster::default(),
             cluster_port: None,
         };

@@ -44,7 +44,7 @@ pub enum OptionKind {
     Integer(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
     /// A byte count, see [`parse_size`].
     Size(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
-    /// A time span, see [`parse_duration`]. Zero always means the default.
+    /// A time span, see [`parse_duration`]. Zero means the default, unless it is in the range.
     Span(RangeInclusive<Duration>, fn(&mut Draft, Duration) -> Stored),
     /// An address to listen on, `host:port` or a port alone. Only in files.
     Address(RangeInclusive<i64>, fn(&mut Draft, &str, i64) -> Stored),
@@ -54,8 +54,10 @@ pub enum OptionKind {
     Unsupported { takes_value: bool },
     /// The same, for a number that turns the feature off if it is zero.
     UnlessZero,
-    /// An option of nats-server that would change nothing here. Only in files. The help text says
-    /// why.
+    /// An option of nats-streaming-server that is refused unless it is false or empty. The help
+    /// text says what to use instead.
+    Replaced { takes_value: bool },
+    /// An option that would change nothing here. The help text says why.
     Ignored(Expected),
     /// A value that has parts. Only in files. `config::file` has a reader for it, and
     /// [`super::blocks`] has the rows of the parts.
@@ -94,6 +96,7 @@ pub enum Expected {
     /// A number, or a text such as `"1M"`.
     Size,
     Text,
+    Map,
 }
 
 /// What a number without a unit means for a time span in a file.
@@ -120,6 +123,7 @@ pub enum Request {
     Version,
     Signal,
     Config,
+    StreamingConfig,
     Check,
 }
 
@@ -129,6 +133,7 @@ pub enum Group {
     Server,
     Logging,
     Jetstream,
+    Streaming,
     Authorization,
     Tls,
     Cluster,
@@ -137,6 +142,7 @@ pub enum Group {
     Shards,
     Common,
     Unsupported,
+    Replaced,
     Ignored,
     /// The parts of a block, with the heading that the documentation has for them.
     Part(&'static str),
@@ -176,6 +182,8 @@ pub enum ValueError {
     /// The reason, to be shown after the value.
     Invalid(String),
     Unsupported,
+    /// What to use instead.
+    Replaced(&'static str),
 }
 
 impl Row {
@@ -212,11 +220,14 @@ impl Row {
             OptionKind::Request(_) => Ok(()),
             OptionKind::UnlessZero if text == "0" => Ok(()),
             OptionKind::Unsupported { .. } | OptionKind::UnlessZero => Err(ValueError::Unsupported),
+            OptionKind::Replaced { takes_value: true } if text.is_empty() => Ok(()),
+            OptionKind::Replaced { takes_value: false } if parse_switch(text) == Some(false) => {
+                Ok(())
+            }
+            OptionKind::Replaced { .. } => Err(ValueError::Replaced(self.help)),
+            OptionKind::Ignored(_) => Ok(()),
             // These rows have no flag.
-            OptionKind::Address(..)
-            | OptionKind::Ignored(_)
-            | OptionKind::Block(_)
-            | OptionKind::Part(_) => Ok(()),
+            OptionKind::Address(..) | OptionKind::Block(_) | OptionKind::Part(_) => Ok(()),
         }
     }
 
@@ -242,7 +253,7 @@ impl Row {
         Ok(set(draft, value)?)
     }
 
-    /// Stores a time span that is in the range. Zero means the default.
+    /// Stores a time span that is in the range. A zero outside of it means the default.
     ///
     /// # Errors
     /// If the time span is out of the range.
@@ -254,7 +265,10 @@ impl Row {
         value: Duration,
     ) -> Result<(), ValueError> {
         if value.is_zero() {
-            return self.set(draft, self.default);
+            return match range.contains(&value) {
+                true => Ok(set(draft, value)?),
+                false => self.set(draft, self.default),
+            };
         }
         // A shard's clock counts milliseconds.
         let value = value.max(MILLISECOND);
@@ -288,8 +302,14 @@ impl Row {
     /// Whether the flag may stand without a value.
     pub fn is_switch(&self) -> bool {
         match &self.kind {
-            OptionKind::Switch(_) | OptionKind::Unsupported { takes_value: false } => true,
-            OptionKind::Request(request) => !matches!(request, Request::Signal | Request::Config),
+            OptionKind::Switch(_)
+            | OptionKind::Unsupported { takes_value: false }
+            | OptionKind::Replaced { takes_value: false }
+            | OptionKind::Ignored(Expected::Boolean) => true,
+            OptionKind::Request(request) => !matches!(
+                request,
+                Request::Signal | Request::Config | Request::StreamingConfig
+            ),
             _ => false,
         }
     }
@@ -440,6 +460,7 @@ impl std::fmt::Debug for OptionKind {
             OptionKind::Request(_) => "Request",
             OptionKind::Unsupported { .. } => "Unsupported",
             OptionKind::UnlessZero => "UnlessZero",
+            OptionKind::Replaced { .. } => "Replaced",
             OptionKind::Address(..) => "Address",
             OptionKind::Ignored(_) => "Ignored",
             OptionKind::Block(_) => "Block",

@@ -2,16 +2,16 @@
 //!
 //! *Control path.* Pure.
 
-use super::TABLE;
 use super::blocks::BLOCKS;
 use super::refused::REFUSED;
 use super::row::{OptionKind, Row};
+use super::{STREAMING, TABLE};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// Every option: those that work, those that do not, and the parts of blocks.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    TABLE.iter().chain(REFUSED).chain(BLOCKS)
+    TABLE.iter().chain(REFUSED).chain(BLOCKS).chain(STREAMING)
 }
 
 /// The row of a flag, which is given without dashes.
@@ -43,7 +43,7 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
                 OptionKind::Unsupported { .. } | OptionKind::Request(_)
             );
             for name in row.keys.iter().flat_map(|key| key.split('.')) {
-                let is_secret = SECRETS.iter().any(|word| name.contains(word));
+                let is_secret = SECRETS.iter().any(|word| name.contains(word)) || name == "ns";
                 // The URL of a route may have a password.
                 let may = is_known
                     && !matches!(
@@ -76,6 +76,8 @@ const SECRETS: &[&str] = &[
     "nkey",
     "public_key",
     "encryption_key",
+    "nats_server",
+    "sql",
 ];
 
 /// Whether `path` is a map whose keys are options. A block is not: it has a reader of its own.

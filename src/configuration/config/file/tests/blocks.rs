@@ -38,7 +38,11 @@ fn texts(texts: &[&str]) -> Vec<String> {
 /// The request for `a.conf`.
 fn request() -> FileRequest {
     let words = ["-c", "a.conf"].map(Into::into);
-    match parse_command_line(&Identity::from_argument_zero(None), &words) {
+    match parse_command_line(
+        &Identity::from_argument_zero(None),
+        &words,
+        &super::OneFile(""),
+    ) {
         Ok(Action::Configure(request)) => *request,
         other => panic!("{other:?}"),
     }
@@ -668,6 +672,8 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "websocket_authorization" => ("websocket { authorization {", "} }"),
         "mqtt" => ("mqtt { port: 1\n", "}"),
         "mqtt_authorization" => ("mqtt { port: 1, authorization {", "} }"),
+        "streaming" => ("streaming {", "}"),
+        "store_limits" => ("streaming { store_limits {", "} }"),
         "proxies" => ("proxies {", "}"),
         "proxy" => ("proxies { trusted: [{", "}] }"),
         "resolver" => ("resolver {", "}"),

@@ -1,0 +1,137 @@
+//! Reads the keys of NATS Streaming: in the block `streaming`, or at the top level of a file.
+//!
+//! *Control path.* Pure. The top level counts only where streaming is on and the file has no block.
+
+use super::values::{shown, wrong_type};
+use super::{Field, Reader, path};
+use crate::config::language::{Document, Map, MapEntry, Value};
+use crate::config::streaming::draft::WrittenLimits;
+use crate::config::subjects::is_pattern;
+use crate::config::table::{find_key, is_section};
+
+const BLOCK: &str = "streaming";
+
+/// `streaming`.
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    reader.draft.streaming.is_on = true;
+    read_keys(reader, field.map().in_order());
+}
+
+fn read_keys<'a>(reader: &mut Reader<'a>, entries: Vec<(&'a str, &'a MapEntry)>) {
+    // Only the limits have parts. The rows of the other keys store their values themselves.
+    for limits in reader.parts_of(BLOCK, entries) {
+        for patterns in reader.parts("store_limits", limits.map()) {
+            for (pattern, entry) in patterns.map().in_order() {
+                read_channel(reader, pattern, entry);
+            }
+        }
+    }
+}
+
+fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry) {
+    let is_token = |token: &str| matches!(token, "*" | ">") || !token.contains(['*', '>', '/']);
+    let map = match &entry.value {
+        _ if entry.is_referred_to() && !matches!(entry.value, Value::Map(_)) => return,
+        _ if !is_pattern(pattern) || !pattern.split('.').all(is_token) => {
+            let reason = format!("invalid channel name {}", shown(pattern));
+            return reader.fault(entry.position, reason);
+        }
+        Value::Map(map) => map,
+        other => return reader.fault(entry.position, wrong_type(&shown(pattern), "a map", other)),
+    };
+    let own = read_channel_limits(reader, map);
+    let channels = &mut reader.draft.streaming.channels;
+    channels.push((pattern.to_owned(), own));
+}
+
+/// A channel has the keys of the limits for all channels, whose rows store into one place.
+fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> WrittenLimits {
+    let (misplaced, entries): (Vec<_>, _) = map.in_order().into_iter().partition(|(key, _)| {
+        let name = find_key(&path("store_limits", key)).map(|row| row.name());
+        matches!(
+            name,
+            Some("store_limits.max_channels" | "store_limits.channels")
+        )
+    });
+    for (key, entry) in misplaced {
+        reader.note_no_effect(entry.position, key, "it is no limit of one channel");
+    }
+    let global = std::mem::take(&mut reader.draft.streaming.limits);
+    reader.parts_of("store_limits", entries);
+    std::mem::replace(&mut reader.draft.streaming.limits, global)
+}
+
+impl<'a> Reader<'a> {
+    /// Reads the file that is for the server and for streaming.
+    pub(super) fn read_shared_file(&mut self) {
+        let entries = self.document.root.in_order();
+        let is_flat = self.draft.streaming.is_on && !entries.iter().any(is_block);
+        let (own, others) = entries
+            .into_iter()
+            .partition(|(key, entry)| is_flat && is_only_of_streaming(key, entry));
+        self.options_of("", others);
+        read_keys(self, own);
+    }
+
+    /// Reads the server's file, and then the one that is for streaming alone.
+    pub(super) fn read_separate_files(&mut self, of_streaming: &'a Document) {
+        let entries = self.document.root.in_order();
+        let (blocks, entries): (Vec<_>, _) = entries.into_iter().partition(is_block);
+        for (key, entry) in blocks {
+            self.note_no_effect(entry.position, key, "the file of -sc replaces it");
+        }
+        self.options_of("", entries);
+
+        let of_server = std::mem::replace(&mut self.document, of_streaming);
+        let entries = of_streaming.root.in_order();
+        let has_block = entries.iter().any(is_block);
+        for (key, entry) in entries {
+            let is_own = !has_block && find_key(&path(BLOCK, key)).is_some();
+            match &entry.value {
+                Value::Map(map) if is_block(&(key, entry)) => read_keys(self, map.in_order()),
+                other if is_block(&(key, entry)) => {
+                    self.fault(entry.position, wrong_type(key, "a map", other));
+                }
+                _ if !is_own && is_of_server(key) => {
+                    self.note_no_effect(entry.position, key, "the server reads the file of -c");
+                }
+                _ if has_block => self.unknown("", &path("", key), key, entry),
+                _ => read_keys(self, vec![(key, entry)]),
+            }
+        }
+        self.document = of_server;
+    }
+
+    /// Notes a `dir` that JetStream does not take. Must come after the flags.
+    pub(super) fn note_unused_directory(&mut self) {
+        let draft = &self.draft;
+        let used = (draft.store_dir.as_ref()).or(draft.jetstream.store_dir.as_ref());
+        if let (Some(own), Some(used)) = (&draft.streaming.directory, used)
+            && own != used
+        {
+            let (own, used) = (own.display(), used.display());
+            let text = format!("dir {own} has no effect: channels are in the store_dir, {used}");
+            self.notes.push(super::Fault::general(text));
+        }
+    }
+}
+
+fn is_block((key, _): &(&str, &MapEntry)) -> bool {
+    key.eq_ignore_ascii_case(BLOCK)
+}
+
+fn is_of_server(key: &str) -> bool {
+    let path = path("", key);
+    is_section(&path) || find_key(&path).is_some()
+}
+
+/// The server has `tls` and `cluster` too. Their keys tell which of the two is meant.
+fn is_only_of_streaming(key: &str, entry: &MapEntry) -> bool {
+    let is_telling = |(key, _): (&str, &MapEntry)| {
+        let key = key.to_lowercase();
+        key.starts_with("client_") || matches!(&*key, "node_id" | "bootstrap" | "peers")
+    };
+    let has_telling_key =
+        matches!(&entry.value, Value::Map(map) if map.in_order().into_iter().any(is_telling));
+    find_key(&path(BLOCK, key)).is_some() && (has_telling_key || !is_of_server(key))
+}

@@ -1,0 +1,200 @@
+//! The options of streaming while they are read, and what they ask of JetStream and the accounts.
+//!
+//! *Control path.* Pure.
+
+use super::{ChannelLimits, Streaming};
+use crate::base::ids::AccountId;
+use crate::config::jetstream::Jetstream;
+use crate::config::language::Surroundings;
+use crate::config::{Options, StoreCipher, StoreKeys, shown};
+use crate::model::{Auth, Secret};
+use crate::subject::covers;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The variable of the environment that wins over `encryption_key`.
+const KEY_VARIABLE: &str = "NATS_STREAMING_ENCRYPTION_KEY";
+
+#[derive(Debug, Default)]
+pub(in crate::config) struct StreamingDraft {
+    pub is_on: bool,
+    /// Without the account, and without the limits of channels.
+    pub settings: Streaming,
+    pub limits: WrittenLimits,
+    pub channels: Vec<(String, WrittenLimits)>,
+    pub account: Option<String>,
+    pub user: Option<String>,
+    pub directory: Option<PathBuf>,
+    pub encrypts: bool,
+    pub key: Option<Secret>,
+    pub cipher: Option<StoreCipher>,
+    /// Whether the operator has turned JetStream on or off.
+    pub asked_jetstream: Option<bool>,
+    /// The accounts for which the operator has turned it off.
+    pub without_jetstream: Vec<String>,
+}
+
+/// `None` is inherited.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::config) struct WrittenLimits {
+    pub max_subscriptions: Option<u64>,
+    pub max_msgs: Option<u64>,
+    pub max_bytes: Option<u64>,
+    pub max_age: Option<Duration>,
+    pub max_inactivity: Option<Duration>,
+}
+
+impl WrittenLimits {
+    fn or(self, wider: ChannelLimits) -> ChannelLimits {
+        ChannelLimits {
+            max_subscriptions: self.max_subscriptions.unwrap_or(wider.max_subscriptions),
+            max_msgs: self.max_msgs.unwrap_or(wider.max_msgs),
+            max_bytes: self.max_bytes.unwrap_or(wider.max_bytes),
+            max_age: self.max_age.unwrap_or(wider.max_age),
+            max_inactivity: self.max_inactivity.unwrap_or(wider.max_inactivity),
+        }
+    }
+}
+
+impl StreamingDraft {
+    /// As in nats-streaming-server, the variable alone does not turn encryption on.
+    pub(in crate::config) fn read_key_variable(&mut self, surroundings: &dyn Surroundings) {
+        if self.encrypts || self.key.is_some() {
+            let key = surroundings.variable(KEY_VARIABLE);
+            let key = key.filter(|key| !key.is_empty());
+            self.key = key.map(|key| Secret::new(&key)).or(self.key.take());
+        }
+    }
+
+    /// Gives JetStream the directory and the key.
+    ///
+    /// # Errors
+    /// If JetStream cannot keep the channels in the way that is asked for.
+    pub(in crate::config) fn prepare(&self, jetstream: &mut Jetstream) -> Result<(), String> {
+        if self.asked_jetstream == Some(false) {
+            return Err("streaming keeps its channels in JetStream, which is turned off".into());
+        }
+        if jetstream.store_dir.is_none() {
+            jetstream.store_dir.clone_from(&self.directory);
+        }
+        let has_place = jetstream.store_dir.is_some() || self.asked_jetstream.is_some();
+        if !self.settings.is_in_memory && !has_place {
+            return Err("streaming: the file store needs a directory: set dir, or --dir".into());
+        }
+        self.lend_key(&mut jetstream.keys);
+        match (self.own_key(), &jetstream.keys.key) {
+            (_, None) if self.encrypts || self.key.is_some() => Err(format!(
+                "streaming: encryption needs a key: set {KEY_VARIABLE}, or encryption_key"
+            )),
+            (Some(own), Some(other)) if own != other => {
+                Err("streaming and jetstream have one store: give them one encryption key".into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the key to a store that has none.
+    pub(in crate::config) fn lend_key(&self, keys: &mut StoreKeys) {
+        if let (Some(own), None) = (self.own_key(), &keys.key) {
+            keys.key = Some(own.to_owned());
+            keys.cipher = self.cipher.unwrap_or(keys.cipher);
+        }
+    }
+
+    fn own_key(&self) -> Option<&str> {
+        let key = self.key.as_ref().map(Secret::expose);
+        key.filter(|key| !key.is_empty())
+    }
+
+    /// The finished settings. Their account has JetStream afterwards, unless it has a token.
+    ///
+    /// # Errors
+    /// If they do not fit the other options.
+    pub(in crate::config) fn finish(self, options: &mut Options) -> Result<Streaming, String> {
+        let replicas = self.settings.replicas;
+        if replicas > 1 && options.cluster.is_none() {
+            return Err(format!("streaming: {replicas} replicas need a cluster"));
+        }
+        let account = match options.auth {
+            Auth::Operators(_) => self.account.clone().ok_or(
+                "streaming: with operators, set account to the public key of an account with JetStream",
+            )?,
+            _ => self.enable_account(options)?,
+        };
+        let limits = self.limits.or(self.settings.limits);
+        Ok(Streaming {
+            account,
+            limits,
+            channels: inherit(self.channels, limits),
+            ..self.settings
+        })
+    }
+
+    /// Returns the name of the account.
+    fn enable_account(&self, options: &mut Options) -> Result<String, String> {
+        let index = self.find_account(options)?;
+        let account = &mut options.accounts[index];
+        let why = if index == options.system_account.index() {
+            "it is the system account; set account to another one"
+        } else if self.without_jetstream.contains(&account.name) {
+            "its jetstream is turned off"
+        } else {
+            account.jetstream.get_or_insert_default();
+            return Ok(account.name.clone());
+        };
+        let name = shown(&account.name);
+        Err(format!("streaming cannot use the account {name}: {why}"))
+    }
+
+    fn find_account(&self, options: &Options) -> Result<usize, String> {
+        if let Some(name) = &self.account {
+            let mut accounts = options.accounts.iter();
+            let index = accounts.position(|one| one.name == *name && !one.is_former);
+            return index.ok_or(format!("streaming: there is no account {}", shown(name)));
+        }
+        let Auth::Users(users) = &options.auth else {
+            return Ok(AccountId::GLOBAL.index());
+        };
+        let user = match self.user.as_ref().or(options.no_auth_user.as_ref()) {
+            Some(name) => (users.iter().find(|user| user.is_called(name)))
+                .ok_or_else(|| format!("there is no user {}", shown(name))),
+            None => (users.iter().find(|user| user.account == AccountId::GLOBAL))
+                .ok_or_else(|| "no user is in the account $G".to_owned()),
+        };
+        user.map(|user| user.account.index())
+            .map_err(|why| format!("streaming: {why}; set account to that of its clients"))
+    }
+}
+
+/// Sorts the patterns from wide to narrow, and fills each from the narrowest one that covers it.
+fn inherit(
+    mut written: Vec<(String, WrittenLimits)>,
+    global: ChannelLimits,
+) -> Vec<(String, ChannelLimits)> {
+    written.sort_by(|(one, _), (other, _)| {
+        let (left, right) = (one.split('.'), other.split('.'));
+        let order = left.map(narrowness).cmp(right.map(narrowness));
+        order.then_with(|| one.cmp(other))
+    });
+    let mut channels: Vec<(String, ChannelLimits)> = Vec::with_capacity(written.len());
+    // Only these can cover another pattern, and a file may list very many single channels.
+    let mut with_wildcards = Vec::new();
+    for (pattern, own) in written {
+        let mut wider = with_wildcards.iter().rev().map(|at: &usize| &channels[*at]);
+        let parent = wider.find(|(wider, _)| covers(wider.as_bytes(), pattern.as_bytes()));
+        let limits = own.or(parent.map_or(global, |(_, limits)| *limits));
+        if pattern.contains(['*', '>']) {
+            with_wildcards.push(channels.len());
+        }
+        channels.push((pattern, limits));
+    }
+    channels
+}
+
+fn narrowness(token: &str) -> u8 {
+    match token {
+        ">" => 0,
+        "*" => 1,
+        _ => 2,
+    }
+}
