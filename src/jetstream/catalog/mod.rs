@@ -20,6 +20,7 @@ use super::json::{self, Time};
 use super::patterns::Comparison;
 use super::store::SavedState;
 use super::stream::{Request, Resting};
+use crate::streaming::mapping::channel_of;
 pub(crate) use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -483,9 +484,10 @@ pub(crate) fn shown_bytes(config: &StreamConfig) -> usize {
         + api::listed_bytes(&config.subjects, &config.metadata)
 }
 
-/// The bytes that a stream reserves.
+/// The bytes that a stream reserves. The default limits of NATS Streaming would reserve 102 GB.
 pub(crate) fn reservation(config: &StreamConfig) -> u64 {
-    StreamConfig::limit(config.max_bytes).unwrap_or(0)
+    let limit = StreamConfig::limit(config.max_bytes);
+    limit.filter(|_| channel_of(config).is_none()).unwrap_or(0)
 }
 
 /// What the streams of an account hold.

@@ -4,6 +4,7 @@
 //! from the client, and decide about no message.
 
 use super::ack::Ack;
+use super::bulk::Bulk;
 use super::config::AckPolicy;
 use super::output::{Event, Output};
 use super::pending::Unacked;
@@ -81,7 +82,11 @@ impl Consumer {
                     }),
                 );
             }
-            Ack::Other => {}
+            Ack::Other => {
+                if let Some(bulk) = Bulk::read(body) {
+                    self.ack_in_bulk(bulk, *numbers, time.now, outputs);
+                }
+            }
         }
         // nats-server does not answer acks of messages that it has not delivered.
         if !is_ahead || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
@@ -90,7 +95,7 @@ impl Consumer {
     }
 
     /// A message needs no further delivery, because its client says so.
-    fn settle(
+    pub(super) fn settle(
         &mut self,
         numbers: &DeliveryNumbers,
         may_sample: bool,

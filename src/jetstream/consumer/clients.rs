@@ -6,6 +6,7 @@ use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
 use crate::store::Sequence;
+use crate::streaming::OWN_PREFIX;
 use std::sync::Arc;
 
 impl Consumer {
@@ -21,6 +22,7 @@ impl Consumer {
         if reply.is_empty() {
             return;
         }
+        self.has_other_clients |= !reply.starts_with(OWN_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
         let ahead = self.cursor.left() + self.pending.again_len() as u64;
         let Side::Pull(requests) = &mut self.side else {

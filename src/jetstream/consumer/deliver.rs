@@ -240,7 +240,9 @@ impl Consumer {
                 stream_sequence: sequence,
                 consumer_sequence: self.delivered.consumer_sequence + 1,
                 time,
-                pending: self.cursor.left() + self.displaced.len() - u64::from(!is_again),
+                // No consumer counts what a keeper or an adapter adds to its own log.
+                pending: (self.cursor.left() + self.displaced.len())
+                    .saturating_sub(u64::from(!is_again)),
             };
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {

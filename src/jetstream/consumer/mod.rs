@@ -27,6 +27,7 @@ mod ack_subject;
 mod acks;
 mod activity;
 mod archived;
+mod bulk;
 mod chain;
 mod changes;
 mod clients;
@@ -52,6 +53,7 @@ mod status;
 pub use ack_subject::{ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
 pub use activity::LOOK_EVERY_MIN;
 pub use archived::ArchivedProgress;
+pub use bulk::Bulk;
 pub use changes::Removal;
 pub use deliver::Rest;
 pub use displaced::MessageCopy;
@@ -149,6 +151,8 @@ pub struct Consumer {
     notes: Notes,
     side: Side,
     replay: Replay,
+    /// Whether another client than the adapter for NATS Streaming has pulled.
+    has_other_clients: bool,
     activity: Activity,
     paused_until: Option<Now>,
     /// The next message must not leave earlier: its rate or its original pause forbids it.
@@ -264,6 +268,7 @@ impl Consumer {
             notes: Notes::default(),
             side,
             replay: Replay::default(),
+            has_other_clients: false,
             activity: Activity::new(time),
             paused_until: None,
             not_before: None,

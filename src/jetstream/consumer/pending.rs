@@ -280,6 +280,16 @@ impl Pending {
         }
     }
 
+    /// Lets the first `max` messages be delivered again, in stream order.
+    pub(super) fn deliver_first_again(&mut self, max: usize) {
+        for slot in self.order.iter(&self.entries).take(max).collect::<Vec<_>>() {
+            self.leave(slot);
+            self.entries[slot].place = Place::Delivery;
+            self.again.push(&mut self.entries, slot);
+            self.again_len += 1;
+        }
+    }
+
     /// Lets a message be delivered again, but not before `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
         if let Some(slot) = self.slot(sequence) {

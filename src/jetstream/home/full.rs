@@ -7,6 +7,7 @@ use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
 use crate::stream::{Line, Publication};
+use crate::streaming::{self, Adapter};
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,6 +124,10 @@ impl Host {
             return;
         }
         self.note_backlog_refusals(key, 1);
+        if matches!(role, Role::Line(Line::Streaming(_))) {
+            // Such a client would take a status for a success. It asks again after its timeout.
+            return;
+        }
         match self.streams[key].config() {
             Some(config) if role == Role::Messages => {
                 let error = STREAM_TOO_MANY_REQUESTS;
@@ -138,8 +143,13 @@ impl Host {
 
     /// The bytes that wait for the stream of a subscription to its subjects.
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
-        let Some((key, Role::Messages)) = self.interests.get(id) else {
-            return 0;
+        let key = match self.interests.get(id) {
+            Some((key, Role::Messages)) => key,
+            Some((key, Role::Line(Line::Streaming(streaming::Line::Publishes)))) => {
+                let adapter = self.streams[key].held().and_then(|it| it.stream.adapter());
+                return adapter.map_or(0, Adapter::waiting_bytes);
+            }
+            _ => return 0,
         };
         let slot = &self.streams[key];
         // The publishers of a log with a fault get errors, and need not wait for them.

@@ -97,7 +97,12 @@ impl Held {
         let log = log
             .min(self.stream.feeds_next_time())
             .min(self.stream.transfers_next_time())
-            .min(self.stream.keeper_next_time(time));
+            .min(self.stream.keeper_next_time(time))
+            .min(
+                self.stream
+                    .adapter()
+                    .map_or(Now::NEVER, |it| it.next_time()),
+            );
         stream.min(consumers).max(earliest).min(log)
     }
 

@@ -127,6 +127,9 @@ impl Host {
                 let tier = limits.of_replicas(held.stream.config().num_replicas);
                 held.stream
                     .set_limits(tier.unwrap_or(limits), Arc::clone(server));
+                if held.stream.is_for_adapter() {
+                    self.scheduler.busy.add(*key);
+                }
             }
         }
     }
@@ -257,7 +260,7 @@ impl Host {
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
-            Role::Line(line) => self.take_on_line(key, line, message),
+            Role::Line(line) => self.take_on_line(key, line, message, clients),
             Role::DirectGets if self.cluster.is_some() && self.put_off_read(key, message) => {}
             Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
                 self.request(key, message, None, clients)

@@ -1,5 +1,5 @@
-//! What a host does for mirrors, sources, backups and MQTT: their subscriptions and their messages.
-//! *Hot path* of such streams.
+//! What a host does for mirrors, sources, backups, MQTT and NATS Streaming: their subscriptions and
+//! their messages. *Hot path* of such streams.
 
 use super::Home;
 use super::host::Host;
@@ -9,10 +9,17 @@ use crate::advisory::Advisory;
 use crate::consumer::Interest;
 use crate::mqtt::records::Content;
 use crate::stream::{Ask, Line, Publication, Quota, Rest, Want};
+use crate::streaming;
 
 impl Host {
     /// Gives a stream what one of its lines has got.
-    pub(super) fn take_on_line(&mut self, key: u32, line: Line, message: &Publication<'_>) {
+    pub(super) fn take_on_line(
+        &mut self,
+        key: u32,
+        line: Line,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
         let (Some(held), time) = (self.streams[key].held_mut(), self.responder.time) else {
             return;
         };
@@ -22,6 +29,8 @@ impl Host {
                 room.account = cluster.room(&self.limits, held.stream.config());
             }
             held.stream.take_from_origin(id, message, &room, time);
+        } else if let Line::Streaming(line) = line {
+            held.stream.take_for_adapter(line, message, time, clients);
         } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
             held.stream.take_for_keeper(message.payload, time);
         } else if matches!(line, Line::QueuedCopies | Line::RetainedCopies) {
@@ -56,6 +65,7 @@ impl Host {
         if is_serving {
             rest = stream.run_feeds(&self.responder.account, &room, time);
             rest = rest.or(stream.run_keeper(&room, time));
+            rest = rest.or(stream.run_adapter(&self.responder.account, time, clients));
         } else {
             // A cluster counts only the streams that serve.
             room.account = room.account.saturating_sub(stream.log().bytes());
@@ -71,6 +81,7 @@ impl Host {
             held.stream.stop_feeds(is_for_good);
             held.stream.stop_transfers();
             held.stream.stop_keeper();
+            held.stream.stop_adapter();
             self.serve_lines(key);
         }
     }
@@ -84,7 +95,10 @@ impl Host {
         {
             let slot = &self.streams[key];
             match want {
-                Want::Listen(line @ Line::Feed(_), subject) => self.interests.set_in(
+                Want::Listen(
+                    line @ (Line::Feed(_) | Line::Streaming(streaming::Line::Deliveries(_))),
+                    subject,
+                ) => self.interests.set_in(
                     Place::Deliveries,
                     (key, Role::Line(line)),
                     subject.as_slice(),

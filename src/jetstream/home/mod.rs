@@ -56,6 +56,7 @@ mod responder;
 mod restore;
 mod scheduler;
 mod slot;
+mod streaming;
 mod survey;
 mod traced;
 mod unloaded;
@@ -76,6 +77,7 @@ use letters::Content;
 use restore::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use streaming::{Founding, OF_FOUNDER};
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ShardId};
 use trunkline_configuration::base::rng::Rng;
@@ -141,6 +143,7 @@ impl Location {
 pub struct Home {
     location: Location,
     front: Option<Box<Front>>,
+    founding: Option<Box<Founding>>,
     host: Host,
     /// For other shards.
     letters: VecDeque<(ShardId, Letter)>,
@@ -167,8 +170,10 @@ impl Home {
             location,
             front,
             host: Host::new(account, server, limits, rng.next_u64()),
+            founding: None,
             letters: VecDeque::new(),
         }
+        .with_founder()
     }
 
     /// The same on a server in a cluster. Its streams come in letters of the coordinator.
@@ -188,9 +193,11 @@ impl Home {
         Home {
             location,
             front: None,
+            founding: None,
             host,
             letters: VecDeque::new(),
         }
+        .with_founder()
     }
 
     /// The next letter for the coordinator of the server. `account` is the home's.
@@ -255,7 +262,11 @@ impl Home {
     /// Changes what the account may store, and the limits of the server. What the account has
     /// stored already stays.
     pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
-        if limits == self.host.limits && server.limits == self.host.responder.server.limits {
+        let known = &self.host.responder.server;
+        if limits == self.host.limits
+            && server.limits == known.limits
+            && server.streaming == known.streaming
+        {
             return;
         }
         self.host.set_limits(limits, server);
@@ -268,7 +279,9 @@ impl Home {
     /// The next subscription to begin or to end.
     pub fn next_interest(&mut self) -> Option<InterestChange> {
         let of_host = self.host.interests.next_change();
-        of_host.or_else(|| self.front.as_mut()?.interests.next_change())
+        of_host
+            .or_else(|| self.front.as_mut()?.interests.next_change())
+            .or_else(|| self.founding.as_mut()?.interest.take())
     }
 
     /// The work since the last call in steps of a budget, beyond that of an ordinary message.
@@ -288,26 +301,31 @@ impl Home {
         if id >= FIRST_OF_HOST {
             return self.host.take(id, message, clients);
         }
+        if id == OF_FOUNDER {
+            return self.take_for_founder(message, time);
+        }
         // The request finds what the host has had to tell.
         self.pass_letters(clients);
         self.front_mut().take(id, message, clients);
         self.pass_letters(clients);
     }
 
-    /// Whether a subscription is for the messages of a stream or of its origins, and not
-    ///  for requests or acks.
+    /// Whether a subscription is for the messages of a stream or of its origins, or for answers,
+    /// and not for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let role = self.host.interests.get(id).map(|(_, role)| role);
-        matches!(
-            role.or_else(|| self.host.retired_role(id)),
-            Some(Role::Messages | Role::Line(Line::Feed(_)))
-        )
+        match role.or_else(|| self.host.retired_role(id)) {
+            Some(Role::Messages | Role::Line(Line::Feed(_))) => true,
+            Some(Role::Line(Line::Streaming(line))) => line.is_for_streams(),
+            _ => id == OF_FOUNDER,
+        }
     }
 
     /// Refuses what a subscription has got, because there was no room for it.
     pub fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
         match id >= FIRST_OF_HOST {
             true => self.host.refuse_busy(id, message),
+            false if id == OF_FOUNDER => {}
             false => self.front_mut().refuse_busy(message),
         }
     }
@@ -406,6 +424,9 @@ impl Home {
             self.pass_letters(clients);
         }
         self.host.run(clients);
+        if self.founding.is_some() {
+            self.run_founder(time, clients);
+        }
         if !self.host.letters.is_empty() {
             self.pass_letters(clients);
         }
@@ -416,7 +437,10 @@ impl Home {
         let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
         match has_requests || !self.host.letters.is_empty() {
             true => Now::ZERO,
-            false => self.host.next_time(),
+            false => match &self.founding {
+                Some(own) => self.host.next_time().min(own.founder.next_time()),
+                None => self.host.next_time(),
+            },
         }
     }
 

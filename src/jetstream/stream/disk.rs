@@ -42,6 +42,7 @@ impl Stream {
             || self.consumers.await_log()
             || self.has_full_wave()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
+            || self.adapter().is_some_and(|own| own.awaits_log())
     }
 
     /// Whether so much waits that it is written even if no client waits for it.

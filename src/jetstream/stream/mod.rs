@@ -16,7 +16,7 @@
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
 //! - `sourcing` copies the messages of other streams, and `backup` sends and takes archives.
-//! - `keeping` runs the keeper of MQTT sessions.
+//! - `keeping` runs the keeper of MQTT sessions, and `adapting` the adapter for NATS Streaming.
 //! - `following` makes it one of several replicas.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
@@ -25,6 +25,7 @@
 //!   disk takes nothing, refusals and reports show what is in memory.
 //! - One call does a limited amount of work. Removing many messages goes on in the next slices.
 
+mod adapting;
 mod admission;
 mod backup;
 mod consumers;
@@ -61,6 +62,7 @@ use super::consumer::{Moment, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::Time;
 use super::store::{Log, LogState};
+use adapting::Adapting;
 use admission::Admission;
 use backup::Backups;
 use damage::Damage;
@@ -130,6 +132,8 @@ pub struct Stream {
     backups: Option<Box<Backups>>,
     /// `None` unless it is the stream of MQTT clients.
     keeping: Option<Box<Keeping>>,
+    /// `None` unless it is the stream of the clients of NATS Streaming.
+    adapting: Option<Box<Adapting>>,
     /// It is filled from an archive, and not whole yet.
     is_restoring: bool,
     replies: Replies,
@@ -169,6 +173,7 @@ impl Stream {
         let mut stream = Stream {
             admission: Admission::new(&config, &server, seed),
             keeping: Keeping::of_stream(&config.name),
+            adapting: Adapting::of_stream(&config.name),
             server,
             account: AccountLimits::default(),
             random: Secrets::from_seed(seed),
@@ -259,6 +264,7 @@ impl Stream {
             + self.log.memory().removed_states
             + self.log.states_bytes()
             + self.keeper().map_or(0, |keeper| keeper.bytes().1)
+            + self.adapter().map_or(0, |adapter| adapter.bytes())
     }
 
     /// Says how much more memory the stream and its consumers may take. Without any, consumers go

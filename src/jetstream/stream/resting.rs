@@ -53,6 +53,7 @@ impl Resting {
             || is_restoring
             || config.has_origins()
             || config.name == crate::mqtt::STREAM
+            || config.name == crate::streaming::mapping::CLIENTS_STREAM
             || has_open_damage(states)
         {
             return None;

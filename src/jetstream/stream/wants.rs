@@ -17,6 +17,7 @@ pub enum Line {
     /// Messages of MQTT clients elsewhere: for queues, and retained ones.
     QueuedCopies,
     RetainedCopies,
+    Streaming(crate::streaming::Line),
 }
 
 /// What the host must do, in this order.
@@ -50,7 +51,10 @@ impl Stream {
     /// Whether it may have a [`Want`].
     #[inline]
     pub fn has_lines(&self) -> bool {
-        self.sourcing.is_some() || self.backups.is_some() || self.keeping.is_some()
+        self.sourcing.is_some()
+            || self.backups.is_some()
+            || self.keeping.is_some()
+            || self.adapting.is_some()
     }
 
     pub fn next_want(&mut self) -> Option<Want> {
@@ -61,5 +65,6 @@ impl Stream {
         of_feeds
             .or_else(|| self.backups.as_mut()?.wants.pop_front())
             .or_else(|| self.keeping.as_mut()?.next_want())
+            .or_else(|| self.adapting.as_mut()?.next_want())
     }
 }

@@ -18,6 +18,8 @@ pub const CHANNEL_KEY: &str = "stan.channel";
 /// The limits that the configuration had when they were last applied. While they stay the same, a
 /// start leaves a user's changes to the stream alone.
 const LIMITS_KEY: &str = "stan.limits";
+/// The same for its replicas.
+const REPLICAS_KEY: &str = "stan.replicas";
 
 /// In the metadata of a consumer: the parts of its [`Identity`] that are not empty.
 pub const CLIENT_KEY: &str = "stan.client";
@@ -100,17 +102,23 @@ fn common_config(options: &Streaming) -> StreamConfig {
 /// that it got last. Returns whether that has changed it.
 pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
     let limits = channel_of(config).map(|channel| options.limits_of(channel));
-    let numbers = limits.map(|it| (it.max_msgs, it.max_bytes, it.max_age.as_nanos()));
-    let (messages, bytes, age) = numbers.unwrap_or_default();
-    let applied = format!("{messages},{bytes},{age},{}", options.replicas);
-    if config.metadata.get(LIMITS_KEY) == Some(&applied) {
-        return false;
+    let mut is_new = |key: &str, value: String| {
+        config.metadata.insert(key.to_owned(), value.clone()) != Some(value)
+    };
+    let has_new_replicas = is_new(REPLICAS_KEY, options.replicas.to_string());
+    let limits = limits.filter(|it| {
+        let age = it.max_age.as_nanos();
+        is_new(
+            LIMITS_KEY,
+            format!("{},{},{age}", it.max_msgs, it.max_bytes),
+        )
+    });
+    if has_new_replicas {
+        config.num_replicas = options.replicas.into();
     }
-    config.metadata.insert(LIMITS_KEY.to_owned(), applied);
-    config.num_replicas = options.replicas.into();
     if let Some(limits) = limits {
         let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
-        (config.max_msgs, config.max_bytes) = (limit(messages), limit(bytes));
+        (config.max_msgs, config.max_bytes) = (limit(limits.max_msgs), limit(limits.max_bytes));
         config.max_age = nanos(match limits.max_age {
             Duration::ZERO => Duration::ZERO,
             age => age.max(Duration::from_millis(100)),
@@ -119,7 +127,7 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
             config.duplicate_window = config.max_age;
         }
     }
-    true
+    has_new_replicas || limits.is_some()
 }
 
 impl Identity<'_> {
@@ -229,6 +237,9 @@ mod tests {
         let mut config = channel_config("a", &options);
         config.max_msgs = 5_000_000;
         assert!(!apply_limits(&mut config, &options));
+        options.replicas = 3;
+        assert!(apply_limits(&mut config, &options));
+        assert_eq!((config.max_msgs, config.num_replicas), (5_000_000, 3));
         options.limits.max_msgs = 0;
         assert!(apply_limits(&mut config, &options));
         assert_eq!(config.max_msgs, -1);

@@ -1,5 +1,9 @@
 //! What only the adapter knows of clients and subscriptions, for the monitor.
 
+use super::Adapter;
+use super::subjects::ACK;
+use std::ops::Bound;
+
 /// Totals since the adapter has begun to serve here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
@@ -34,4 +38,47 @@ pub struct SubscriptionReport {
     /// 0 if it has got nothing from this adapter.
     pub last_sent: u64,
     pub pending: u32,
+}
+
+impl Adapter {
+    pub fn counts(&self) -> Counts {
+        Counts {
+            clients: self.clients.all.len() as u64,
+            subscriptions: self.groups.member_count() as u64,
+            ..self.counts
+        }
+    }
+
+    /// The first `max` clients whose ids come after `after`.
+    pub fn clients_after(&self, after: &str, max: usize) -> Vec<ClientReport> {
+        let later =
+            (self.clients.by_id).range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let report = |(id, number): (&String, _)| {
+            let client = &self.clients.all[number];
+            let members = client.members.iter();
+            ClientReport {
+                id: id.clone(),
+                heartbeat_inbox: client.heartbeat_inbox.clone(),
+                subscriptions: members.map(|it| self.subscription_report(*it)).collect(),
+            }
+        };
+        later.take(max).map(report).collect()
+    }
+
+    fn subscription_report(&self, id: u64) -> SubscriptionReport {
+        let (group, member) = self.groups.member(id);
+        let terms = member.terms.clone();
+        SubscriptionReport {
+            channel: terms.channel,
+            consumer: group.consumer.clone(),
+            inbox: terms.inbox,
+            ack_inbox: self.subjects.inbox(ACK, id),
+            durable: terms.durable,
+            group: terms.group,
+            max_in_flight: terms.window,
+            ack_wait: terms.ack_wait,
+            last_sent: member.last_sent,
+            pending: member.pending,
+        }
+    }
 }

@@ -325,6 +325,9 @@ impl AccountHome {
                 .log
                 .add_seldom(context.now, Level::Warn, &line, line.clone());
         }
+        if let Some(line) = self.home.next_notice() {
+            context.log.add(Level::Info, line.to_owned());
+        }
         while let Some(change) = self.home.next_interest() {
             self.port.change_interest(&change, context);
         }

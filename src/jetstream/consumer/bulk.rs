@@ -1,0 +1,68 @@
+//! Acks for many messages at once. Only the adapter for NATS Streaming sends them. *Its hot path.*
+
+use super::output::Output;
+use super::{Consumer, DeliveryNumbers};
+use crate::store::Sequence;
+use trunkline_configuration::base::clock::Now;
+
+/// What such an ack says. Its body has [`BEGIN`], this byte, and the sequences in 8 bytes each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Bulk {
+    Done = b'+',
+    /// Their client has left. No advisory tells of that.
+    Again = b'-',
+    /// No client of the adapter has any pending message. It has no sequences.
+    AllAgain = b'*',
+}
+
+const BEGIN: &[u8] = b"$STAN";
+
+/// Further pending messages come again when their ack wait is over.
+const AGAIN_MAX: usize = 1 << 16;
+
+impl Bulk {
+    /// Sequences in one body.
+    pub const MAX: usize = 512;
+
+    pub fn body(self, sequences: &[Sequence]) -> Vec<u8> {
+        let mut body = Vec::with_capacity(BEGIN.len() + 1 + 8 * sequences.len());
+        body.extend_from_slice(BEGIN);
+        body.push(self as u8);
+        body.extend(sequences.iter().flat_map(|it| it.to_le_bytes()));
+        body
+    }
+
+    pub(super) fn read(body: &[u8]) -> Option<(Bulk, &[[u8; 8]])> {
+        let (kind, sequences) = body.strip_prefix(BEGIN)?.split_first()?;
+        let mut kinds = [Bulk::Done, Bulk::Again, Bulk::AllAgain].into_iter();
+        let kind = kinds.find(|it| *it as u8 == *kind)?;
+        let (sequences, rest) = sequences.as_chunks();
+        (rest.is_empty() && sequences.len() <= Bulk::MAX).then_some((kind, sequences))
+    }
+}
+
+impl Consumer {
+    pub(super) fn ack_in_bulk(
+        &mut self,
+        (kind, sequences): (Bulk, &[[u8; 8]]),
+        mut numbers: DeliveryNumbers,
+        now: Now,
+        outputs: &mut Vec<Output>,
+    ) {
+        let sequences = sequences.iter().map(|it| Sequence::from_le_bytes(*it));
+        match kind {
+            Bulk::Done => {
+                for sequence in sequences {
+                    self.activity.acked(now);
+                    numbers.stream_sequence = sequence;
+                    self.settle(&numbers, true, now, outputs);
+                }
+            }
+            Bulk::Again => sequences.for_each(|it| self.deliver_again(it, now, outputs)),
+            // These may still work on some of the messages.
+            Bulk::AllAgain if self.has_other_clients => {}
+            Bulk::AllAgain => self.pending.deliver_first_again(AGAIN_MAX),
+        }
+    }
+}

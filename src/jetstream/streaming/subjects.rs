@@ -1,0 +1,160 @@
+//! Where the adapter listens, and where it may send. *Hot path* of its clients.
+
+use super::TEXT_BYTES_MAX;
+use data_encoding::HEXLOWER;
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_configuration::subject::Subject;
+
+/// What a subscription of the adapter is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Line {
+    Connects,
+    Pings,
+    Closes,
+    Publishes,
+    Subscribes,
+    Unsubscribes,
+    SubscriptionCloses,
+    /// Acks and answers to heartbeats.
+    Inbox,
+    /// Of JetStream, to publishes and requests.
+    Answers,
+    Advisories,
+    /// Nothing is sent there. It shows all servers that the adapter serves.
+    Presence,
+    /// Of one consumer.
+    Deliveries(u32),
+}
+
+impl Line {
+    /// A client that can connect finds all others.
+    pub(super) const FIXED: [Line; 11] = [
+        Line::Inbox,
+        Line::Answers,
+        Line::Advisories,
+        Line::Pings,
+        Line::Closes,
+        Line::Publishes,
+        Line::Subscribes,
+        Line::Unsubscribes,
+        Line::SubscriptionCloses,
+        Line::Connects,
+        Line::Presence,
+    ];
+
+    /// Whether streams send to it. Only clients may send to the others.
+    pub fn is_for_streams(self) -> bool {
+        matches!(self, Line::Answers | Line::Advisories | Line::Deliveries(_))
+    }
+}
+
+/// Begins the subjects on which JetStream answers the adapter.
+pub const OWN_PREFIX: &str = "$STAN.";
+
+/// The kinds of subjects for [`Line::Inbox`].
+pub(super) const ACK: u8 = b'a';
+pub(super) const HEARTBEAT: u8 = b'h';
+pub(super) const PROBE: u8 = b'p';
+/// The kinds of subjects for [`Line::Answers`].
+pub(super) const STORED: u8 = b's';
+pub(super) const ANSWER: u8 = b'c';
+
+pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.";
+
+#[derive(Debug)]
+pub(super) struct Subjects {
+    cluster_id: String,
+    discover: String,
+    presence: String,
+    /// With its last dot, as the next two.
+    pub(super) publishes: String,
+    /// The same after a restart and on each replica. Permissions for inboxes cover it.
+    inbox: String,
+    /// Another one at each start.
+    own: String,
+    /// The beginnings of subjects to which no client may make the server send.
+    closed: [String; 4],
+}
+
+/// See [`Line::Presence`].
+pub(super) fn presence(site: Option<u32>) -> String {
+    format!("{OWN_PREFIX}adapter.{}", site.unwrap_or(0))
+}
+
+impl Subjects {
+    pub(super) fn new(options: &Streaming, site: Option<u32>, created: i64, run: u64) -> Subjects {
+        let cluster_id = options.cluster_id.clone();
+        Subjects {
+            discover: format!("{}.{cluster_id}", options.discover_prefix),
+            presence: presence(site),
+            publishes: format!("_STAN.pub.{cluster_id}."),
+            inbox: format!("_INBOX.STAN{created:x}."),
+            own: format!("{OWN_PREFIX}{run:x}."),
+            closed: [
+                "$".to_owned(),
+                "_STAN.".to_owned(),
+                format!("{}.{cluster_id}", options.discover_prefix),
+                format!("{}.", options.subject_prefix),
+            ],
+            cluster_id,
+        }
+    }
+
+    pub(super) fn pattern(&self, line: Line) -> String {
+        let request = |kind: &str| format!("_STAN.{kind}.{}", self.cluster_id);
+        match line {
+            Line::Connects => self.discover.clone(),
+            Line::Pings => format!("{}.pings", self.discover),
+            Line::Closes => request("close"),
+            Line::Publishes => format!("{}>", self.publishes),
+            Line::Subscribes => request("sub"),
+            Line::Unsubscribes => request("unsub"),
+            Line::SubscriptionCloses => request("subclose"),
+            Line::Inbox => format!("{}*", self.inbox),
+            Line::Answers => format!("{}*", self.own),
+            Line::Advisories => format!("{ADVISORIES}*.*"),
+            Line::Presence => self.presence.clone(),
+            Line::Deliveries(number) => format!("{}next.{number}", self.own),
+        }
+    }
+
+    pub(super) fn inbox(&self, kind: u8, number: u64) -> String {
+        numbered(&self.inbox, kind, number)
+    }
+
+    pub(super) fn read_inbox(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        read_numbered(&self.inbox, subject)
+    }
+
+    pub(super) fn own(&self, kind: u8, number: u64) -> String {
+        numbered(&self.own, kind, number)
+    }
+
+    pub(super) fn read_own(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        read_numbered(&self.own, subject)
+    }
+
+    /// Whether a client may name this inbox. The server sends there without its permissions.
+    pub(super) fn may_send_to(&self, inbox: &[u8]) -> bool {
+        let is_literal = |subject: Subject<'_>| subject.tokens().all(|it| it != b"*" && it != b">");
+        inbox.len() <= TEXT_BYTES_MAX
+            && inbox.iter().fold(true, |all, byte| all & (*byte > b' '))
+            && Subject::new(inbox).is_some_and(is_literal)
+            && !(self.closed.iter()).any(|prefix| inbox.starts_with(prefix.as_bytes()))
+    }
+}
+
+fn numbered(prefix: &str, kind: u8, number: u64) -> String {
+    let mut subject = String::with_capacity(prefix.len() + 17);
+    subject.push_str(prefix);
+    subject.push(kind.into());
+    HEXLOWER.encode_append(&number.to_be_bytes(), &mut subject);
+    subject
+}
+
+fn read_numbered(prefix: &str, subject: &[u8]) -> Option<(u8, u64)> {
+    let (kind, digits) = subject.strip_prefix(prefix.as_bytes())?.split_first()?;
+    let (digits, mut number) = (<&[u8; 16]>::try_from(digits).ok()?, [0; 8]);
+    HEXLOWER.decode_mut(digits, &mut number).ok()?;
+    Some((*kind, u64::from_be_bytes(number)))
+}

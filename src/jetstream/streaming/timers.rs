@@ -1,0 +1,56 @@
+//! When the parts of the adapter have something to do.
+
+use crate::store::Sequence;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Timer {
+    Probe,
+    Publishes,
+    Listing,
+    Call(u64),
+    Client(Sequence),
+    Channel(u64),
+    Group(u64),
+}
+
+/// Each timer has one time at most.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    times: BTreeMap<Timer, Now>,
+    in_order: BTreeSet<(Now, Timer)>,
+}
+
+impl Timers {
+    pub(super) fn set(&mut self, timer: Timer, at: Now) {
+        self.cancel(timer);
+        if at < Now::NEVER {
+            self.times.insert(timer, at);
+            self.in_order.insert((at, timer));
+        }
+    }
+
+    /// For an owner that looks what is due when it wakes, so that an early time does no harm.
+    pub(super) fn set_at_latest(&mut self, timer: Timer, at: Now) {
+        if self.times.get(&timer).is_none_or(|set| at < *set) {
+            self.set(timer, at);
+        }
+    }
+
+    pub(super) fn cancel(&mut self, timer: Timer) {
+        if let Some(at) = self.times.remove(&timer) {
+            self.in_order.remove(&(at, timer));
+        }
+    }
+
+    pub(super) fn take_due(&mut self, now: Now) -> Option<Timer> {
+        let (_, timer) = *self.in_order.first().filter(|(at, _)| *at <= now)?;
+        self.cancel(timer);
+        Some(timer)
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        self.in_order.first().map_or(Now::NEVER, |(at, _)| *at)
+    }
+}

@@ -1,0 +1,304 @@
+//! The members of a group with their windows, and which of them has which message. *Hot path.*
+//!
+//! Invariants
+//! - No member has more messages than its window. A message whose ack wait is over has left it.
+//! - `ready` has exactly the members that are present and have room, and `room` is their sum.
+
+use super::subscribing::Terms;
+use crate::store::Sequence;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use trunkline_configuration::base::clock::Now;
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) client: Sequence,
+    /// `None` until its consumer exists.
+    pub(super) record: Option<Sequence>,
+    pub(super) terms: Terms,
+    pub(super) presence: Presence,
+    /// Whether its client has missed the last heartbeat.
+    pub(super) is_failing: bool,
+    pub(super) pending: u32,
+    pub(super) last_sent: Sequence,
+    /// When it last got a message, counted in messages of the group.
+    turn: u64,
+    seen_at: Now,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// Its client has no answer yet.
+    Joining,
+    /// No connection listens at its inbox.
+    Absent,
+    Present,
+}
+
+/// The first member in this order gets the next message.
+type Rank = (bool, u32, u64, u64);
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    /// `None` while it is held.
+    member: Option<u64>,
+    came_at: Now,
+    /// When it was stored.
+    time: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Windows {
+    members: BTreeMap<u64, Member>,
+    ready: BTreeSet<Rank>,
+    room: u64,
+    present: usize,
+    absent: BTreeSet<u64>,
+    turns: u64,
+    sent: BTreeMap<Sequence, Sent>,
+    /// The same messages, oldest first, and some that are no longer there.
+    by_age: VecDeque<(Now, Sequence)>,
+    /// Deliveries for which no member had room, because one has left since the pull.
+    held: BTreeMap<Sequence, Vec<u8>>,
+}
+
+impl Member {
+    pub(super) fn new(client: Sequence, terms: Terms) -> Member {
+        Member {
+            client,
+            record: None,
+            terms,
+            presence: Presence::Joining,
+            is_failing: false,
+            pending: 0,
+            last_sent: 0,
+            turn: 0,
+            seen_at: Now::NEVER,
+        }
+    }
+
+    fn room(&self) -> u32 {
+        match self.presence {
+            Presence::Present => self.terms.window - self.pending,
+            Presence::Joining | Presence::Absent => 0,
+        }
+    }
+
+    fn rank(&self, id: u64) -> Option<Rank> {
+        (self.room() > 0).then_some((self.is_failing, self.pending, self.turn, id))
+    }
+}
+
+impl Windows {
+    pub(super) fn members(&self) -> &BTreeMap<u64, Member> {
+        &self.members
+    }
+
+    /// Adds a member that is joining.
+    pub(super) fn add(&mut self, id: u64, member: Member) {
+        assert_eq!(member.presence, Presence::Joining);
+        self.members.insert(id, member);
+    }
+
+    /// Returns the member, and its messages in order.
+    pub(super) fn remove(&mut self, id: u64) -> (Member, Vec<Sequence>) {
+        self.change(id, |member| member.presence = Presence::Joining);
+        let member = self.members.remove(&id).expect("it was just changed");
+        let own = self.sent.extract_if(.., |_, sent| sent.member == Some(id));
+        let own = own
+            .take(member.pending as usize)
+            .map(|(at, _)| at)
+            .collect();
+        (member, own)
+    }
+
+    #[inline]
+    pub(super) fn change(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
+        let member = self.members.get_mut(&id).expect("it is a member");
+        let (rank, room, presence) = (member.rank(id), member.room(), member.presence);
+        change(member);
+        if let Some(rank) = rank {
+            self.ready.remove(&rank);
+        }
+        self.ready.extend(member.rank(id));
+        self.room = self.room - u64::from(room) + u64::from(member.room());
+        if member.presence != presence {
+            self.present -= usize::from(presence == Presence::Present);
+            self.present += usize::from(member.presence == Presence::Present);
+            match member.presence {
+                Presence::Absent => self.absent.insert(id),
+                _ => self.absent.remove(&id),
+            };
+        }
+    }
+
+    pub(super) fn has_present(&self) -> bool {
+        self.present > 0
+    }
+
+    pub(super) fn has_absent(&self) -> bool {
+        !self.absent.is_empty()
+    }
+
+    /// Looks which of the absent members are back.
+    pub(super) fn look_for_absent(&mut self, mut listens: impl FnMut(&[u8]) -> bool) {
+        let back = self.absent.iter().copied();
+        let back = back.filter(|id| listens(self.members[id].terms.inbox.as_bytes()));
+        for id in back.collect::<Vec<_>>() {
+            self.change(id, |member| member.presence = Presence::Present);
+        }
+    }
+
+    /// How many further messages the members take.
+    pub(super) fn spare(&self) -> u64 {
+        self.room.saturating_sub(self.held.len() as u64)
+    }
+
+    /// The messages that wait for an ack, or for a member.
+    pub(super) fn len(&self) -> usize {
+        self.sent.len()
+    }
+
+    /// Takes a delivery of the consumer. [`Windows::next_delivery`] gives it to a member.
+    #[inline]
+    pub(super) fn hold(&mut self, sequence: Sequence, time: u64, delivery: Vec<u8>, now: Now) {
+        let new = Sent {
+            member: None,
+            came_at: now,
+            time,
+        };
+        if let Some(earlier) = self.sent.insert(sequence, new).and_then(|it| it.member) {
+            self.change(earlier, |member| member.pending -= 1);
+        }
+        self.held.insert(sequence, delivery);
+        if self.by_age.len() > 2 * self.sent.len() + 64 {
+            let sent = &self.sent;
+            (self.by_age).retain(|(at, it)| sent.get(it).is_some_and(|it| it.came_at == *at));
+        }
+        self.by_age.push_back((now, sequence));
+    }
+
+    /// The next delivery that a member has room for, and that member.
+    #[inline]
+    pub(super) fn next_delivery(
+        &mut self,
+        now: Now,
+        mut listens: impl FnMut(&[u8]) -> bool,
+    ) -> Option<(&Member, Vec<u8>)> {
+        while !self.held.is_empty() {
+            let &(.., id) = self.ready.first()?;
+            let member = &self.members[&id];
+            if member.seen_at != now && !listens(member.terms.inbox.as_bytes()) {
+                self.change(id, |member| member.presence = Presence::Absent);
+                continue;
+            }
+            let (sequence, delivery) = self.held.pop_first()?;
+            self.sent.get_mut(&sequence).expect("it is held").member = Some(id);
+            self.turns += 1;
+            let turn = self.turns;
+            self.change(id, |member| {
+                member.pending += 1;
+                member.last_sent = member.last_sent.max(sequence);
+                (member.turn, member.seen_at) = (turn, now);
+            });
+            return Some((&self.members[&id], delivery));
+        }
+        None
+    }
+
+    /// Takes a message out. Returns when it was stored, if it was here.
+    #[inline]
+    pub(super) fn settle(&mut self, sequence: Sequence) -> Option<u64> {
+        let sent = self.sent.remove(&sequence)?;
+        match sent.member {
+            Some(id) => self.change(id, |member| member.pending -= 1),
+            None => _ = self.held.remove(&sequence),
+        }
+        Some(sent.time)
+    }
+
+    /// Takes out at most `max` messages that came at a time for which `is_over` holds. Returns when
+    /// the oldest of the others came.
+    pub(super) fn expire(&mut self, max: usize, is_over: impl Fn(Now) -> bool) -> Option<Now> {
+        let mut expired = 0;
+        while let Some(&(came_at, sequence)) = self.by_age.front() {
+            if (self.sent.get(&sequence)).is_some_and(|it| it.came_at == came_at) {
+                if expired == max || !is_over(came_at) {
+                    return Some(came_at);
+                }
+                self.settle(sequence);
+                expired += 1;
+            }
+            self.by_age.pop_front();
+        }
+        None
+    }
+
+    /// Forgets all messages.
+    pub(super) fn clear(&mut self) {
+        let busy = self.members.iter().filter(|(_, it)| it.pending > 0);
+        for id in busy.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.change(id, |member| member.pending = 0);
+        }
+        (self.sent, self.by_age, self.held) = Default::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::time::Duration;
+
+    fn join(windows: &mut Windows, id: u64, window: u32) {
+        let terms = Terms {
+            inbox: id.to_string(),
+            window,
+            ..Terms::default()
+        };
+        windows.add(id, Member::new(1, terms));
+        windows.change(id, |member| member.presence = Presence::Present);
+    }
+
+    proptest! {
+
+
+        #[test]
+        fn no_window_is_exceeded_and_no_room_is_lost(
+            steps in prop::collection::vec((0..7_u8, 0..4_u64, 1..12_u64), 1..300),
+        ) {
+            let mut windows = Windows::default();
+            for (second, (step, id, number)) in (1..).zip(steps) {
+                let now = Now::from_duration(Duration::from_secs(second));
+                let is_member = windows.members.contains_key(&id);
+                match step {
+                    0 if !is_member => join(&mut windows, id, u32::try_from(number % 3 + 1)?),
+                    0 => {
+                        let (member, own) = windows.remove(id);
+                        prop_assert_eq!(member.pending as usize, own.len());
+                    }
+                    1 => _ = windows.settle(number),
+                    2 => _ = windows.expire(2, |at| now.since(at).as_secs() > number),
+                    3 => windows.look_for_absent(|_| true),
+                    4 if number == 1 => windows.clear(),
+                    _ => windows.hold(number, 0, Vec::new(), now),
+                }
+                let listens = |inbox: &[u8]| number > 2 || inbox != id.to_string().as_bytes();
+                while windows.next_delivery(now, listens).is_some() {}
+
+                let members = windows.members.iter();
+                for (id, member) in members.clone() {
+                    let own = windows.sent.values().filter(|it| it.member == Some(*id));
+                    prop_assert_eq!(member.pending as usize, own.count());
+                    prop_assert!(member.pending <= member.terms.window);
+                }
+                let room: u32 = members.clone().map(|(_, it)| it.room()).sum();
+                prop_assert_eq!(windows.room, u64::from(room));
+                prop_assert!(room == 0 || windows.held.is_empty());
+                let ranks: BTreeSet<_> = members.filter_map(|(id, it)| it.rank(*id)).collect();
+                prop_assert_eq!(&windows.ready, &ranks);
+            }
+            windows.expire(usize::MAX, |_| true);
+            prop_assert!(windows.sent.is_empty() && windows.held.is_empty());
+        }
+    }
+}
