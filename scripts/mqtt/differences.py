@@ -20,7 +20,6 @@ ACCEPTED = {
 }
 # Where Trunkline departs from the standard.
 KNOWN = {
-    "last words": "A connection that is taken over may still get its own will. That is not compared.",
     "group names": "Shared subscriptions with one name are one queue group. So each filter has its own name.",
 }
 # Where Mosquitto 2.0.11 departs from the standard, and how the dialogues avoid that.

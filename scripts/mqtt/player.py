@@ -103,8 +103,6 @@ class Player:
         self.online[step.client] = speaker
         speaker.connect(before)
         if old:
-            # The known difference "last words".
-            old.seen = Seen()
             old.await_end()
             self.await_will(old)
         return speaker

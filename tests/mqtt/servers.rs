@@ -73,6 +73,27 @@ fn sessions_survive_the_loss_of_their_leader() {
 }
 
 #[test]
+fn a_takeover_publishes_the_will_of_a_device_whose_server_hangs() {
+    let mut nodes = ["a", "b", "c"].map(|name| Node::plan(OURS[0], name));
+    let config = config("", &cluster("c", &nodes));
+    nodes.iter_mut().for_each(|node| node.run(&config));
+    settle_all(&nodes.each_ref());
+    join(&Hello::persistent("w"), &nodes[0])
+        .subscribed("will", 1)
+        .leave();
+    let info = nodes[0].client().must("STREAM.INFO.$MQTT_keeper", "");
+    nodes.sort_by_key(|node| info["cluster"]["leader"] != *node.name);
+    let _old = join(&Hello::persistent("s").will("will", &[]), &nodes[1]);
+    nodes[1].server().signal("STOP").expect("it runs");
+    assert!(join(&Hello::persistent("s"), &nodes[0]).has_session);
+    assert_eq!(
+        join(&Hello::persistent("w"), &nodes[0]).take().topic,
+        "will"
+    );
+    nodes[1].kill();
+}
+
+#[test]
 fn a_leaf_node_without_jetstream_uses_the_sessions_of_its_hub() {
     each(&["", "hub"], |domain| {
         let [own, wanted] = ["domain", "js_domain"].map(|key| {

@@ -1,6 +1,8 @@
 //! Sessions, takeovers, wills, and what survives a crash.
 
-use super::device::{DUP, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN};
+use super::device::{
+    self, DISCONNECT, DUP, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN,
+};
 use super::{BOTH, OURS, config, plain, server};
 use crate::edges::nodes::{Node, each};
 use crate::support::cluster::{eventually, require};
@@ -137,6 +139,25 @@ fn a_will_is_published_unless_the_device_says_goodbye() {
         assert_eq!(silent.await_end(), None);
         assert_eq!(watcher.take().topic, "wills/silent");
     });
+}
+
+#[test]
+fn a_goodbye_cancels_the_will_also_if_the_device_connects_again_at_once() {
+    let node = plain(OURS[1]);
+    let mut watcher = Hello::clean("w").at(&node).subscribed("+", 1);
+    for hello in [Hello::clean, Hello::persistent] {
+        let hello = hello("s").will("will", &[]);
+        let mut old = hello.at(&node);
+        for _ in 0..300 {
+            let socket = device::dial(&node);
+            old.send(DISCONNECT, &[]);
+            old = hello.say(socket).admitted().expect("it is let in");
+        }
+        old.leave();
+    }
+    let hello = Hello::clean("t").will("last", &[]);
+    let _both = [hello.at(&node), hello.at(&node)];
+    assert_eq!(watcher.until_last(), [""; 0]);
 }
 
 #[test]

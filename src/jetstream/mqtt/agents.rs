@@ -114,7 +114,7 @@ impl Keeper {
 
     fn follow(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
         let token = match request {
-            Request::Claim { claim } => return self.claim(agent, &claim, io),
+            Request::Claim { claim } => return self.claim(agent, &claim, true, io),
             Request::Leave {
                 token,
                 id,
@@ -240,6 +240,7 @@ impl Keeper {
 
     /// A channel has ended. The connections of its agent may claim their sessions again.
     fn lose_agent(&mut self, id: u64, io: &mut Io<'_>) {
+        self.takeovers.forget_agent(id);
         for key in self
             .agents
             .remove(&id)

@@ -84,7 +84,8 @@ impl Keeper {
         })
     }
 
-    pub(super) fn claim(&mut self, agent: u64, claim: &Claim<'_>, io: &mut Io<'_>) {
+    /// Grants or refuses a claim. If it `may_wait`, it may be answered later (`takeovers`).
+    pub(super) fn claim(&mut self, agent: u64, claim: &Claim<'_>, may_wait: bool, io: &mut Io<'_>) {
         io.log.meter.count(price::SESSION);
         let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
         let mut known = self.with_id(claim.id);
@@ -107,6 +108,9 @@ impl Keeper {
             return self.tell_agent(agent, &News::Dismissed { handle, reason });
         }
         if let Some(key) = known.filter(|_| !is_same) {
+            if may_wait && self.defer(key, agent, claim, io.time.now) {
+                return;
+            }
             let reason = Reason::TAKEN_OVER.0;
             self.tell(key, |handle| News::Dismissed { handle, reason });
             let session = &self.sessions[key];
@@ -201,6 +205,9 @@ impl Keeper {
         will: Option<Will<'_>>,
         io: &mut Io<'_>,
     ) {
+        if self.withdraw_claim(id, token) {
+            return;
+        }
         let Some(key) = self.with_id(id) else {
             // The connection may be older than this keeper.
             if let Some(will) = will.filter(|_| self.mourned.insert(token, io.time.wall)) {
@@ -215,6 +222,7 @@ impl Keeper {
                 ..session.terms
             };
             self.release(key, terms, will, io);
+            self.finish_takeover(id, io);
         }
     }
 

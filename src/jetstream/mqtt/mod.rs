@@ -11,6 +11,7 @@
 //! | `session` | the state of one client id, or of one shared subscription |
 //! | `agents` | the keeper's ends of the channels |
 //! | `claims` | who has an id; the beginning and the end of sessions; wills |
+//! | `takeovers` | claims that wait for the end of the old connection |
 //! | `subscribing` | the subscriptions of persistent sessions |
 //! | `storing` | published messages, and their removal |
 //! | `delivering` | queued and retained messages on their way to a client |
@@ -36,6 +37,7 @@ pub mod records;
 mod session;
 mod storing;
 mod subscribing;
+mod takeovers;
 
 use crate::consumer::Moment;
 use crate::patterns::Patterns;
@@ -50,6 +52,7 @@ use session::Session;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use storing::{Needed, Removal};
+use takeovers::Takeovers;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::key_table::KeyTable;
 use trunkline_configuration::base::keyed::Keyed;
@@ -94,6 +97,7 @@ pub struct Keeper {
     pinned: BTreeMap<Sequence, u32>,
     removals: VecDeque<Removal>,
     mourned: Mourned,
+    takeovers: Takeovers,
     /// The notes of the present call, by the numbers of their sessions.
     notes: BTreeMap<u64, Vec<u8>>,
     /// The messages that the present call publishes, as [`Content`]. They wait for its notes.
@@ -171,6 +175,7 @@ impl Keeper {
             pinned: BTreeMap::new(),
             removals: VecDeque::new(),
             mourned: Mourned::default(),
+            takeovers: Takeovers::default(),
             published: Vec::new(),
             notes: BTreeMap::new(),
             loading: Some((states.cloned().collect(), 0)),
@@ -194,6 +199,7 @@ impl Keeper {
         }
         self.review_agents(io);
         let mut rest = self.follow_requests(io).or(self.run_due(io));
+        rest = rest.or(self.finish_late_takeovers(io));
         rest = rest.or(self.deliver_some(io)).or(self.remove_some(io));
         for (number, notes) in std::mem::take(&mut self.notes) {
             io.log.change_state(&state_of(number), &notes);
@@ -214,9 +220,8 @@ impl Keeper {
     pub fn next_time(&self, time: Moment) -> Now {
         let wait = |(at, _): &(u64, Key)| Duration::from_nanos(at.saturating_sub(time.wall));
         let due = self.due.first().filter(|_| self.is_loaded()).map(wait);
-        due.map_or(self.review_at, |wait| {
-            time.now.after(wait).min(self.review_at)
-        })
+        let next = self.review_at.min(self.takeovers.next_time());
+        due.map_or(next, |wait| time.now.after(wait).min(next))
     }
 
     /// The state of this name as one value, without changes.

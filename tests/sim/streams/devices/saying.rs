@@ -80,9 +80,7 @@ impl World {
             own.was_restricted |= own.is_restricted;
         }
         for earlier in self.connections.iter_mut().filter(|it| it.device == device) {
-            // The keeper hears of a goodbye a moment after the connection is closed.
-            let is_unheard = earlier.has_said_goodbye && !earlier.is_settled;
-            earlier.is_overtaken |= earlier.socket.is_some() || is_unheard;
+            earlier.is_overtaken |= earlier.socket.is_some();
             if let Some(will) = &mut earlier.will {
                 will.is_hastened |= own.wants_clean_start;
             }

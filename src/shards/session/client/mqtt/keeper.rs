@@ -18,6 +18,9 @@ use trunkline_routing::lanes::Pause;
 /// Retained messages go on when less than this waits for the client.
 const DRAINED_BYTES: usize = 1 << 20;
 const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
+/// A connection with a will is read for this long after its dismissal. So a `DISCONNECT` counts
+/// that has reached its socket before the `CONNECT` of the new connection.
+const LAST_READ: Duration = Duration::from_millis(1);
 
 const NO_ANSWER: Fault = Fault(
     Reason::UNAVAILABLE,
@@ -129,7 +132,7 @@ impl Client {
         uplink.channel.push(&Request::Claim { claim });
     }
 
-    pub(super) fn leave_keeper(&mut self, is_dismissed: bool, context: &mut Context<'_>) {
+    pub(super) fn leave_keeper(&mut self, context: &mut Context<'_>) {
         let device = self.device.as_deref().expect("it speaks MQTT");
         let will = device
             .will
@@ -146,14 +149,12 @@ impl Client {
             will.filter(|will| granted.is_none_or(|it| it.may_publish(will.content.subject)));
         let uplink = context.requests.uplinks.touch(self.user.account());
         uplink.connections -= 1;
-        if !is_dismissed {
-            uplink.say_farewell(&Request::Leave {
-                token: device.token,
-                id: self.user.profile.options.name.as_bytes(),
-                expiry_seconds: device.terms.expiry_seconds,
-                will,
-            });
-        }
+        uplink.say_farewell(&Request::Leave {
+            token: device.token,
+            id: self.user.profile.options.name.as_bytes(),
+            expiry_seconds: device.terms.expiry_seconds,
+            will,
+        });
     }
 
     /// Sends a request that gets no answer.
@@ -277,7 +278,9 @@ impl Client {
     /// Looks at what it waits for.
     pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let device = self.device();
-        if device.stage == Stage::Claiming || !device.pending.is_empty() {
+        if device.is_taken_over {
+            return Err(self.log_takeover(context));
+        } else if device.stage == Stage::Claiming || !device.pending.is_empty() {
             let ends_at: Now = device
                 .waits_since
                 .after(options_of(context).keeper_timeout());
@@ -339,16 +342,7 @@ impl Client {
                 Ok(())
             }
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
-                let text = "Closed for a new connection with the same client ID";
-                context.log.add_seldom_of_client(
-                    context.now,
-                    Level::Warn,
-                    self.user.endpoint.line(text),
-                );
-                Err(Fault(
-                    Reason::TAKEN_OVER,
-                    "another connection has the same client ID",
-                ))
+                self.give_way(context)
             }
             News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
             News::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
@@ -368,6 +362,29 @@ impl Client {
             }
         };
         heard.map_err(|fault| self.fail(fault, context))
+    }
+
+    /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
+    fn give_way(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let device = self.device();
+        if device.stage != Stage::Connected || device.will.is_none() || device.is_taken_over {
+            return Err(self.log_takeover(context));
+        }
+        (device.is_taken_over, device.check_at) = (true, Now::NEVER);
+        self.check_within(LAST_READ, context);
+        Ok(())
+    }
+
+    fn log_takeover(&self, context: &mut Context<'_>) -> Fault {
+        let text = "Closed for a new connection with the same client ID";
+        let line = self.user.endpoint.line(text);
+        context
+            .log
+            .add_seldom_of_client(context.now, Level::Warn, line);
+        Fault(
+            Reason::TAKEN_OVER,
+            "another connection has the same client ID",
+        )
     }
 
     fn hear_answers(

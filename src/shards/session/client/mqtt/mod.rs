@@ -58,6 +58,8 @@ pub(super) struct Device {
     check_at: Now,
     waits_since: Now,
     is_held: bool,
+    /// Another connection has claimed its session. It ends at its next check.
+    is_taken_over: bool,
     is_bridge: bool,
     is_clean_start: bool,
     is_persistent: bool,
@@ -115,6 +117,7 @@ impl Device {
             check_at: Now::NEVER,
             waits_since: now,
             is_held: false,
+            is_taken_over: false,
             is_bridge: false,
             is_clean_start: true,
             is_persistent: false,
@@ -499,7 +502,7 @@ impl Client {
             });
         }
         if stage >= Stage::Claiming {
-            self.leave_keeper(fault.is_some_and(|it| it.0 == Reason::TAKEN_OVER), context);
+            self.leave_keeper(context);
         }
     }
 }
