@@ -219,10 +219,13 @@ fn devices_go_on_when_the_stream_is_purged_or_deleted() {
     Hello::clean("p").at(&node).publish(QOS_1, "last", "x");
     let mut device = hello.at(&node);
     assert!(device.has_session && device.until_last().is_empty());
+    let mut of_5 = Hello::persistent("5").v5(&[]).at(&node);
     node.client().must("STREAM.DELETE.$MQTT_keeper", "");
     // It must learn that its subscriptions are gone.
-    assert_eq!(device.await_end(), None);
+    assert_eq!([device.await_end(), of_5.await_end()], [None, Some(0x89)]);
     assert!(!hello.at(&node).has_session);
+    node.await_log("has lost this session");
+    assert!(!node.log().contains("same client ID"), "{}", node.log());
 }
 
 #[test]

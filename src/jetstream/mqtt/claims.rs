@@ -97,7 +97,8 @@ impl Keeper {
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
         } else if !is_same && is_displaced {
-            Some(Reason::TAKEN_OVER)
+            // Without a session, no other connection has the id: the stream may have been deleted.
+            Some(known.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
         } else if is_persistent && !is_kept && !io.may_grow {
             self.warn("has no room for a new MQTT session".to_owned());
             Some(Reason::QUOTA_EXCEEDED)

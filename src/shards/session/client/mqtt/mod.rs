@@ -484,6 +484,11 @@ impl Client {
             }
             self.send_packet(context, |into| match stage {
                 Stage::Connected if version == Version::V5 => {
+                    // `DISCONNECT` lacks this code, and clients check that.
+                    let reason = match reason {
+                        Reason::UNAVAILABLE => Reason::BUSY,
+                        reason => reason,
+                    };
                     write::with_reason(write::DISCONNECT, reason, &properties, into)
                 }
                 Stage::Connected => {}
