@@ -160,6 +160,7 @@ impl Pair {
                         queue_bytes_max: *input.choose(&[1 << 20, 0])?,
                     },
                     will: will(input)?,
+                    outbox_bytes_max: *input.choose(&[u32::MAX, 0])?,
                 },
             },
             1 => Request::Leave {

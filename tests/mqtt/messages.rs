@@ -1,8 +1,9 @@
 //! Messages between devices and NATS clients.
 
-use super::device::{Hello, QOS_1, QOS_2, RETAIN};
-use super::{BOTH, OURS, plain, server};
+use super::device::{Device, Hello, QOS_1, QOS_2, RETAIN};
+use super::{BOTH, OURS, config, plain, server};
 use crate::edges::nodes::each;
+use std::collections::BTreeSet;
 
 #[test]
 fn topics_and_subjects_map_both_ways() {
@@ -145,11 +146,37 @@ fn many_retained_messages_come_whole_through_a_small_window() {
     });
     for hello in [Hello::clean, Hello::persistent] {
         let mut subscriber = hello("s").at(&node).subscribed("r/+", 1);
-        let topics: std::collections::BTreeSet<_> =
-            (0..2000).map(|_| subscriber.take().topic).collect();
+        let topics: BTreeSet<_> = (0..2000).map(|_| subscriber.take().topic).collect();
         assert_eq!(topics.len(), 2000);
         subscriber.ping();
     }
+}
+
+#[test]
+fn retained_queued_and_repeated_messages_fit_into_a_small_max_pending() {
+    const COUNT: usize = 200;
+    let mut node = plain(OURS[0]);
+    let [away, busy] = ["away", "busy"].map(Hello::persistent);
+    away.at(&node).subscribed("1/+", 1).leave();
+    let mut device = busy.at(&node).subscribed("1/+", 1);
+    let (mut publisher, payload) = (Hello::clean("p").at(&node), "x".repeat(8000));
+    for number in 0..COUNT {
+        publisher.publish(RETAIN, &format!("0/{number}"), &payload);
+        publisher.publish(RETAIN | QOS_1, &format!("1/{number}"), &payload);
+        device.peek();
+    }
+    node.kill();
+    node.run(&config("", "max_payload: 16KB, max_pending: 64KB"));
+    let take_all = |mut device: Device| {
+        let topics: BTreeSet<_> = (0..COUNT).map(|_| device.take().topic).collect();
+        assert_eq!(topics.len(), COUNT);
+        device.ping();
+    };
+    for filter in ["0/+", "1/+"] {
+        take_all(Hello::clean("new").at(&node).subscribed(filter, 1));
+    }
+    take_all(away.at(&node));
+    take_all(busy.at(&node));
 }
 
 #[test]

@@ -146,6 +146,7 @@ impl Keeper {
         // A connection claims again if its channel has ended before the answer.
         let session = &mut self.sessions[key];
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
+        session.outbox_bytes_max = claim.outbox_bytes_max;
         let has_session = !session.is_new;
         self.attach(key, (agent, handle));
         let mut subscriptions = Vec::new();

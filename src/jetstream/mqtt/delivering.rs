@@ -22,8 +22,10 @@ use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
 /// Bytes of unacknowledged messages from which on a client gets no further one.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// Bytes of retained messages of QoS 0 between two marks.
+/// Bytes of repeated messages, and of retained ones of QoS 0, between two marks.
 const UNMARKED_BYTES_MAX: usize = 512 << 10;
+/// Neither of these is more than such a part of the connection's outbox.
+const OUTBOX_PARTS: usize = 8;
 /// Messages that a session sends before the next one has its turn.
 const SENT_AT_ONCE: usize = 64;
 
@@ -114,12 +116,17 @@ impl<'a> Loaded<'a> {
 }
 
 impl Session {
+    /// `usual`, or less if the outbox of its connection is small.
+    fn bytes_max(&self, usual: usize) -> usize {
+        (self.outbox_bytes_max as usize / OUTBOX_PARTS).clamp(1, usual)
+    }
+
     fn has_window(&self) -> bool {
         let max = self.terms.in_flight_max.clamp(1, KEPT_ID_MAX - 1);
         let is_open = |flow: &Flow| {
             flow.unsent == 0
                 && flow.in_flight.len() < max.into()
-                && flow.bytes < IN_FLIGHT_BYTES_MAX
+                && flow.bytes < self.bytes_max(IN_FLIGHT_BYTES_MAX)
         };
         self.address.is_some() && self.flow.as_deref().is_none_or(is_open)
     }
@@ -233,6 +240,9 @@ impl Keeper {
         let session = &self.sessions[key];
         let flow = session.flow.as_deref();
         if let Some(flow) = flow.filter(|flow| flow.unsent > 0) {
+            if flow.awaits_drain {
+                return Step::Idle;
+            }
             return self.resend(key, flow.in_flight[flow.in_flight.len() - flow.unsent], io);
         }
         let queued = session
@@ -345,8 +355,7 @@ impl Keeper {
 
     /// Sends a message for the first time. Returns its bytes.
     fn send(&mut self, key: Key, sent: Sent, delivery: Delivery<'_>, wall: u64) -> usize {
-        let (content, qos) = (delivery.content, delivery.qos);
-        let bytes = content.subject.len() + content.headers.len() + content.payload.len();
+        let (bytes, qos) = (delivery.content.bytes(), delivery.qos);
         let mut id = 0;
         if qos > 0 {
             id = self.sessions[key].new_id();
@@ -415,8 +424,9 @@ impl Keeper {
             content: message.content,
         };
         self.tell(key, |handle| News::Deliver { handle, delivery });
-        let bytes = message.content.payload.len();
+        let bytes = message.content.bytes();
         io.log.meter.count(bytes / price::COPIED);
+        self.count_unmarked(key, bytes);
         Step::Done
     }
 
@@ -479,13 +489,22 @@ impl Keeper {
         };
         let (bytes, qos) = (self.send(key, sent, delivery, wall), delivery.qos);
         io.log.meter.count(bytes / price::COPIED);
+        if qos == 0 {
+            self.count_unmarked(key, bytes);
+        }
+        Step::Done
+    }
+
+    /// Counts sent bytes that the window does not limit. After many, the session waits until its
+    /// client has taken them.
+    fn count_unmarked(&mut self, key: Key, bytes: usize) {
+        let max = self.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
         let flow = self.sessions[key].flow.get_or_insert_default();
-        flow.unmarked_bytes += if qos == 0 { bytes } else { 0 };
-        if flow.unmarked_bytes > UNMARKED_BYTES_MAX {
+        flow.unmarked_bytes += bytes;
+        if flow.unmarked_bytes > max {
             (flow.unmarked_bytes, flow.awaits_drain) = (0, true);
             self.tell(key, |handle| News::Mark { handle });
         }
-        Step::Done
     }
 
     fn in_flight(&self, key: Key, id: u16, io: &Io<'_>) -> Option<Sent> {

@@ -168,6 +168,8 @@ record! {
         is_renewal: bool,
         terms: Terms,
         will: Option<Will<'a>>,
+        /// `max_pending` of its server: with more bytes waiting, it is a slow consumer.
+        outbox_bytes_max: u32,
     }
 }
 
@@ -236,7 +238,7 @@ record! {
         Answer = 2 { handle: u64, reason: u8, count: u32 },
         Deliver = 3 { handle: u64, delivery: Delivery<'a> },
         Release = 4 { handle: u64, id: u16 },
-        /// Retained messages go on when the client has taken those so far.
+        /// Retained and repeated messages go on when the client has taken those so far.
         Mark = 5 { handle: u64 },
         Walked = 6 { handle: u64 },
     }
@@ -262,6 +264,12 @@ record! {
         /// message on.
         Returned = 9 { sequence: u64 },
         Retaken = 10 {},
+    }
+}
+
+impl Content<'_> {
+    pub fn bytes(&self) -> usize {
+        self.subject.len() + self.headers.len() + self.payload.len()
     }
 }
 

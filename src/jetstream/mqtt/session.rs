@@ -22,6 +22,8 @@ pub(super) struct Session {
     pub(super) address: Option<(u64, u64)>,
     pub(super) terms: Terms,
     pub(super) will: Option<Box<[u8]>>,
+    /// [`super::records::Claim::outbox_bytes_max`] of that connection.
+    pub(super) outbox_bytes_max: u32,
     /// Its time in [`super::Keeper::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
@@ -45,7 +47,7 @@ pub(super) struct Flow {
     pub(super) sizes: BTreeMap<u16, usize>,
     pub(super) bytes: usize,
     pub(super) walks: VecDeque<Walk>,
-    /// Bytes of QoS 0 since the last mark.
+    /// Bytes since the last mark that `bytes` does not limit: of QoS 0, and repeated ones.
     pub(super) unmarked_bytes: usize,
     pub(super) awaits_drain: bool,
 }

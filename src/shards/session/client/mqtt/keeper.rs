@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::mqtt::window::Taken;
 use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, write};
 use trunkline_routing::lanes::Pause;
 
-/// Retained messages go on when less than this waits for the client.
+/// Retained and repeated messages go on when less than this waits for the client.
 const DRAINED_BYTES: usize = 1 << 20;
 const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
 /// A connection with a will is read for this long after its dismissal. So a `DISCONNECT` counts
@@ -128,6 +128,12 @@ impl Client {
                 .will
                 .as_deref()
                 .and_then(|mut bytes| Will::read(&mut bytes)),
+            outbox_bytes_max: context
+                .settings
+                .outbox
+                .pending
+                .try_into()
+                .unwrap_or(u32::MAX),
         };
         uplink.channel.push(&Request::Claim { claim });
     }
