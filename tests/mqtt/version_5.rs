@@ -1,6 +1,6 @@
 //! What only version 5 has.
 
-use super::device::{Hello, PUBACK, QOS_1, RETAIN, contains, property, seconds, string};
+use super::device::{DUP, Hello, PUBACK, QOS_1, RETAIN, contains, property, seconds, string};
 use super::{OURS, plain};
 use crate::edges::nodes::each;
 use crate::support::cluster::{eventually, require};
@@ -112,6 +112,25 @@ fn options_and_identifiers_of_subscriptions_hold() {
             (QOS_1 | RETAIN, vec![0x0b, 42], "new")
         );
     }
+}
+
+#[test]
+fn a_repeated_message_keeps_its_retain_flag_when_the_subscription_changes() {
+    const NO_RETAINED: u8 = 0x20;
+    const AS_PUBLISHED: u8 = 8;
+    let mut node = plain(OURS[0]);
+    let (mut device, mut publisher) = (persistent("s").at(&node), clean("p").at(&node));
+    for (topic, before) in [("plain", 0), ("flagged", AS_PUBLISHED)] {
+        device.subscribe_with(topic, 1 | before, &[]);
+        publisher.publish(QOS_1 | RETAIN, topic, "x");
+        assert_eq!(device.peek().flags, QOS_1 | u8::from(before != 0));
+        device.subscribe_with(topic, 1 | NO_RETAINED | (before ^ AS_PUBLISHED), &[]);
+    }
+    node.kill();
+    node.run_again();
+    let mut device = persistent("s").at(&node);
+    let flags = [device.take().flags, device.take().flags];
+    assert_eq!(flags, [QOS_1 | DUP, QOS_1 | DUP | RETAIN]);
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //!   before `PUBREL`. So no message of QoS 2 comes under two identifiers, or after its release.
 //! - Retained messages come behind those that were queued before their subscription.
 
-use super::records::{Content, Delivery, News, Note, Sent};
+use super::records::{Content, Delivery, News, Note, Retain, Sent};
 use super::session::{Flow, Session, Subscribed};
 use super::storing::Removal;
 use super::{Io, Keeper, Key, QUEUED, RETAINED, SECOND};
@@ -45,12 +45,12 @@ pub fn from_of(id: &[u8]) -> u64 {
 impl Sent {
     /// Whether its message is a retained one, which must stay in the log for it.
     pub(super) fn pins_message(&self) -> bool {
-        !self.is_released && self.is_retained
+        !self.is_released && self.retain == Retain::ForSubscription
     }
 
-    /// The same for a queued message.
+    /// Whether its message is a queued one, which must stay in the log for it.
     pub(super) fn needs_message(&self) -> bool {
-        !self.is_released && !self.is_retained
+        !self.is_released && self.retain != Retain::ForSubscription
     }
 }
 
@@ -329,6 +329,10 @@ impl Keeper {
             Some(delivery) => {
                 let sent = Sent {
                     sequence,
+                    retain: match delivery.is_retained {
+                        true => Retain::AsPublished,
+                        false => Retain::No,
+                    },
                     group: number,
                     ..Sent::default()
                 };
@@ -359,7 +363,7 @@ impl Keeper {
         let mut id = 0;
         if qos > 0 {
             id = self.sessions[key].new_id();
-            if sent.is_retained {
+            if sent.pins_message() {
                 *self.pinned.entry(sent.sequence).or_default() += 1;
             }
             self.note(
@@ -415,7 +419,7 @@ impl Keeper {
         let delivery = Delivery {
             id,
             qos: sent.qos,
-            is_retained: sent.is_retained || first.is_retained,
+            is_retained: sent.retain != Retain::No,
             is_duplicate: true,
             is_reminder,
             age_seconds: message.age_seconds,
@@ -484,7 +488,7 @@ impl Keeper {
         };
         let sent = Sent {
             sequence,
-            is_retained: true,
+            retain: Retain::ForSubscription,
             ..Sent::default()
         };
         let (bytes, qos) = (self.send(key, sent, delivery, wall), delivery.qos);

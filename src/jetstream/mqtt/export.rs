@@ -124,10 +124,7 @@ impl Export {
             releases: Vec::new(),
         };
         client.subscribe(kept, &mut leave);
-        if session
-            .in_flight()
-            .any(|it| it.is_retained && !it.is_released)
-        {
+        if session.in_flight().any(|it| it.pins_message()) {
             leave("the repetition of unacknowledged retained messages to");
         }
         for sent in session.in_flight() {

@@ -190,13 +190,35 @@ record! {
     }
 }
 
+/// Whether a sent message had the flag `RETAIN`, and why. A repeat has the same flag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Retain {
+    #[default]
+    No = 0,
+    /// It is a retained message, sent for a new subscription.
+    ForSubscription = 1,
+    /// It is from a queue, and a subscription has the option "retain as published".
+    AsPublished = 2,
+}
+
+impl<'a> Record<'a> for Retain {
+    fn write(&self, into: &mut Vec<u8>) {
+        into.push(*self as u8);
+    }
+
+    fn read(from: &mut &'a [u8]) -> Option<Retain> {
+        let all = [Retain::No, Retain::ForSubscription, Retain::AsPublished];
+        all.get(usize::from(from.byte()?)).copied()
+    }
+}
+
 record! {
     /// A message that awaits its acknowledgement.
     struct Sent {
         id: u16,
         sequence: u64,
         qos: u8,
-        is_retained: bool,
+        retain: Retain,
         /// `PUBREC` has come.
         is_released: bool,
         /// The number of the shared subscription that it is from, or 0.
