@@ -9,7 +9,7 @@
 
 use super::records::{NEVER, Note, Sent, Subscription, Terms};
 use super::session::Session;
-use super::{QUEUED, RETAINED, STREAM, state_of};
+use super::{QUEUED, RETAINED, STREAM, state_of, stream_config};
 use crate::foreign::meta;
 use crate::foreign::mqtt::{self as theirs, Part, SessionRecord, header};
 use crate::json::{self, Time};
@@ -19,7 +19,7 @@ use crate::stream::{PortableConsumer, PortableStream};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
+use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -103,15 +103,8 @@ struct Counts {
 
 /// The empty stream of a keeper, as an agent would create it on a single server.
 pub fn new_stream(created: Time) -> PortableStream {
-    let config = json!({
-        "Created": created,
-        "name": STREAM,
-        "description": "Sessions, queued and retained messages of MQTT clients",
-        "subjects": [format!("{PRIVATE_PREFIX}none")],
-        "storage": "file",
-        "duplicate_window": 1_000_000_000,
-        "allow_direct": true,
-    });
+    let mut config = stream_config(1);
+    config["Created"] = json!(created);
     let stream = meta::read_stream(STREAM, &json::write(&config), &mut Vec::new());
     stream.expect("the configuration is valid")
 }

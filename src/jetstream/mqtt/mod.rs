@@ -48,6 +48,7 @@ use claims::Mourned;
 pub use delivering::from_of;
 use hashbrown::HashMap;
 use records::{Content, Note, Record};
+use serde_json::{Value, json};
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -57,6 +58,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::key_table::KeyTable;
 use trunkline_configuration::base::keyed::Keyed;
 use trunkline_configuration::base::slab::Slab;
+use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 
 pub const STREAM: &str = "$MQTT_keeper";
 
@@ -132,6 +134,19 @@ impl std::fmt::Debug for Io<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Io").field("time", &self.time).finish()
     }
+}
+
+/// The configuration of [`STREAM`], as JetStream's API takes it.
+pub fn stream_config(replicas: usize) -> Value {
+    json!({
+        "name": STREAM,
+        "description": "Sessions, queued and retained messages of MQTT clients",
+        "subjects": [format!("{PRIVATE_PREFIX}none")],
+        "storage": "file",
+        "num_replicas": replicas,
+        "duplicate_window": SECOND,
+        "allow_direct": true,
+    })
 }
 
 /// Whether a state of a log is that of a session.

@@ -15,7 +15,7 @@ use super::home::{NOWHERE, NUMBER};
 use super::role::{Context, Ending, Handled, Role};
 use super::settings::Settings;
 use super::subscriptions::{Subscribe, Subscriptions};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;
@@ -23,10 +23,10 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::peer_address::PeerAddress;
-use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
-use trunkline_jetstream::mqtt::STREAM;
+use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_jetstream::mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
 use trunkline_jetstream::mqtt::records::{Record, Request, packed};
+use trunkline_jetstream::mqtt::{STREAM, stream_config};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
 use trunkline_routing::lanes::Pause;
@@ -258,15 +258,7 @@ impl Agent {
             "" => format!("$JS.API.STREAM.CREATE.{STREAM}"),
             domain => format!("$JS.{domain}.API.STREAM.CREATE.{STREAM}"),
         };
-        let config = json!({
-            "name": STREAM,
-            "description": "Sessions, queued and retained messages of MQTT clients",
-            "subjects": [format!("{PRIVATE_PREFIX}none")],
-            "storage": "file",
-            "num_replicas": options.mqtt_replicas(),
-            "duplicate_window": 1_000_000_000,
-            "allow_direct": true,
-        });
+        let config = stream_config(options.mqtt_replicas());
         let (body, mut tail) = (config.to_string(), Vec::new());
         let request = Message::write(
             subject.as_bytes(),

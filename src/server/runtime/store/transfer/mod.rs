@@ -527,7 +527,8 @@ impl Tally {
     /// Returns the count of messages.
     fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        self.digest = Keyed::with_seed(0).hash_one((self.digest, sequence, message.time, parts));
+        // Only digests of one process are compared, so its key will do.
+        self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
         self.messages += 1;
