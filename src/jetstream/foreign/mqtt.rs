@@ -23,7 +23,7 @@ use trunkline_protocols::protocol::headers;
 
 pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
 
-/// In the order in which an import needs them.
+/// The MQTT streams of nats-server, in the order in which an import needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     Sessions,
@@ -69,7 +69,7 @@ impl Part {
         }
     }
 
-    /// Begins its subjects.
+    /// The prefix of the stream's subjects.
     pub fn prefix(self) -> &'static str {
         match self {
             Part::Sessions => "$MQTT.sess.",

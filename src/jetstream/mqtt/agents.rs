@@ -11,9 +11,9 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// An agent with connections sends a frame each second.
+/// An agent counts as lost after this silence. With connections, it sends a frame each second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// An agent keeps to its credit, apart from its last message.
+/// An agent with more unread bytes is dropped. It may exceed its credit by one message only.
 const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct Agent {
     answer: Option<(u64, u8, u32)>,
     /// The sessions of its connections.
     pub(super) sessions: BTreeSet<Key>,
-    /// Those that wait for credit.
+    /// The sessions that wait for credit on this channel.
     waiting: BTreeSet<Key>,
 }
 
@@ -238,7 +238,7 @@ impl Keeper {
         };
     }
 
-    /// A channel has ended. The connections of its agent may claim their sessions again.
+    /// Forgets an agent whose channel has ended. Its connections may claim their sessions again.
     fn lose_agent(&mut self, id: u64, io: &mut Io<'_>) {
         self.takeovers.forget_agent(id);
         for key in self

@@ -13,7 +13,7 @@ use super::records::Record;
 use crate::codec::{Put, Take};
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 
-/// A side that has sent so much which the other one has not taken begins nothing new.
+/// A side begins no new work while the other side has not taken this many of its bytes.
 const CREDIT_BYTES: u64 = 2 << 20;
 const FRAME_BYTES_MAX: usize = 256 << 10;
 const HEAD_BYTES_MAX: usize = 41;
@@ -25,7 +25,7 @@ pub enum Kind {
     /// The agent asks for a channel.
     Open,
     Data,
-    /// The same, and the keeper is to answer.
+    /// Data that the keeper must answer with a frame.
     Beat,
     /// The keeper has no such channel.
     Reset,
@@ -51,7 +51,7 @@ pub struct Channel {
     confirmed: u64,
     input: Input,
     received: u64,
-    /// What the last frame has said to be taken.
+    /// The count of taken bytes in the last frame that was sent.
     told: u64,
 }
 

@@ -21,7 +21,7 @@ const RENEWAL_WAIT: u64 = 30 * SECOND;
 #[derive(Debug, Default)]
 pub(super) struct Mourned {
     tokens: BTreeSet<u64>,
-    /// Each with its time, the oldest first.
+    /// The tokens with the times of their insertion, the oldest first.
     order: VecDeque<(u64, u64)>,
 }
 
@@ -228,7 +228,7 @@ impl Keeper {
         }
     }
 
-    /// The connection of a session has ended.
+    /// Lets a session go on without its connection, or ends it if it is not persistent.
     fn release(&mut self, key: Key, terms: Terms, will: Option<Will<'_>>, io: &mut Io<'_>) {
         io.log.meter.count(price::SESSION);
         self.detach(key);

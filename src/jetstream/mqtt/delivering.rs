@@ -54,7 +54,7 @@ impl Sent {
     }
 }
 
-/// A stored message, unless it has expired.
+/// A message that was read from the log.
 struct Loaded<'a> {
     content: Content<'a>,
     envelope: Envelope<'a>,
@@ -131,7 +131,8 @@ impl Session {
         self.address.is_some() && self.flow.as_deref().is_none_or(is_open)
     }
 
-    /// Its subscriptions for a message of its own queue, or of the shared subscription `from`.
+    /// The subscriptions that want a message from the session's own queue, or from that of the
+    /// shared subscription `from`.
     fn subscribed_to(
         &self,
         from: &Session,
@@ -213,7 +214,7 @@ impl Keeper {
         }
     }
 
-    /// A session can send nothing more for now.
+    /// Frees the memory of a session that can send nothing more for now, and wakes its groups.
     fn rest(&mut self, key: Key) {
         let session = &mut self.sessions[key];
         let is_empty = |flow: &mut Box<Flow>| flow.in_flight.is_empty() && flow.walks.is_empty();

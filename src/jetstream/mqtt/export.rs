@@ -26,11 +26,11 @@ const PENDING_OF_SESSION_MAX: usize = 0xffff;
 
 type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
-/// Makes one of the streams.
+/// Makes one of nats-server's five streams from the log of a keeper.
 #[derive(Debug)]
 pub struct Export {
     part: Part,
-    /// Its end and its consumers are known after [`Export::finish`].
+    /// The new stream. Its end and its consumers are known after [`Export::finish`].
     pub stream: PortableStream,
     clients: Vec<Client>,
     /// The clients that have each message in flight.

@@ -27,7 +27,7 @@ use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::topic;
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
-/// The keeper needs free identifiers beside them.
+/// The most messages in flight that a session brings along. The keeper needs free identifiers too.
 const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
 
 /// Takes the streams of one account in the order of [`Part::ALL`], a missing one as an empty one.
@@ -36,7 +36,7 @@ pub struct Import {
     /// The persistent sessions, by the hashes of their ids.
     clients: BTreeMap<String, Client>,
     readers: Vec<Reader>,
-    /// Of the readers, by their places.
+    /// The patterns of the readers, by their places.
     patterns: Patterns,
     /// The held messages that `$MQTT_msgs` has already.
     released: BTreeSet<Sequence>,
@@ -67,7 +67,7 @@ struct Client {
 struct Reader {
     pattern: String,
     qos: u8,
-    /// For each of [`topic::patterns`]. `None` if the store lacks it.
+    /// The consumer for each of [`topic::patterns`]. `None` if the store lacks it.
     consumers: Vec<Option<PortableConsumer>>,
     /// The new sequences of the messages that it needs, each with the QoS of its delivery.
     needed: Vec<(Sequence, u8)>,
@@ -110,7 +110,7 @@ pub fn new_stream(created: Time) -> PortableStream {
 }
 
 impl Import {
-    /// To be called before the messages of a stream.
+    /// Begins a stream, before its messages.
     pub fn begin(&mut self, part: Part, stream: &PortableStream) {
         let mut consumers = stream.consumers.clone();
         match part {
@@ -128,7 +128,7 @@ impl Import {
         }
     }
 
-    /// To be called after them, with the last sequence of the stream.
+    /// Ends a stream after its messages, given its last sequence.
     pub fn end(&mut self, last: Sequence) {
         self.progress = self.progress.saturating_add(last);
     }

@@ -11,7 +11,7 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::subject::Pattern;
 
 impl Keeper {
-    /// Does one slice.
+    /// Does one slice of the start.
     pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
         let (mut states, mut next) = self.loading.take().expect("it loads");
         let slice = io.log.slice();

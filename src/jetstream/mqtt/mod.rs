@@ -62,10 +62,10 @@ use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 
 pub const STREAM: &str = "$MQTT_keeper";
 
-/// The subjects of its messages, as in the streams of nats-server.
+/// The prefixes of the subjects of queued and of retained messages, as in nats-server.
 const QUEUED: &[u8] = b"$MQTT.msgs.";
 const RETAINED: &[u8] = b"$MQTT.rmsgs.";
-/// Begins the name of the state of a session. Its number follows.
+/// The prefix of the name of a session's state in the log. The session's number follows.
 const STATE: &str = ".mqtt";
 
 const SECOND: u64 = 1_000_000_000;
@@ -75,14 +75,14 @@ type Key = u32;
 
 #[derive(Debug)]
 pub struct Keeper {
-    /// The same after a restart and on each replica. Never 0.
+    /// The id of this keeper. It is the same after a restart and on each replica, and never 0.
     id: u64,
     hasher: Keyed,
     sessions: Slab<Session>,
     by_id: KeyTable,
     by_token: KeyTable,
     by_number: BTreeMap<u64, Key>,
-    /// Of the subscriptions whose messages are queued.
+    /// The patterns of the subscriptions whose messages are queued.
     patterns: Patterns,
     agents: BTreeMap<u64, Agent>,
     /// The agents for which there is something to send.
@@ -202,7 +202,7 @@ impl Keeper {
         }
     }
 
-    /// Whether it can take frames.
+    /// Whether the keeper has read its log, and so takes frames.
     pub fn is_loaded(&self) -> bool {
         self.loading.is_none()
     }
@@ -245,7 +245,7 @@ impl Keeper {
         Some(self.sessions[*key].whole())
     }
 
-    /// About the memory for its queues, and for its persistent sessions.
+    /// Estimates the memory of the queues, and that of the persistent sessions.
     pub fn bytes(&self) -> (u64, u64) {
         let sessions = self.by_number.len() as u64 * 512 + self.subscriptions * 384;
         (self.queued * 12 + self.needed.len() as u64 * 32, sessions)

@@ -18,12 +18,13 @@ const FLAGS: &str = "Nmqtt-RFlags";
 const TOPIC: &str = "Nmqtt-RTopic";
 
 impl Keeper {
-    /// The server has links to others. `site` tells its JetStream from theirs, and is not 0.
+    /// Turns the copies on, for a server with links. `site` tells its JetStream from others, and is
+    /// not 0.
     pub fn join(&mut self, site: u32) {
         self.id = envelope::keeper_at(site, self.id);
     }
 
-    /// A client has published a message, and this keeper has taken it.
+    /// Sends copies of a client's message that this keeper has taken.
     #[inline]
     pub(super) fn tell_peers(&mut self, content: Content<'_>) {
         if envelope::site_of(self.id) == 0 {

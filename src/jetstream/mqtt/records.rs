@@ -137,11 +137,11 @@ record! {
 
 record! {
     struct Subscription<'a> {
-        /// Empty unless it is shared.
+        /// The name of a shared subscription, or empty.
         group: &'a [u8],
         pattern: &'a [u8],
         options: u8,
-        /// 0 for none.
+        /// The subscription identifier, or 0 for none.
         identifier: u32,
     }
 }
@@ -175,7 +175,7 @@ record! {
 
 record! {
     struct Delivery<'a> {
-        /// 0 for QoS 0.
+        /// The packet identifier, or 0 for QoS 0.
         id: u16,
         qos: u8,
         is_retained: bool,
@@ -227,7 +227,7 @@ record! {
 }
 
 record! {
-    /// From an agent. Those from `Publish` to `Unsubscribe` get one [`News::Answer`] each.
+    /// What an agent asks. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
     enum Request {
         Claim = 0 { claim: Claim<'a> },
         /// The connection has ended. `will` is to be published.
@@ -250,13 +250,13 @@ record! {
 }
 
 record! {
-    /// From the keeper.
+    /// What the keeper tells an agent.
     enum News {
         /// `subscriptions` has one [`Subscription`] after the other.
         Granted = 0 { handle: u64, keeper: u64, has_session: bool, subscriptions: &'a [u8] },
         /// The connection does not hold its session. With a reason code of MQTT 5.
         Dismissed = 1 { handle: u64, reason: u8 },
-        /// For so many requests.
+        /// The answer to the next `count` requests of the connection.
         Answer = 2 { handle: u64, reason: u8, count: u32 },
         Deliver = 3 { handle: u64, delivery: Delivery<'a> },
         Release = 4 { handle: u64, id: u16 },

@@ -16,7 +16,7 @@ pub(super) type Text = Box<[u8]>;
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) id: Box<[u8]>,
-    /// Of the connection that holds it, or has held it last.
+    /// The token of the connection that holds the session, or has held it last.
     pub(super) token: u64,
     /// The agent of that connection, and its handle there. `None` while neither is known.
     pub(super) address: Option<(u64, u64)>,
@@ -24,26 +24,27 @@ pub(super) struct Session {
     pub(super) will: Option<Box<[u8]>>,
     /// [`super::records::Claim::outbox_bytes_max`] of that connection.
     pub(super) outbox_bytes_max: u32,
-    /// Its time in [`super::Keeper::due`], or 0.
+    /// The time of the session's entry in [`super::Keeper::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
-    /// It has begun with the claim of that connection.
+    /// Whether the session has begun with the claim of that connection.
     pub(super) is_new: bool,
-    /// Of the last delivery. An acknowledgement that comes twice must not meet the next one.
+    /// The identifier of the last delivery. The next delivery gets another one, so that a repeated
+    /// acknowledgement does not count for it.
     pub(super) last_id: u16,
     pub(super) flow: Option<Box<Flow>>,
-    /// `None` unless it is persistent.
+    /// The part that only a persistent session has.
     pub(super) kept: Option<Box<Kept>>,
 }
 
-/// What is on its way to the client.
+/// The messages that are on their way to the client.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
     pub(super) in_flight: VecDeque<Sent>,
-    /// So many at the end of these are to be sent again.
+    /// How many messages at the end of `in_flight` are to be sent again.
     pub(super) unsent: usize,
     pub(super) is_reminding: bool,
-    /// For each of these, the bytes that the client has yet to take, and their sum.
+    /// The bytes of each message in flight that the client has yet to take. `bytes` is their sum.
     pub(super) sizes: BTreeMap<u16, usize>,
     pub(super) bytes: usize,
     pub(super) walks: VecDeque<Walk>,
@@ -60,7 +61,7 @@ pub(super) struct Walk {
     pub(super) filter: Filter,
     /// Where the search goes on. `None` when it is done.
     pub(super) at: Option<u32>,
-    /// The next one is the last.
+    /// The messages that are found and not sent, in reverse order.
     pub(super) found: Vec<(Sequence, SubjectId)>,
 }
 
@@ -68,7 +69,7 @@ pub(super) struct Walk {
 pub(super) struct Kept {
     pub(super) number: u64,
     pub(super) left_at: u64,
-    /// Sorted by group and pattern.
+    /// The group, pattern and options of each subscription, sorted by group and pattern.
     pub(super) subscriptions: Vec<(Text, Text, Subscribed)>,
     pub(super) next: Sequence,
     pub(super) queue: VecDeque<Sequence>,
@@ -171,7 +172,7 @@ impl Session {
         }
     }
 
-    /// The notes that make it.
+    /// The whole state of a persistent session, as notes.
     pub(super) fn whole(&self) -> Vec<u8> {
         let mut state = Vec::new();
         let Some(kept) = &self.kept else {
@@ -223,7 +224,7 @@ impl Kept {
         all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))
     }
 
-    /// Each with the sequence from which on it gets messages.
+    /// The subscriptions, each with the first sequence that it gets.
     pub(super) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
         self.subscriptions.iter().map(|(group, pattern, own)| {
             let subscription = Subscription {

@@ -233,7 +233,7 @@ impl Keeper {
         }
     }
 
-    /// One user of a message does not need it any more.
+    /// Counts one user of a queued message less, and removes the message with its last user.
     #[inline]
     pub(super) fn let_go(&mut self, sequence: Sequence) {
         let needed = self
@@ -247,7 +247,7 @@ impl Keeper {
         }
     }
 
-    /// A delivery does not need its message any more.
+    /// Releases the queued or retained message that a delivery has kept in the log.
     #[inline]
     pub(super) fn let_go_of(&mut self, sent: &Sent) {
         if sent.needs_message() {

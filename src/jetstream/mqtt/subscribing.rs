@@ -110,7 +110,7 @@ impl Keeper {
         Reason::SUCCESS
     }
 
-    /// For a session that ends.
+    /// Removes all subscriptions of a session that ends.
     pub(super) fn unsubscribe_all(&mut self, key: Key, io: &mut Io<'_>) {
         let all = self.sessions[key]
             .kept

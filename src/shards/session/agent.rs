@@ -41,7 +41,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
 
-/// The trouble until JetStream answers.
+/// The reason in the log while JetStream has not answered the request to create the stream.
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link without js_domain or default_js_domain";
 
@@ -53,9 +53,9 @@ const ANSWERS: u64 = 2;
 #[derive(Debug, Default)]
 pub struct Uplinks {
     pub(crate) by_account: BTreeMap<AccountId, Uplink>,
-    /// Those with something to do.
+    /// The accounts whose uplinks have something to do.
     pub(crate) due: VecDeque<AccountId>,
-    /// For the subject, the headers and the tail of a published message.
+    /// Buffers for the subject, the headers and the tail of a published message.
     pub(super) scratch: [Vec<u8>; 3],
 }
 
@@ -69,9 +69,9 @@ pub(crate) struct Uplink {
     /// The next slot whose connection is told of a new generation.
     pub(crate) renews_from: Option<Slot>,
     pub(super) connections: usize,
-    /// Those that wait until the channel is not congested.
+    /// The connections that are not read until the channel is not congested.
     held: Vec<Sender>,
-    /// Each with the offset behind it.
+    /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
     farewells: VecDeque<(u64, Box<[u8]>)>,
     /// Why the stream could not be created.
     pub(super) trouble: String,
@@ -143,7 +143,7 @@ pub(super) fn draw(router: &mut Router) -> u64 {
 }
 
 impl Agent {
-    /// Its outbox is open.
+    /// Makes the agent of an account, on a connection whose outbox is open.
     pub(super) fn new(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Agent {
         context.router.outboxes.open_sink(id.slot);
         let (number, now) = (draw(context.router), context.now);
@@ -209,7 +209,7 @@ impl Agent {
         }
     }
 
-    /// Returns whether the keeper seems to listen.
+    /// Publishes a frame. Returns whether the keeper seems to listen.
     fn publish(&mut self, frame: &[u8], router: &mut Router) -> bool {
         let mut tail = Vec::with_capacity(frame.len() + 16);
         let message = Message::write(self.keeper.as_bytes(), b"", b"", frame, &mut tail);
@@ -327,12 +327,12 @@ impl Role for Agent {
         self.account
     }
 
-    /// It has no peer that could send bytes.
+    /// Ignores bytes: an agent has no peer that could send any.
     fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
         Ok(bytes.len())
     }
 
-    /// The keeper's credit bounds this work.
+    /// Takes the keeper's frames from the sink. The keeper's credit bounds this work.
     fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
         let slot = self.endpoint.id.slot;
         while let Some(batch) = context.router.outboxes.take_from_sink(slot) {

@@ -36,12 +36,12 @@ pub struct Delivery<'a> {
     pub properties: &'a [u8],
 }
 
-/// What a sid says.
+/// The options of a subscription, as its sid encodes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sid {
     pub(super) options: SubscriptionOptions,
     pub(super) skips_dollar: bool,
-    /// 0 for none.
+    /// The subscription identifier, or 0 for none.
     pub(super) identifier: u32,
 }
 

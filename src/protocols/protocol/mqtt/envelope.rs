@@ -19,7 +19,7 @@ use trunkline_configuration::base::bytes::write_decimal;
 
 /// The headers of most messages.
 pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";
-/// Those of QoS 1 and 2 from a device on nats-server, whose stream has the message.
+/// The headers of QoS 1 and 2 from a device on nats-server, whose stream has the message.
 const OF_NATS_SERVER: [&[u8]; 2] = [
     b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
     b"NATS/1.0\r\nNmqtt-Pub:2\r\n\r\n",
@@ -29,14 +29,14 @@ const PREFIX: &[u8] = b"Nmqtt-";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
 
 const OF_REPUBLISHED: &[u8] = b"Nats-Last-Sequence";
-/// The server acts on such headers, after checks that a user property has not passed.
+/// Prefixes of headers that the server acts on. A user property may not become such a header.
 const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", b"Nats-Request-Info"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope<'a> {
     pub qos: u8,
     pub is_retained: bool,
-    /// 0 for none, as the next one.
+    /// The id of the keeper that has the message. This and the next field are 0 for none.
     pub keeper: u64,
     pub from: u64,
     pub expiry: Option<u32>,

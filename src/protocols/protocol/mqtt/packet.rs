@@ -51,11 +51,11 @@ pub enum Packet<'a> {
 /// A `PUBLISH`, or a will.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// `topic` checks it. Empty beside an alias.
+    /// The topic, which the module `topic` checks. It may be empty beside an alias.
     pub topic: &'a [u8],
     pub qos: u8,
     pub is_retained: bool,
-    /// 0 for QoS 0.
+    /// The packet identifier, or 0 for QoS 0.
     pub id: u16,
     pub properties: Properties<'a>,
     pub payload: &'a [u8],
@@ -65,7 +65,7 @@ pub struct Publish<'a> {
 pub struct Connect<'a> {
     pub is_bridge: bool,
     pub is_clean_start: bool,
-    /// Seconds. 0: none.
+    /// The keep-alive time in seconds, or 0 for none.
     pub keep_alive: u16,
     pub properties: Properties<'a>,
     pub client_id: &'a str,
@@ -82,7 +82,7 @@ pub struct Filters<'a> {
 }
 
 impl std::fmt::Debug for Connect<'_> {
-    /// Without the password.
+    /// Shows the packet without its password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Connect({:?})", self.client_id)
     }

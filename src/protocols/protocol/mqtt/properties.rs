@@ -26,7 +26,7 @@ pub const MAXIMUM_QOS: u8 = 0x24;
 pub const USER_PROPERTY: u8 = 0x26;
 pub const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
-/// Those that go from a publisher to its subscribers unchanged.
+/// The properties that go from a publisher to its subscribers unchanged.
 pub const FORWARDED: Kinds = Kinds::of(&[
     PAYLOAD_FORMAT,
     CONTENT_TYPE,
@@ -35,7 +35,7 @@ pub const FORWARDED: Kinds = Kinds::of(&[
     USER_PROPERTY,
 ]);
 
-/// The properties of one packet together. A header for them must fit into a message.
+/// The limit for all properties of one packet. A header for them must fit into a message.
 const BYTES_MAX: usize = 256 << 10;
 
 pub(super) const CUT_SHORT: Fault = Fault(Reason::MALFORMED, "a field is longer than its packet");
@@ -204,7 +204,7 @@ impl<'a> Properties<'a> {
         self.0.is_empty()
     }
 
-    /// Each with its kind, its value and all its bytes.
+    /// The properties, each with its kind, its value and all its bytes.
     pub fn iter(self) -> impl Iterator<Item = (u8, Value<'a>, &'a [u8])> {
         let mut fields = Fields(self.0);
         std::iter::from_fn(move || {

@@ -4,7 +4,7 @@
 use super::properties::put_varint;
 use crate::protocol::headers;
 
-/// Milliseconds since the Unix epoch, for a death that is a will.
+/// The header with the time of a death that is a will, in milliseconds since the Unix epoch.
 pub const TIME: &str = "Nmqtt-Death-Time";
 
 const NAMESPACE: &[u8] = b"spBv1//0.";

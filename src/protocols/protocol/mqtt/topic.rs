@@ -8,7 +8,8 @@
 use super::properties::as_text;
 use super::{Fault, Reason};
 
-/// A subject with its prefix and a reply subject must fit into a line between servers.
+/// The longest subject. With its prefix and a reply subject, it must fit into a line between
+/// servers.
 const SUBJECT_BYTES_MAX: usize = 2048;
 const LEVELS_MAX: usize = 128;
 const GROUP_BYTES_MAX: usize = 256;
@@ -131,7 +132,8 @@ pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
     !topic.is_empty() && as_text(topic).is_some() && memchr::memchr2(b'+', b'#', topic).is_none()
 }
 
-/// `None` if it is no filter, or too long. As in nats-server, `*` and `>` are wildcards too.
+/// Converts a topic filter. `None` if it is none, or too long. As in nats-server, `*` and `>` are
+/// wildcards too.
 pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
     let (group, filter) = match filter.strip_prefix(b"$share/") {
         Some(rest) => {

@@ -40,7 +40,7 @@ pub struct Window {
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
     pub version: Version,
-    /// At most [`KEPT_ID_MAX`].
+    /// How many messages may await their acknowledgement. At most [`KEPT_ID_MAX`].
     pub in_flight_max: u16,
     pub packet_bytes_max: u32,
     /// For a persistent session: its keeper, and its [`Envelope::from`]. Otherwise 0.
@@ -67,7 +67,7 @@ pub enum Taken {
 }
 
 impl Waiting {
-    /// `None` for QoS 0.
+    /// The packet identifier, or `None` for QoS 0.
     fn id(&self) -> Option<u16> {
         let has_id = self.packet[0] & 6 != 0;
         has_id.then(|| u16::from_be_bytes([self.packet[self.id_at], self.packet[self.id_at + 1]]))
@@ -248,7 +248,7 @@ impl Window {
         }
     }
 
-    /// The client is done with a message. Returns how many others were passed to find it.
+    /// Ends a message that the client has acknowledged. Returns how many were passed to find it.
     #[inline]
     pub fn finish(&mut self, id: u16, into: &mut Vec<u8>) -> usize {
         let place = self.in_flight.iter().position(|own| *own == id);
@@ -262,7 +262,7 @@ impl Window {
         passed
     }
 
-    /// `PUBREC` has come for a message of the keeper.
+    /// Notes that `PUBREC` has come for a message of the keeper.
     pub fn note_received(&mut self, id: u16) {
         if self.received.len() < self.in_flight.len() {
             self.received.push_back(id);

@@ -9,7 +9,7 @@ pub const UNSUBACK: u8 = 0xb0;
 pub const DISCONNECT: u8 = 0xe0;
 pub const AUTH: u8 = 0xf0;
 
-/// `properties` is `None` in 3.1.1.
+/// Writes a packet from its parts. `properties` is `None` in 3.1.1.
 fn packet(first: u8, before: &[u8], properties: Option<&[u8]>, after: &[u8], into: &mut Vec<u8>) {
     let between = properties.map_or(0, |all| varint_bytes(all.len()) + all.len());
     into.push(first);
@@ -22,7 +22,7 @@ fn packet(first: u8, before: &[u8], properties: Option<&[u8]>, after: &[u8], int
     into.extend_from_slice(after);
 }
 
-/// Writes nothing for a failure that 3.1.1 has no code for.
+/// Writes `CONNACK`, or nothing for a failure that 3.1.1 has no code for.
 pub fn connack(
     version: Version,
     has_session: bool,
@@ -58,7 +58,7 @@ pub fn ack(version: Version, ack: Ack, id: u16, reason: Reason, into: &mut Vec<u
     }
 }
 
-/// `first` is [`SUBACK`] or [`UNSUBACK`]. `codes` are those of version 5.
+/// Writes [`SUBACK`] or [`UNSUBACK`], as `first` says. `codes` are those of version 5.
 pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mut Vec<u8>) {
     let id = id.to_be_bytes();
     match (version, first) {
@@ -71,7 +71,7 @@ pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mu
     }
 }
 
-/// `first` is [`DISCONNECT`] or [`AUTH`]. Only version 5 has them.
+/// Writes [`DISCONNECT`] or [`AUTH`], as `first` says. Only version 5 has them.
 pub fn with_reason(first: u8, reason: Reason, properties: &[u8], into: &mut Vec<u8>) {
     packet(first, &[reason.0], Some(properties), b"", into);
 }

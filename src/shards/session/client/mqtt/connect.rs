@@ -21,10 +21,10 @@ use trunkline_protocols::protocol::mqtt::window::{self, KEPT_ID_MAX, Window};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, topic, write};
 use trunkline_routing::auth::Nonce;
 
-/// The headers that the server gives a message count against `max_payload`.
+/// The room for the headers that the server gives a message. They count against `max_payload`.
 const OWN_HEADER_BYTES: u32 = 128;
 const NKEY_METHOD: &[u8] = b"nats-nkey";
-/// Log lines, pages and the keeper have the id.
+/// The limit of a client id, which goes into log lines, pages and the keeper's log.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
 
 pub(super) const QOS_2_REJECTED: Fault = Fault(
@@ -70,7 +70,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns whether the client wants to sign a nonce.
+    /// Reads `CONNECT`. Returns whether the client wants to sign a nonce.
     fn read_connect(&mut self, body: &[u8], context: &mut Context<'_>) -> Result<bool, Fault> {
         let (version, options) = (packet::version(body)?, options_of(context));
         self.device().version = version;
@@ -182,7 +182,7 @@ impl Client {
         Ok(())
     }
 
-    /// `AUTH` has the signature of the nonce.
+    /// Handles `AUTH`, which has the signature of the nonce.
     pub(super) fn authenticate(
         &mut self,
         reason: Reason,
@@ -210,7 +210,7 @@ impl Client {
         self.log_in(context)
     }
 
-    /// The client is a known user. It asks for its session.
+    /// Claims the session of a device that has logged in.
     pub(in crate::session::client) fn admit_device(
         &mut self,
         context: &mut Context<'_>,
@@ -280,7 +280,7 @@ impl Client {
                 .is_some_and(|account| account.jetstream.is_none())
     }
 
-    /// The keeper has granted the session.
+    /// Sends `CONNACK` and opens the window, when the keeper has granted the session.
     pub(super) fn accept_device(&mut self, has_session: bool, context: &mut Context<'_>) {
         let (slot, payload_max) = (
             self.user.endpoint.id.slot,

@@ -41,9 +41,9 @@ const FULL: Fault = Fault(
 pub(super) struct Pending {
     pub(super) answer: Answer,
     pub(super) id: u16,
-    /// Unless the keeper refuses it.
+    /// The reason code of the answer, unless the keeper refuses the request.
     pub(super) reason: Reason,
-    /// It waits for the keeper. Otherwise it waits for those before it.
+    /// Whether the answer waits for the keeper. Otherwise it waits for the answers before it.
     pub(super) is_asked: bool,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Answer {
         number: u32,
         wants_retained: bool,
     },
-    /// With the first byte of the packet.
+    /// `SUBACK` or `UNSUBACK`, given by its first byte.
     Filters(u8),
 }
 
@@ -281,7 +281,8 @@ impl Client {
         }
     }
 
-    /// Looks at what it waits for.
+    /// Checks the time limit for the keeper's answer, a takeover, and whether the outbox has
+    /// drained.
     pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let device = self.device();
         if device.is_taken_over {

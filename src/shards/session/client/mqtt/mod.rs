@@ -37,7 +37,7 @@ use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
 use trunkline_routing::router::Sender;
 
-/// Where no credentials are wanted. Otherwise the time to log in holds.
+/// The time for `CONNECT` where no credentials are wanted. Otherwise the time to log in holds.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const CONNECT_BYTES_MAX: usize = 256 << 10;
 /// What a packet may have beside `max_payload`.
@@ -52,9 +52,9 @@ pub(super) struct Device {
     /// Bytes that could not be handled yet.
     buffer: Vec<u8>,
     heard_at: Now,
-    /// Seconds. 0: none.
+    /// The keep-alive time in seconds, or 0 for none.
     keep_alive: u16,
-    /// When it looks at what it waits for, and since when it waits.
+    /// When the device next checks its time limits, and since when it waits for the keeper.
     check_at: Now,
     waits_since: Now,
     is_held: bool,
@@ -67,11 +67,11 @@ pub(super) struct Device {
     packet_bytes_max: u32,
     terms: Terms,
     token: u64,
-    /// Of the channel on which it has claimed its session.
+    /// The generation of the channel on which it has claimed its session.
     generation: u64,
     keeper: u64,
     will: Option<Box<[u8]>>,
-    /// Sorted by name.
+    /// Its filters, sorted by name.
     filters: Vec<Filter>,
     filters_made: u32,
     /// Lists of retained messages that are to come.
@@ -80,17 +80,17 @@ pub(super) struct Device {
     rare: Option<Box<Rare>>,
 }
 
-/// What few devices need.
+/// The fields that few devices need. They are boxed to keep an idle device small.
 #[derive(Debug, Default)]
 struct Rare {
     /// The messages of QoS 2 that the client has yet to release.
     accepted: BTreeSet<u16>,
     aliases: Vec<Vec<u8>>,
-    /// For the next `SUBACK` or `UNSUBACK`.
+    /// The reason codes for the next `SUBACK` or `UNSUBACK`.
     codes: Vec<u8>,
     awaits_drain: bool,
     signs_nonce: bool,
-    /// The expiry that the client has asked for, if it gets a shorter one.
+    /// Whether the session gets a shorter expiry than the client has asked for.
     is_expiry_cut: bool,
     /// Why the connection ends.
     fault: Option<Fault>,
@@ -140,7 +140,7 @@ impl Device {
         self.rare.get_or_insert_default()
     }
 
-    /// The connection is open.
+    /// Starts the time limit for `CONNECT`, when the connection is open.
     pub(super) fn begin(&mut self, now: Now, login_deadline: Option<Now>) {
         self.heard_at = now;
         self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_WITHIN));
@@ -426,7 +426,7 @@ impl Client {
         reason
     }
 
-    /// A reload has taken what the connection rests on. Only a device is told so.
+    /// Ends a connection whose login or permission a reload has taken. Only a device is told why.
     pub(super) fn dismiss(&mut self, why: &'static str) -> CloseReason {
         if let Some(device) = &mut self.device {
             device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
@@ -512,7 +512,7 @@ impl Client {
     }
 }
 
-/// `None` if the client has ended the connection, or does not read.
+/// The reason code for a close. `None` if the client has ended the connection, or does not read.
 fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
     Some(match why {
         CloseReason::ClientClosed => return None,

@@ -18,7 +18,7 @@ use trunkline_protocols::protocol::mqtt::{
 use trunkline_routing::auth::Permissions;
 
 const FILTERS_MAX: usize = 16_384;
-/// A packet is handled in one piece.
+/// The limit of filters in one packet, which is handled without a pause.
 const FILTERS_OF_PACKET_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -235,7 +235,7 @@ impl Client {
         }
     }
 
-    /// The keeper has refused the filter with this number.
+    /// Removes the filter with this number, which the keeper has refused.
     pub(super) fn take_filter_back(&mut self, number: u32, context: &mut Context<'_>) {
         if let Some(place) = self
             .device()
@@ -333,7 +333,7 @@ impl Client {
             })
     }
 
-    /// Live messages wait until [`Client::release_deliveries`].
+    /// Holds live messages back until [`Client::release_deliveries`].
     fn hold_deliveries(&self, context: &mut Context<'_>) {
         let slot = self.user.endpoint.id.slot;
         context
