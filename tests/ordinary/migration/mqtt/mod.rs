@@ -2,14 +2,13 @@
 //!
 //! `tests/store/7.tar.gz` has a store with them. `WRITE_STORE=DIR` writes one with this version.
 
-mod device;
 mod scene;
 
 use super::{LATEST, files, nats, text_of, trunkline};
+use crate::mqtt::device::{QOS_1, RETAIN};
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::{ClosedPort, Folder, Launch};
-use device::{QOS_1, RETAIN};
-use scene::{assert_retained, assert_sessions, connect, fill, subscriber};
+use scene::{assert_retained, assert_sessions, connect, describe, fill, subscriber};
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
@@ -140,7 +139,7 @@ fn an_import_names_what_the_store_lacks() {
     }
     let mut busy = connect(ours.start(), "busy");
     for expected in ["a/1 early 1", "a/2 early 1", "a/3 early 1", "a/4 later 1"] {
-        assert_eq!(busy.message().0, expected);
+        assert_eq!(describe(&busy.peek()), expected);
     }
 }
 
@@ -166,7 +165,7 @@ fn clients_go_on_with_nats_server_after_an_export() {
     assert_eq!(format_of(ours.store()), "trunkline store 3\n");
     subscriber(address, "worker", &[("$share/team/jobs", 1)]).leave();
     connect(address, "with.dot").leave();
-    connect(address, "").publish("keep/with space", "x", RETAIN | QOS_1);
+    connect(address, "").publish(RETAIN | QOS_1, "keep/with space", "x");
     fill(address);
     ours.cluster.stop_all("KILL");
     assert_eq!(format_of(ours.store()), "trunkline store 7\n");

@@ -1,6 +1,9 @@
 //! MQTT clients that leave each kind of unfinished work, and come back for it.
 
-use super::device::{DUPLICATE, Device, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN};
+use crate::mqtt::device::{
+    CONNACK, DUP, Device, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, Published, QOS_1, QOS_2, RETAIN,
+};
+use crate::support::RawClient;
 use crate::support::cluster::eventually;
 use std::net::SocketAddr;
 
@@ -8,61 +11,86 @@ use std::net::SocketAddr;
 const FIRST_ID: u16 = 1;
 const HELD_ID: u16 = 7;
 
+/// Without an id, the session is clean. It tries again while the server has no sessions to give.
 pub(super) fn connect(address: SocketAddr, id: &str) -> Device {
-    eventually("a client connects", || Device::try_connect(address, id))
+    let hello = Hello {
+        resumes: !id.is_empty(),
+        ..Hello::clean(id)
+    };
+    eventually("a client connects", || {
+        let socket = RawClient::connect(address).map_err(|error| error.to_string())?;
+        let mut device = hello.say(socket);
+        match device.read() {
+            Ok((CONNACK, body)) if body[1] == 0 => device.has_session = body[0] == 1,
+            other => return Err(format!("{other:?}")),
+        }
+        Ok(device)
+    })
+}
+
+/// A message as `TOPIC PAYLOAD QOS`, perhaps with ` retained`.
+pub(super) fn describe(message: &Published) -> String {
+    let (topic, payload, flags) = (&message.topic, &message.payload, message.flags);
+    let retained = if flags & RETAIN != 0 { " retained" } else { "" };
+    format!("{topic} {payload} {}{retained}", flags >> 1 & 3)
 }
 
 pub(super) fn subscriber(address: SocketAddr, id: &str, filters: &[(&str, u8)]) -> Device {
     let mut device = connect(address, id);
     for (filter, qos) in filters {
-        device.subscribe(filter, *qos);
+        device = device.subscribed(filter, *qos);
     }
     device
 }
 
 pub(super) fn fill(address: SocketAddr) {
     let mut sender = connect(address, "sender");
-    sender.publish("keep/a.b", "dotted", RETAIN);
+    sender.publish(RETAIN, "keep/a.b", "dotted");
     for (topic, payload) in [("one", "old"), ("one", "new"), ("gone", "x"), ("gone", "")] {
-        sender.publish(&format!("keep/{topic}"), payload, RETAIN | QOS_1);
+        sender.publish(RETAIN | QOS_1, &format!("keep/{topic}"), payload);
     }
     subscriber(address, "away", &[("a/#", 1), ("b", 2), ("c", 0)]).leave();
 
     let mut busy = subscriber(address, "busy", &[("a/+", 1)]);
     for number in 1..=3 {
-        sender.publish(&format!("a/{number}"), "early", QOS_1);
-        let (_, id) = busy.message();
+        sender.publish(QOS_1, &format!("a/{number}"), "early");
+        let id = busy.peek().id;
         if number == 2 {
-            busy.say(PUBACK, id);
+            busy.send(PUBACK, &id.to_be_bytes());
         }
     }
     busy.leave();
     subscriber(address, "late", &[("a/+", 2)]).leave();
 
     let mut receiver = subscriber(address, "receiver", &[("r", 2)]);
-    sender.publish("r", "received", QOS_2);
-    assert_eq!(receiver.message(), ("r received 2".to_owned(), FIRST_ID));
-    receiver.say(PUBREC, FIRST_ID);
-    receiver.hear(PUBREL, FIRST_ID);
+    sender.publish(QOS_2, "r", "received");
+    let message = receiver.peek();
+    assert_eq!(
+        (&*describe(&message), message.id),
+        ("r received 2", FIRST_ID)
+    );
+    receiver.send(PUBREC, &FIRST_ID.to_be_bytes());
+    assert_eq!(receiver.expect(PUBREL), FIRST_ID.to_be_bytes());
     receiver.leave();
 
-    sender.publish("a", "above", QOS_1);
-    sender.publish("a/4", "later", QOS_2);
-    sender.publish("b", "released", QOS_2);
-    sender.offer("b", "held", QOS_2, HELD_ID);
+    sender.publish(QOS_1, "a", "above");
+    sender.publish(QOS_2, "a/4", "later");
+    sender.publish(QOS_2, "b", "released");
+    sender.offer(QOS_2, HELD_ID, "b", &[], "held");
+    assert_eq!(sender.expect(PUBREC), HELD_ID.to_be_bytes());
     sender.leave();
 }
 
 pub(super) fn assert_retained(address: SocketAddr) {
     let mut reader = subscriber(address, "", &[("keep/#", 1)]);
-    let mut found = [(); 2].map(|()| reader.message().0);
+    let mut found = [(); 2].map(|()| describe(&reader.peek()));
     found.sort();
     assert_eq!(
         found,
         ["keep/a.b dotted 0 retained", "keep/one new 1 retained"]
     );
-    connect(address, "").publish("keep/end", "end", QOS_1);
-    assert_eq!(reader.message().0, "keep/end end 1");
+    connect(address, "").publish(QOS_1, "keep/end", "end");
+    assert_eq!(describe(&reader.peek()), "keep/end end 1");
 }
 
 /// Each client of [`fill`] gets what it lacks, and nothing else. nats-server keeps no order.
@@ -74,14 +102,15 @@ pub(super) fn assert_sessions(address: SocketAddr, is_trunkline: bool) {
     };
     let mut sender = resume("sender");
     if is_trunkline {
-        sender.offer("b", "held", QOS_2 | DUPLICATE, HELD_ID);
+        sender.offer(QOS_2 | DUP, HELD_ID, "b", &[], "held");
+        assert_eq!(sender.expect(PUBREC), HELD_ID.to_be_bytes());
     }
-    sender.say(PUBREL, HELD_ID);
-    sender.hear(PUBCOMP, HELD_ID);
+    sender.send(PUBREL, &HELD_ID.to_be_bytes());
+    assert_eq!(sender.expect(PUBCOMP), HELD_ID.to_be_bytes());
 
     let mut receiver = resume("receiver");
-    receiver.hear(PUBREL, FIRST_ID);
-    receiver.say(PUBCOMP, FIRST_ID);
+    assert_eq!(receiver.expect(PUBREL), FIRST_ID.to_be_bytes());
+    receiver.send(PUBCOMP, &FIRST_ID.to_be_bytes());
 
     let of_away = "a/1 early 1, a/2 early 1, a/3 early 1, a above 1, a/4 later 1, b released 2, \
                    b held 2";
@@ -92,7 +121,7 @@ pub(super) fn assert_sessions(address: SocketAddr, is_trunkline: bool) {
     ]
     .map(|(id, expected)| {
         let (mut device, mut expected) = (resume(id), expected.split(", ").collect::<Vec<_>>());
-        let mut found: Vec<String> = expected.iter().map(|_| device.message().0).collect();
+        let mut found: Vec<String> = expected.iter().map(|_| describe(&device.peek())).collect();
         if !is_trunkline {
             found.sort();
             expected.sort_unstable();
@@ -100,12 +129,12 @@ pub(super) fn assert_sessions(address: SocketAddr, is_trunkline: bool) {
         assert_eq!(found, expected, "{id}");
         device
     });
-    sender.publish("a/end", "end", QOS_1);
+    sender.publish(QOS_1, "a/end", "end");
     for device in &mut devices {
-        assert_eq!(device.message().0, "a/end end 1");
+        assert_eq!(describe(&device.peek()), "a/end end 1");
     }
-    sender.publish("c", "live", QOS_1);
-    assert_eq!(devices[0].message().0, "c live 0");
-    sender.publish("r", "end", QOS_1);
-    assert_eq!(receiver.message().0, "r end 1");
+    sender.publish(QOS_1, "c", "live");
+    assert_eq!(describe(&devices[0].peek()), "c live 0");
+    sender.publish(QOS_1, "r", "end");
+    assert_eq!(describe(&receiver.peek()), "r end 1");
 }
