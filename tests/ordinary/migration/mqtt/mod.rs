@@ -1,17 +1,19 @@
 //! MQTT sessions, their queues and retained messages outlast the commands of `trunkline store`.
 //!
-//! `tests/store/7.tar.gz` has a store with them. `WRITE_STORE=DIR` writes one with this version.
+//! `tests/store/7.tar.gz` to `10.tar.gz` have stores with them. `WRITE_STORE=DIR` writes such
+//! archives with this version.
 
 mod scene;
 
 use super::{LATEST, files, nats, text_of, trunkline};
-use crate::mqtt::device::{QOS_1, RETAIN};
+use crate::mqtt::device::{QOS_1, RETAIN, contains};
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::{ClosedPort, Folder, Launch};
 use scene::{assert_retained, assert_sessions, connect, describe, fill, subscriber};
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
@@ -185,39 +187,102 @@ fn clients_go_on_with_nats_server_after_an_export() {
     assert_all(again.start(), false);
 }
 
-/// A server on the sample. It does not run yet.
-fn sample() -> Brokers {
-    let ours = Brokers::plan(trunkline(), 1);
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/7.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive).arg("-C").arg(ours.store());
-    assert!(tar.status().expect("tar runs").success());
+/// Servers for a store of this format: 8 and 10 are of a cluster, and 9 and 10 have a key.
+fn brokers_of(format: u8) -> Brokers {
+    let size = if matches!(format, 8 | 10) { 3 } else { 1 };
+    let mut ours = Brokers::plan(trunkline(), size);
+    for member in ours.cluster.members.iter_mut().filter(|_| format > 8) {
+        member.jetstream = Some("key: sesame".to_owned());
+    }
     ours
 }
 
-#[test]
-fn a_store_of_format_7_is_read() {
-    if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        let mut ours = Brokers::plan(trunkline(), 1);
-        fill(ours.start());
-        ours.cluster.stop_all("INT");
-        for (name, bytes) in files(ours.store()) {
-            let path = Path::new(&folder).join(name);
-            fs::create_dir_all(path.parent().expect("a directory")).expect("it can be made");
-            fs::write(path, bytes).expect("it can be written");
-        }
-        return;
+fn tar(flag: &str, archive: &Path, folder: &Path, words: &[&str]) {
+    let mut tar = Command::new("tar");
+    tar.arg(flag).arg(archive).arg("-C").arg(folder).args(words);
+    assert!(tar.status().expect("tar runs").success());
+}
+
+/// Servers on the sample of a format. They do not run yet.
+fn sample(format: u8) -> Brokers {
+    let ours = brokers_of(format);
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/store/{format}.tar.gz"));
+    for member in &ours.cluster.members {
+        let own = ["--strip-components=1", &member.name];
+        let words = if member.routes.is_empty() {
+            &[][..]
+        } else {
+            &own
+        };
+        tar("-xzf", &archive, member.store(), words);
+        assert_eq!(
+            format_of(member.store()),
+            format!("trunkline store {format}\n")
+        );
     }
-    let mut ours = sample();
-    store_command(&["check"], &[ours.store()], 0);
-    let report = store_command(&["repair"], &[ours.store()], 0);
-    assert!(report.contains("repaired: 0"), "{report}");
+    ours
+}
+
+/// The archive of a cluster has the stores `s0` to `s2`.
+fn write_sample(format: u8, folder: &Path) {
+    let (mut ours, all) = (brokers_of(format), Folder::create().expect("a folder"));
+    fill(ours.start());
+    ours.cluster.stop_all("INT");
+    let archive = folder.join(format!("{format}.tar.gz"));
+    if ours.ports.len() == 1 {
+        return tar("-czf", &archive, ours.store(), &["jetstream"]);
+    }
+    for member in &ours.cluster.members {
+        symlink(member.store(), all.path().join(&member.name)).expect("a link");
+    }
+    tar("-czhf", &archive, all.path(), &["s0", "s1", "s2"]);
+}
+
+/// The sample passes `store check`, and has all that [`fill`] has left.
+fn assert_sample_is_read(format: u8) {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return write_sample(format, Path::new(&folder));
+    }
+    let mut ours = sample(format);
+    for member in &ours.cluster.members {
+        let (folder, store) = (Folder::create().expect("a folder"), member.store());
+        let config = folder.path().join("server.conf");
+        let lines = member.jetstream.as_deref().unwrap_or_default();
+        fs::write(&config, format!("jetstream {{ {lines} }}")).expect("a file");
+        let report = store_command(&["check", "-c"], &[&config, store], 0);
+        assert!(report.contains("streams: 1, damaged: 0"), "{report}");
+        let has_text = |bytes: &Vec<u8>| contains(bytes, b"dotted");
+        assert_eq!(files(store).values().any(has_text), format < 9);
+    }
     assert_all(ours.start(), true);
 }
 
 #[test]
+fn a_store_of_format_7_is_read() {
+    assert_sample_is_read(7);
+    let report = store_command(&["repair"], &[sample(7).store()], 0);
+    assert!(report.contains("repaired: 0"), "{report}");
+}
+
+#[test]
+fn stores_of_format_8_are_read() {
+    assert_sample_is_read(8);
+}
+
+#[test]
+fn a_store_of_format_9_is_read() {
+    assert_sample_is_read(9);
+}
+
+#[test]
+fn stores_of_format_10_are_read() {
+    assert_sample_is_read(10);
+}
+
+#[test]
 fn a_repair_keeps_the_sessions() {
-    let mut ours = sample();
+    let mut ours = sample(7);
     for (name, mut bytes) in files(ours.store()) {
         if let Some(at) = bytes.windows(6).position(|it| it == b"dotted") {
             bytes[at] ^= 1;
