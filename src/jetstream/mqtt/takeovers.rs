@@ -57,8 +57,8 @@ impl Takeovers {
 }
 
 impl Keeper {
-    /// Makes a claim wait if another connection holds the session `key` with a will. Returns whether
-    /// it waits. It takes the place of a claim that waits already.
+    /// Makes a claim wait if another connection holds the session `key` with a will. Returns
+    /// whether it waits. It takes the place of a claim that waits already.
     pub(super) fn defer(&mut self, key: Key, agent: u64, claim: &Claim<'_>, now: Now) -> bool {
         let (session, reason) = (&self.sessions[key], Reason::TAKEN_OVER.0);
         let deadline = if let Some(earlier) = self.takeovers.remove(claim.id) {
