@@ -16,3 +16,4 @@ mod reload;
 mod replicas;
 mod rude_clients;
 mod start;
+mod streaming;

@@ -101,6 +101,11 @@ struct Sequences {
 }
 
 impl ConsumerInfo {
+    /// The last sequence of the stream that it has delivered or passed over.
+    pub fn last_delivered(&self) -> u64 {
+        self.delivered.stream_seq
+    }
+
     pub fn new(stream: &str, consumer: &Consumer, created: Time, time: Moment) -> ConsumerInfo {
         let config = consumer.config();
         let counts = consumer.counts(time);

@@ -78,7 +78,8 @@ impl Site {
     /// Counts a request for a page, as `/varz` shows it.
     fn count_request(&self, path: &'static str) {
         // The requests of the dashboard itself would hide those of other clients.
-        if path.starts_with("/dashboard/") {
+        // nats-streaming-server does not count its pages either.
+        if path.starts_with("/dashboard/") || path.starts_with("/streaming") {
             return;
         }
         let path = match path {

@@ -8,6 +8,7 @@
 
 mod links;
 mod replicas;
+mod streaming;
 mod streams;
 mod subjects;
 
@@ -19,6 +20,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+pub(super) use streaming::Adapter;
 pub(super) use streams::StreamsOfAccount;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};

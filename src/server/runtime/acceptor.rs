@@ -6,10 +6,10 @@ use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
 use super::peer_credentials;
+use crate::runtime::machine::usage::descriptors_max;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{acceptfrom, getpeername, sockopt};
-use rustix::process::{Resource, getrlimit};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -129,7 +129,7 @@ impl Acceptor {
             loads,
             connections_max: u64::from(connections_max),
             next_number: 0,
-            descriptors_max: descriptors() - (descriptors() / 16).min(DESCRIPTORS_RESERVED),
+            descriptors_max: descriptors_max() - (descriptors_max() / 16).min(DESCRIPTORS_RESERVED),
             told_at: None,
             back_off: BACK_OFF,
             retry_at: None,
@@ -366,13 +366,8 @@ impl Acceptor {
     }
 }
 
-/// How many descriptors the process may have.
-fn descriptors() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
-}
-
 fn descriptors_remedy() -> String {
-    format!("raise `ulimit -n`, which is {}", descriptors())
+    format!("raise `ulimit -n`, which is {}", descriptors_max())
 }
 
 /// Where a connection comes from. `None` if it is gone already.

@@ -37,6 +37,7 @@ use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
+use trunkline_jetstream::streaming::report as streaming;
 use trunkline_routing::cluster::Family;
 use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::router::LinkTraffic;
@@ -93,6 +94,10 @@ pub enum SurveyQuery {
         stream: Box<str>,
         after: Box<str>,
     },
+    /// The totals of NATS Streaming, if its adapter runs here.
+    StreamingCounts { account: AccountId },
+    /// Its clients by id, after this one.
+    StreamingClients { account: AccountId, after: Box<str> },
 }
 
 /// An answer, or a part of it. `next` is the cursor of the next page.
@@ -158,6 +163,9 @@ pub enum SurveyPage {
     },
     /// Fewer than `SURVEYED_CONSUMERS` are the last ones.
     Consumers(Vec<ConsumerInfo>),
+    StreamingCounts(Option<streaming::Counts>),
+    /// Fewer than `SURVEYED_RECORDS` are the last ones.
+    StreamingClients(Vec<streaming::ClientReport>),
 }
 
 /// What a shard has counted, and how full its lanes are.
@@ -364,6 +372,10 @@ impl<'a> Survey<'a> {
                 stream,
                 after,
             } => self.consumers(*account, stream, after),
+            SurveyQuery::StreamingCounts { account } => self.streaming_counts(*account),
+            SurveyQuery::StreamingClients { account, after } => {
+                self.streaming_clients(*account, after)
+            }
         }
     }
 

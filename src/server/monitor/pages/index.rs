@@ -31,9 +31,20 @@ const LINKS: &[(&str, &str)] = &[
     ("Metrics", "/metrics"),
 ];
 
+const LINKS_OF_STREAMING: &[(&str, &str)] = &[
+    ("Streaming Server", "/streaming/serverz"),
+    ("Streaming Store", "/streaming/storez"),
+    ("Streaming Clients", "/streaming/clientsz"),
+    ("Streaming Channels", "/streaming/channelsz"),
+];
+
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let mut links = String::new();
-    for (title, path) in LINKS {
+    let streaming = context.server_state.options.streaming.iter();
+    for (title, path) in LINKS
+        .iter()
+        .chain(streaming.flat_map(|_| LINKS_OF_STREAMING))
+    {
         let link = context.link(path);
         let _ = writeln!(
             links,

@@ -1,14 +1,14 @@
 //! `/metrics`: metrics for Prometheus, in OpenMetrics. `docs/metrics.md` lists them.
 //!
-//! There are two families. `gnatsd_*` and `jetstream_*` are the metrics of
+//! There are two families. `gnatsd_*`, `jetstream_*` and `nss_*` are the metrics of
 //! prometheus-nats-exporter, made from our pages by its rules: its dashboards and alerts work
 //! without it. `trunkline_*` are our own, by shard.
 //!
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
 //! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
 //! [`SLOW_CONSUMERS_MAX`] slow consumers, the first streams and their consumers ([`jetstream`],
-//! [`replicas`]), and the first leaf nodes and gateways ([`edges`]). Single connections are on
-//! `/connz`.
+//! [`replicas`], [`streaming`]), and the first leaf nodes and gateways ([`edges`]). Single
+//! connections are on `/connz`.
 
 mod cluster;
 mod edges;
@@ -17,6 +17,7 @@ mod family;
 mod jetstream;
 mod own;
 mod replicas;
+mod streaming;
 
 use super::accounts::Accstatz;
 use super::dashboard::newest_slow_consumers;
@@ -61,6 +62,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
     let streams = Jsz::new(context, &Wanted::everything()).await?;
     jetstream::add(&mut families, &context.server_state.info, &streams);
+    streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
     own::add(

@@ -18,6 +18,7 @@ mod process;
 mod raftz;
 mod routez;
 mod statistics;
+mod streaming;
 mod subsz;
 mod totals;
 mod varz;
@@ -104,6 +105,22 @@ const PAGES: &[(&str, Page)] = &[
         Box::pin(routez::page(context, query))
     }),
     ("/stacksz", |_, _| done(Ok(process::threads()))),
+    ("/streaming", |context, _| done(streaming::root(context))),
+    ("/streaming/channelsz", |context, query| {
+        Box::pin(streaming::channelsz(context, query))
+    }),
+    ("/streaming/clientsz", |context, query| {
+        Box::pin(streaming::clientsz(context, query))
+    }),
+    ("/streaming/isFTActive", |context, _| {
+        done(streaming::is_ft_active(context))
+    }),
+    ("/streaming/serverz", |context, _| {
+        Box::pin(streaming::serverz(context))
+    }),
+    ("/streaming/storez", |context, _| {
+        Box::pin(streaming::storez(context))
+    }),
     ("/subscriptionsz", |context, query| {
         Box::pin(subsz::page(context, query))
     }),

@@ -5,6 +5,7 @@
     reason = "called on the monitor's thread, where a short wait harms nobody"
 )]
 
+use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::Write;
 use std::fs;
@@ -29,6 +30,22 @@ pub fn processor_time() -> Duration {
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     let nanos = u64::try_from(time.tv_nsec).unwrap_or_default();
     Duration::from_secs(seconds) + Duration::from_nanos(nanos)
+}
+
+/// Descriptors that the process has open. Zero where the kernel does not tell.
+pub fn open_descriptors() -> usize {
+    const FOLDER: &str = "/proc/self/fd";
+    // Since Linux 6.2 the size of the folder is their number, which saves reading it.
+    let size = fs::metadata(FOLDER).map_or(0, |folder| folder.len());
+    match usize::try_from(size) {
+        Ok(count @ 1..) => count,
+        _ => fs::read_dir(FOLDER).map_or(0, Iterator::count),
+    }
+}
+
+/// How many descriptors the process may have.
+pub fn descriptors_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// The name by which the program was called.

@@ -4,11 +4,11 @@
 use super::{Survey, SurveyPage};
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONSUMERS, SURVEYED_STREAMS,
+    SURVEYED_ACCOUNTS, SURVEYED_CONSUMERS, SURVEYED_RECORDS, SURVEYED_STREAMS,
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::home::StreamTotals;
+use trunkline_jetstream::home::{Home, StreamTotals};
 
 /// Where a list of streams goes on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,12 +83,24 @@ impl Survey<'_> {
     }
 
     pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> SurveyPage {
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
-        let home = homes.of(account, slots);
-        let consumers = home.map_or_else(Vec::new, |home| {
+        let consumers = self.home_of(account).map_or_else(Vec::new, |home| {
             home.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
         });
         SurveyPage::Consumers(consumers)
+    }
+
+    pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {
+        SurveyPage::StreamingCounts(self.home_of(account).and_then(Home::streaming_counts))
+    }
+
+    pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> SurveyPage {
+        let clients = |home: &Home| home.streaming_clients_after(after, SURVEYED_RECORDS);
+        SurveyPage::StreamingClients(self.home_of(account).map_or_else(Vec::new, clients))
+    }
+
+    fn home_of(&self, account: AccountId) -> Option<&Home> {
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        homes.of(account, slots)
     }
 
     pub(super) fn moment(&self) -> Moment {
