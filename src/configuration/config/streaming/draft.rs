@@ -62,7 +62,7 @@ impl StreamingDraft {
         if self.encrypts || self.key.is_some() {
             let key = surroundings.variable(KEY_VARIABLE);
             let key = key.filter(|key| !key.is_empty());
-            self.key = key.map(|key| Secret::new(&key)).or(self.key.take());
+            self.key = key.map(|key| Secret::new(&key)).or_else(|| self.key.take());
         }
     }
 
@@ -150,7 +150,7 @@ impl StreamingDraft {
         if let Some(name) = &self.account {
             let mut accounts = options.accounts.iter();
             let index = accounts.position(|one| one.name == *name && !one.is_former);
-            return index.ok_or(format!("streaming: there is no account {}", shown(name)));
+            return index.ok_or_else(|| format!("streaming: there is no account {}", shown(name)));
         }
         let Auth::Users(users) = &options.auth else {
             return Ok(AccountId::GLOBAL.index());

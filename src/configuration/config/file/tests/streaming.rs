@@ -15,7 +15,7 @@ struct Machine<'a>(&'a [(&'a str, &'a str)]);
 
 impl Surroundings for Machine<'_> {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
-        let text = self.variable(path).ok_or(format!("open {path}"))?;
+        let text = self.variable(path).ok_or_else(|| format!("open {path}"))?;
         Ok(text.into_bytes())
     }
 
