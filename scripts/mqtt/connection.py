@@ -2,9 +2,9 @@
 
 import socket
 
-from packets import Failure, Packet, Reader, parse
+from packets import Packet, Reader, parse
 
-PATIENCE_S = 60.0
+from scripts.shared.processes import PATIENCE_S, Failure
 
 
 class Connection:

@@ -9,7 +9,9 @@ from collections.abc import Callable
 import packets
 from connection import Connection
 from ledger import Ledger, message_of
-from packets import Failure, Packet
+from packets import Packet
+
+from scripts.shared.processes import Failure
 
 DAY = 86_400
 WINDOW = 8

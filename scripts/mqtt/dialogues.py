@@ -14,10 +14,11 @@ from pathlib import Path
 
 import brokers
 from differences import ACCEPTED, AVOIDED, KNOWN, difference
-from packets import Failure
 from player import WITNESS, Player
 from speaker import Seen
 from steps import CLIENTS, Step, dialogue
+
+from scripts.shared.processes import Failure
 
 SHARDS = (1, 2, 4)
 

@@ -11,13 +11,8 @@ other two. Some starts are killed too. The ledger checks that
 The files stay if a check fails. SIGKILL does not lose what the kernel has yet to write.
 """
 
-import argparse
 import contextlib
-import http.client
-import json
 import random
-import re
-import shutil
 import sys
 import tempfile
 import time
@@ -26,47 +21,16 @@ from pathlib import Path
 
 import brokers
 import packets
-from brokers import Broker, wait_until
 from connection import Connection
 from devices import Device, Publisher, Subscriber
 from ledger import Ledger
-from packets import V3, V5, Failure, Message
+from packets import V3, V5, Message
+
+from scripts.shared import kills
+from scripts.shared.processes import Broker, Failure, wait_until
 
 KEEPER = "$MQTT_keeper"
 RETAIN_AS_PUBLISHED = 8
-
-
-def servers_in(folder: Path, binary: Path, count: int, shards: int) -> list[Broker]:
-    ports: set[int] = set()
-    while len(ports) < count:
-        ports.add(brokers.free_port())
-    routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports)
-    servers = []
-    for number, port in enumerate(ports, 1):
-        settings = f'server_name: n{number}\nhttp: "127.0.0.1:-1"\n'
-        if count > 1:
-            settings += f'cluster {{ name: kills, listen: "127.0.0.1:{port}", routes: [{routes}] }}'
-        servers.append(brokers.trunkline(binary, folder / f"n{number}", shards, settings))
-    return servers
-
-
-def page(server: Broker, path: str) -> bytes | None:
-    server.check_alive()
-    if found := re.search(r"http monitor on 127\.0\.0\.1:(\d+)", server.log()):
-        monitor = http.client.HTTPConnection("127.0.0.1", int(found[1]), timeout=10)
-        with contextlib.closing(monitor), contextlib.suppress(OSError):
-            monitor.request("GET", path)
-            response = monitor.getresponse()
-            return response.read() if response.status == 200 else None
-    return None
-
-
-def keeper_of(servers: list[Broker]) -> Broker | None:
-    """The server that leads the stream of the sessions."""
-    accounts = json.loads(page(servers[0], "/jsz?streams=true") or "{}").get("account_details", [])
-    streams = [stream for account in accounts for stream in account.get("stream_detail", [])]
-    leaders = [stream.get("cluster", {}).get("leader") for stream in streams if stream["name"] == KEEPER]
-    return next((server for server in servers if server.folder.name in leaders), None)
 
 
 def read_retained(port: int) -> list[Message]:
@@ -105,9 +69,6 @@ class Run:
     def ports(self) -> list[int]:
         return [port for server in self.servers if (port := server.port)]
 
-    def await_health(self) -> None:
-        wait_until(lambda: all(page(server, "/healthz") for server in self.servers), "all servers are healthy", 0.1)
-
     def await_progress(self, devices: Sequence[Device]) -> None:
         # More than what was on its way.
         goals = [(device, device.progress + 10) for device in devices if not device.is_away]
@@ -138,7 +99,7 @@ class Run:
     def begin(self) -> None:
         for server in self.servers:
             server.start()
-        self.await_health()
+        kills.await_health(self.servers)
         for subscriber in self.subscribers:
             subscriber.start()
         wait_until(lambda: all(it.is_subscribed for it in self.subscribers), "all have subscribed")
@@ -149,11 +110,9 @@ class Run:
     def kill_one(self) -> None:
         is_cluster = len(self.servers) > 1
         self.sleeper.is_away = random.random() < 0.6
-        keeper = keeper_of(self.servers) if is_cluster else None
+        keeper = kills.leader_of(KEEPER, self.servers) if is_cluster else None
         victim = keeper if keeper and random.random() < 0.4 else random.choice(self.servers)
-        time.sleep(random.uniform(0, 0.3))
-        victim.check_alive()
-        victim.kill()
+        kills.kill_soon(victim)
         killed_at = time.monotonic()
         self.ledger.counts["kills"] += 1
         if victim is keeper:
@@ -161,15 +120,9 @@ class Run:
         promised = self.ledger.retained_now()
         if is_cluster:
             self.await_progress(self.devices)
-        if random.random() < 0.15:
-            victim.launch()
-            time.sleep(random.uniform(0, 0.3))
-            victim.check_alive()
-            victim.kill()
-            self.ledger.counts["more kills during a start"] += 1
-        victim.start()
+        kills.start_again(victim, self.ledger.counts)
         self.check_retained(promised)
-        self.await_health()
+        kills.await_health(self.servers)
         self.await_progress(self.devices)
         took = time.monotonic() - killed_at
         print(f"kill {self.ledger.counts['kills']}: {victim.folder.name}, {took:.1f} s", flush=True)
@@ -195,16 +148,10 @@ class Run:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="scripts/mqtt-kills", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("binary", type=Path)
-    parser.add_argument("--cluster", action="store_true", help="three servers")
-    parser.add_argument("--kills", type=int, default=100)
-    parser.add_argument("--shards", type=int, default=2)
-    options = parser.parse_args()
+    options = kills.parse_options("scripts/mqtt-kills", __doc__)
     folder = Path(tempfile.mkdtemp(prefix="mqtt-kills-"))
-    run = Run(servers_in(folder, options.binary, 3 if options.cluster else 1, options.shards))
+    settings = kills.settings_by_name(options.cluster).items()
+    run = Run([brokers.trunkline(options.binary, folder / name, options.shards, more) for name, more in settings])
     ledger = run.ledger
     with contextlib.closing(run):
         try:
@@ -216,15 +163,7 @@ def main() -> int:
             ledger.faults.append(str(failure))
     ledger.counts["acknowledged messages"] = len(ledger.acknowledged)
     ledger.counts["connections"] = sum(device.connections for device in run.devices)
-    print(", ".join(f"{count} {what}" for what, count in ledger.counts.items()))
-    for fault in ledger.faults[:20]:
-        print(f"FAIL {fault}")
-    if ledger.faults:
-        print(f"{len(ledger.faults)} faults. The logs and stores are in {folder}.")
-        return 1
-    shutil.rmtree(folder)
-    print("no faults")
-    return 0
+    return kills.report(ledger.counts, ledger.faults, folder)
 
 
 if __name__ == "__main__":

@@ -17,10 +17,6 @@ Value = int | bytes | tuple[bytes, bytes]
 Properties = tuple[tuple[int, Value], ...]
 
 
-class Failure(Exception):
-    """A broker has done something that it must not do, or has not done something in time."""
-
-
 @dataclass(frozen=True)
 class Message:
     topic: str

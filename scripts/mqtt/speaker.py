@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 
 import packets
 from connection import Connection
-from packets import Failure, Message, Packet
+from packets import Message, Packet
 from steps import Connect
+
+from scripts.shared.processes import Failure
 
 # No wildcard matches it.
 MARKS = "$marks"
