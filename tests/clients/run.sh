@@ -7,7 +7,8 @@
 #
 # e.g. tests/clients/run.sh --only go,cli target/release/trunkline --shards 2, or
 # tests/clients/run.sh nats-server. The languages are python, node, c, rust, go, java and cli; paho
-# (with mosquitto_pub and mosquitto_sub) and mqttjs are MQTT clients, and need version 5.
+# (with mosquitto_pub and mosquitto_sub) and mqttjs are MQTT clients, and need version 5. stango and
+# stanjs are clients of NATS Streaming, and also run against nats-streaming-server.
 # Exits 1 if any behaviour failed; the last line is the total. Go and Java cannot be had everywhere:
 # without them a line says which suite is skipped, and why.
 set -euo pipefail
@@ -28,7 +29,7 @@ stop() {
 }
 
 usage="usage: tests/clients/run.sh [--only LANGUAGE,...] [--set-up-only] SERVER_BINARY [server flags...]"
-languages=(python node c rust go java cli paho mqttjs)
+languages=(python node c rust go java cli paho mqttjs stango stanjs)
 set_up_only=false
 while [ $# -gt 0 ]; do
   case $1 in
@@ -76,6 +77,10 @@ set_up_paho() {
 }
 
 set_up_mqttjs() { set_up_node; }
+
+set_up_stanjs() { set_up_node; }
+
+set_up_stango() { set_up_go; }
 
 set_up_c() {
   if ! echo '#include <nats/nats.h>' | cc -E - >/dev/null 2>&1; then
@@ -144,15 +149,17 @@ suite_of() {
   case $1 in
     python) suite=("$here/.venv/bin/python" "$here/python/suite.py") ;;
     paho) suite=("$here/.venv/bin/python" "$here/python/mqtt.py") ;;
-    node | mqttjs)
+    node | mqttjs | stanjs)
       suite=(node)
       # The client needs the global `crypto`, which Node has by default since 19 (Debian 12 has 18).
       [ "$(node --print 'typeof globalThis.crypto')" = object ] || suite+=(--experimental-global-webcrypto)
-      if [ "$1" = node ]; then suite+=("$here/node/suite.js"); else suite+=("$here/node/mqtt.js"); fi
+      local -A files=([node]=suite [mqttjs]=mqtt [stanjs]=streaming)
+      suite+=("$here/node/${files[$1]}.js")
       ;;
     c) suite=("$built/suite-c") ;;
     rust) suite=("$root/target/debug/trunkline-client-rust") ;;
     go) suite=("$built/suite-go") ;;
+    stango) suite=("$built/suite-go" --streaming) ;;
     java) suite=(java -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -cp "$built/java:$built/java/*" Suite) ;;
     cli) suite=(python3 "$here/cli/suite.py") ;;
   esac
@@ -182,6 +189,7 @@ trap 'rm -f "$output" "$settings"' EXIT
 if [ "$(basename "$server")" = nats-server ]; then
   for language in "${languages[@]}"; do
     [[ $language != paho && $language != mqttjs ]] || skip "nats-server has no MQTT 5"
+    [[ $language != stan* ]] || skip "nats-server has no NATS Streaming"
   done
   printf 'lame_duck_duration: "30s"\nlame_duck_grace_period: "300ms"\n' >"$settings"
   export LAME_DUCK_FLAGS="-c $settings"

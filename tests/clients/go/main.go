@@ -1,11 +1,12 @@
 // The official Go client (nats.go) against a server binary: one function per behaviour.
 //
-// Usage: suite SERVER_BINARY [server flags...]
+// Usage: suite [--streaming] SERVER_BINARY [server flags...]
 //
 // Every behaviour gets a server of its own on a free port of 127.0.0.1, so a server that dies fails
 // one behaviour and not the rest. Prints `ok` or `FAIL` per behaviour and a total; exits 1 if
 // anything failed. The suites of the other languages beside this one have the same behaviours under
-// the same names; the last five in the list are only here.
+// the same names; the last five in the list are only here. With --streaming, the behaviours are those
+// of stan.go.
 package main
 
 import (
@@ -24,10 +25,12 @@ const (
 	mib          = 1024 * 1024
 )
 
-var behaviours = []struct {
+type behaviour struct {
 	name string
 	run  func(*bench)
-}{
+}
+
+var behaviours = []behaviour{
 	{"pub_sub", pubSub},
 	{"wildcards", wildcards},
 	{"queue_groups", queueGroups},
@@ -75,23 +78,27 @@ func check(holds bool, format string, arguments ...any) {
 func must(err error) { check(err == nil, "%v", err) }
 
 func main() {
-	if len(os.Args) < 2 {
-		fmt.Fprintln(os.Stderr, "usage: suite SERVER_BINARY [server flags...]")
+	suite, behaviours, command := "go", behaviours, os.Args[1:]
+	if len(command) > 0 && command[0] == "--streaming" {
+		suite, behaviours, command = "stango", streamingBehaviours, command[1:]
+	}
+	if len(command) == 0 {
+		fmt.Fprintln(os.Stderr, "usage: suite [--streaming] SERVER_BINARY [server flags...]")
 		os.Exit(2)
 	}
 	failed := 0
 	for _, behaviour := range behaviours {
 		started := time.Now()
-		reason := run(behaviour.run, os.Args[1:])
+		reason := run(behaviour.run, command)
 		took := time.Since(started).Seconds()
 		if reason == "" {
-			fmt.Printf("ok   go      %s (%.2f s)\n", behaviour.name, took)
+			fmt.Printf("ok   %-7s %s (%.2f s)\n", suite, behaviour.name, took)
 		} else {
 			failed++
-			fmt.Printf("FAIL go      %s (%.2f s): %s\n", behaviour.name, took, reason)
+			fmt.Printf("FAIL %-7s %s (%.2f s): %s\n", suite, behaviour.name, took, reason)
 		}
 	}
-	fmt.Printf("go: %d passed, %d failed\n", len(behaviours)-failed, failed)
+	fmt.Printf("%s: %d passed, %d failed\n", suite, len(behaviours)-failed, failed)
 	if failed > 0 {
 		os.Exit(1)
 	}
