@@ -61,6 +61,7 @@ mod cases {
     mod servers;
     mod shards;
     mod stepdown;
+    mod streaming;
 }
 
 use support::Launch;

@@ -20,6 +20,7 @@ mod message_trace;
 mod monitor;
 mod mqtt;
 mod ordinary;
+mod streaming;
 mod system;
 mod transcripts;
 mod transforms;

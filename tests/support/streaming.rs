@@ -405,7 +405,7 @@ impl StanClient {
 }
 
 fn join(address: SocketAddr, credentials: &str, prefix: &str) -> RawClient {
-    let options = r#""verbose":false,"headers":true,"no_responders":true"#;
+    let options = r#""verbose":false,"pedantic":false,"headers":true,"no_responders":true"#;
     let mut raw = RawClient::join(address, &format!("{{{options}{credentials}}}"));
     // Without a `sync`, before whose answer a delivery may come.
     let line = format!("SUB {prefix}.* stan\r\n");
