@@ -154,7 +154,9 @@ fn a_deleted_stream_is_a_deleted_channel() {
     client.publish_numbers("a", 1..=2);
     assert_eq!(client.work(&old, 2), [1, 2]);
     api.must("STREAM.DELETE.STAN_a", "");
+    client.await_closed();
 
+    assert_eq!(client.register(), Ok(()));
     client.publish("a", "new");
     let new = client.subscribe(named("a", "d", ""));
     let delivery = client.next(&new);
@@ -163,17 +165,17 @@ fn a_deleted_stream_is_a_deleted_channel() {
 }
 
 #[test]
-fn a_deleted_consumer_ends_its_subscription() {
+fn a_deleted_consumer_closes_its_client() {
     let (_server, mut client, mut api) = start();
     let old = client.subscribe(named("a", "d", ""));
     client.publish("a", "1");
     assert_eq!(client.work(&old, 1), [1]);
     api.must("CONSUMER.DELETE.STAN_a.d~me~d", "");
 
+    client.await_closed();
+    assert_eq!(client.register(), Ok(()));
     client.publish("a", "2");
-    let new = eventually("the name is free", || {
-        client.try_subscribe(named("a", "d", ""))
-    });
+    let new = client.subscribe(named("a", "d", ""));
     assert_eq!(client.take(&new, 2), [1, 2]);
     client.assert_quiet(&[&old]);
     assert_eq!(client.close(), Ok(()));
@@ -198,17 +200,19 @@ fn channels_outlive_the_stream_of_the_clients() {
 }
 
 #[test]
-fn a_purge_frees_the_window() {
+fn a_purged_message_leaves_the_window_after_its_ack_wait() {
     let (_server, mut client, mut api) = start();
     let subscription = client.subscribe(SubscriptionRequest {
         max_in_flight: 1,
+        ack_wait: 1,
         ..named("a", "", "g")
     });
     client.publish_numbers("a", 1..=3);
     assert_eq!(client.take(&subscription, 1), [1]);
     api.must("STREAM.PURGE.STAN_a", "");
     client.publish("a", "4");
-    assert_eq!(client.take(&subscription, 1), [4]);
+    let mut deliveries = std::iter::repeat_with(|| client.next(&subscription)).take(5);
+    assert!(deliveries.any(|delivery| delivery.sequence == 4));
 }
 
 #[test]

@@ -329,3 +329,6 @@ impl Adapter {
         self.wants.push_back(Want::Warn(what));
     }
 }
+
+#[cfg(test)]
+mod tests;
