@@ -1,5 +1,5 @@
-//! The messages of NATS Streaming: protobuf in the payloads of NATS messages. Fields that no program
-//! uses are left out. An empty `error` means success. *Hot path* of such clients.
+//! The messages of NATS Streaming: protobuf in the payloads of NATS messages. Fields that no
+//! program uses are left out. An empty `error` means success. *Hot path* of such clients.
 
 pub use prost::Message;
 

@@ -66,7 +66,8 @@ impl Reloading {
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);
-        let has_same_jetstream = before.options.jetstream == settings.options.jetstream;
+        let has_same_jetstream = before.options.jetstream == settings.options.jetstream
+            && before.options.streaming == settings.options.streaming;
         sessions.settings_before = Some(before);
         sessions.settings_number = sessions.settings_number.wrapping_add(1);
         let changed = settings.accounts.changed_since(&before_accounts);
