@@ -19,7 +19,7 @@ use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 
-const TOO_MANY_CHANNELS: &str = "too many channels";
+pub(super) const TOO_MANY_CHANNELS: &str = "too many channels";
 
 /// How often a channel looks whether what it waits for has happened.
 const TICK: Duration = Duration::from_millis(20);
@@ -135,6 +135,11 @@ impl Channels {
 
     pub(super) fn are_due(&self) -> bool {
         !self.due.is_empty()
+    }
+
+    /// Whether it is certain that there are `max` channels. 0 is no limit.
+    pub(super) fn are_at(&self, max: u64) -> bool {
+        self.is_listed && self.lookups.is_empty() && (1..=self.admitted.len() as u64).contains(&max)
     }
 
     /// Its stream may be gone.
@@ -468,7 +473,13 @@ impl Adapter {
             },
             Err(failure) if failure.may_pass() => {
                 (channel.state, channel.ask_at) = (State::Unknown, now.after(ASK_AGAIN));
-                return self.refuse_waiting(number, &failure.text);
+                let is_unused =
+                    channel.groups.is_empty() && !self.channels.admitted.contains(&place);
+                self.refuse_waiting(number, &failure.text);
+                if is_unused {
+                    self.forget_channel(number);
+                }
+                return;
             }
             Err(failure) if failure.code == NAME_IN_USE => {
                 (channel.state, channel.ask_at) = (State::Unknown, now);

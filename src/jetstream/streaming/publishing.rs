@@ -5,6 +5,7 @@
 //! - A publisher gets no ack but that of the stream. No message is sent twice.
 
 use super::calls::{self, PATIENCE};
+use super::channels::TOO_MANY_CHANNELS;
 use super::mapping::{REPLY_HEADER, is_channel};
 use super::subjects::STORED;
 use super::timers::Timer;
@@ -81,6 +82,9 @@ impl Adapter {
         }
         if self.publishes.bytes > WAITING_BYTES_MAX {
             return self.acknowledge(to, publish.guid, &STREAM_TOO_MANY_REQUESTS.description);
+        }
+        if known.is_none() && self.channels.are_at(self.options.max_channels) {
+            return self.acknowledge(to, publish.guid, TOO_MANY_CHANNELS);
         }
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;

@@ -14,6 +14,7 @@ use crate::json::{self, Nanos, Time};
 use crate::stream::job::Job;
 use crate::stream::request::check_level;
 use crate::stream::{Request, Stream};
+use crate::streaming::mapping::channel_of;
 use trunkline_configuration::base::secrets::Secrets;
 
 /// Names in one answer.
@@ -270,7 +271,8 @@ impl Stream {
         let limits = [self.config.max_consumers, self.account.max_consumers];
         let max = limits.into_iter().filter(|limit| *limit > 0).min();
         let default = Some(self.server.limits.default_max_consumers).filter(|max| *max > 0);
-        let max = max.or(default);
+        // A channel has the limit `max_subs` instead.
+        let max = max.or(default.filter(|_| channel_of(&self.config).is_none()));
         let max = max.and_then(|max| usize::try_from(max).ok());
         let is_full = |max| self.consumers.len() >= max && counted.clone().count() >= max;
         if max.is_some_and(is_full) {
