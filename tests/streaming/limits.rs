@@ -13,6 +13,7 @@ on_both_streaming_servers!(
     max_msgs_removes_unacknowledged_messages,
     a_removed_message_leaves_the_window,
     max_bytes_removes_the_oldest_messages,
+    a_message_beyond_max_bytes_is_not_lost,
     max_age_removes_old_messages,
     max_inactivity_deletes_unused_channels,
     channels_inherit_the_limits_of_wider_patterns,
@@ -108,6 +109,16 @@ fn max_bytes_removes_the_oldest_messages(launch: Launch) {
         client.publish("a", [b'x'; 10_000]);
     }
     assert_eq!(client.first_sequence("a"), 8);
+}
+
+/// The other server keeps it, and nothing else.
+fn a_message_beyond_max_bytes_is_not_lost(launch: Launch) {
+    let server = start(launch, "max_bytes: 1000");
+    let mut client = server.client("me");
+    client.publish("a", "small");
+    let is_taken = client.try_publish("a", [b'x'; 1000]).is_ok();
+    assert_eq!(is_taken, !server.is_trunkline());
+    assert_eq!(client.first_sequence("a"), 1 + u64::from(is_taken));
 }
 
 fn max_age_removes_old_messages(launch: Launch) {

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 on_both_streaming_servers!(
     a_delivery_has_what_was_published,
+    acks_reach_the_subject_that_libraries_choose,
     each_channel_counts_from_1,
     channels_are_no_core_subjects,
     publishes_in_flight_keep_their_order,
@@ -53,6 +54,20 @@ fn a_delivery_has_what_was_published(launch: Launch) {
         };
         assert!(delivery == expected, "message {sequence}");
     }
+}
+
+fn acks_reach_the_subject_that_libraries_choose(launch: Launch) {
+    let server = StanServer::start(launch, "");
+    let mut client = server.client("me");
+    client.raw.subscribe("_STAN.acks.mine");
+    let message = client.message("a", "");
+    let subjects = "_STAN.pub.test-cluster.a _STAN.acks.mine";
+    client.raw.publish(subjects, &message.encode_to_vec());
+    let ack = client.answer::<PublishAck>("_STAN.acks.mine");
+    assert_eq!(
+        ack.map(|it| (it.guid, it.error)),
+        Ok((message.guid, String::new()))
+    );
 }
 
 fn each_channel_counts_from_1(launch: Launch) {

@@ -92,7 +92,9 @@ impl Draft {
             text,
         };
         if streaming.is_on {
-            streaming.prepare(&mut jetstream).map_err(of_streaming)?;
+            streaming
+                .prepare(&mut jetstream, options.port)
+                .map_err(of_streaming)?;
         }
         options.jetstream = (jetstream_on || streaming.is_on).then_some(jetstream);
         name_cluster(&options, &mut cluster, cluster_port)?;
@@ -397,7 +399,10 @@ fn check_replication(options: &Options) -> Result<(), Contradiction> {
     } else {
         return Ok(());
     };
-    let text = text.to_owned();
+    let text = match options.streaming {
+        Some(_) => format!("streaming keeps its channels in JetStream, and {text}"),
+        None => text.to_owned(),
+    };
     Err(Contradiction { keys, text })
 }
 

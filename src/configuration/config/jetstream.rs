@@ -261,7 +261,7 @@ impl Default for Jetstream {
 pub(super) const DEFAULT_MAX_CONSUMERS: i64 = 1000;
 
 /// The same after each start, so that a restart finds the streams. nats-server uses `/tmp/nats`.
-const TEMPORARY_DIRECTORY: &str = "/tmp/trunkline";
+pub(super) const TEMPORARY_DIRECTORY: &str = "/tmp/trunkline";
 
 #[cfg(test)]
 mod tests {

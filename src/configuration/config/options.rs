@@ -4,6 +4,7 @@
 //! *Control path.* Pure.
 
 use super::duration::GoDuration;
+use super::jetstream::TEMPORARY_DIRECTORY;
 use super::leafnodes::Leafnodes;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use super::tls::Tls;
@@ -258,7 +259,8 @@ impl Options {
             format!("TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN PRODUCTION!")
         }));
         let jetstream = self.jetstream.as_ref();
-        if jetstream.is_some_and(|jetstream| jetstream.store_dir.is_none()) {
+        if jetstream.is_some_and(|jetstream| jetstream.directory().starts_with(TEMPORARY_DIRECTORY))
+        {
             warnings.push(
                 "Temporary storage directory used, data could be lost on system reboot".to_owned(),
             );

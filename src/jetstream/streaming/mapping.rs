@@ -29,6 +29,11 @@ pub const GROUP_KEY: &str = "stan.group";
 /// The header with the reply subject of a message, which few programs set.
 pub const REPLY_HEADER: &str = "Stan-Reply";
 
+/// What a stream counts for a message beside its subject, headers and payload.
+const MESSAGE_OVERHEAD: usize = 34;
+/// No message is larger, whatever `max_payload` is.
+const PAYLOAD_MAX: u64 = 65 << 20;
+
 /// Longer names end in a hash.
 const NAME_BYTES_MAX: usize = 200;
 const CHANNEL_BYTES_MAX: usize = 1024;
@@ -119,6 +124,13 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
     if let Some(limits) = limits {
         let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
         (config.max_msgs, config.max_bytes) = (limit(limits.max_msgs), limit(limits.max_bytes));
+        // The stream would acknowledge a larger message, and remove it with all others.
+        let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
+        let size = limits.max_bytes.saturating_sub(overhead as u64).max(1);
+        config.max_msg_size = match limits.max_bytes {
+            1..=PAYLOAD_MAX => i32::try_from(size).expect("it is small"),
+            _ => -1,
+        };
         config.max_age = nanos(match limits.max_age {
             Duration::ZERO => Duration::ZERO,
             age => age.max(Duration::from_millis(100)),

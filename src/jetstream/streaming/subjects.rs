@@ -59,6 +59,9 @@ pub(super) const PROBE: u8 = b'p';
 pub(super) const STORED: u8 = b's';
 pub(super) const ANSWER: u8 = b'c';
 
+/// Where libraries await the acks of their publishes.
+const PUBLISH_ACKS: &[u8] = b"_STAN.acks.";
+
 pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.";
 
 #[derive(Debug)]
@@ -140,7 +143,8 @@ impl Subjects {
         inbox.len() <= TEXT_BYTES_MAX
             && inbox.iter().fold(true, |all, byte| all & (*byte > b' '))
             && Subject::new(inbox).is_some_and(is_literal)
-            && !(self.closed.iter()).any(|prefix| inbox.starts_with(prefix.as_bytes()))
+            && (inbox.starts_with(PUBLISH_ACKS)
+                || !(self.closed.iter()).any(|prefix| inbox.starts_with(prefix.as_bytes())))
     }
 }
 

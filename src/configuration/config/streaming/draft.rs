@@ -66,11 +66,15 @@ impl StreamingDraft {
         }
     }
 
-    /// Gives JetStream the directory and the key.
+    /// Gives JetStream the directory and the key. `port` is that for clients.
     ///
     /// # Errors
     /// If JetStream cannot keep the channels in the way that is asked for.
-    pub(in crate::config) fn prepare(&self, jetstream: &mut Jetstream) -> Result<(), String> {
+    pub(in crate::config) fn prepare(
+        &self,
+        jetstream: &mut Jetstream,
+        port: u16,
+    ) -> Result<(), String> {
         if self.asked_jetstream == Some(false) {
             return Err("streaming keeps its channels in JetStream, which is turned off".into());
         }
@@ -80,6 +84,11 @@ impl StreamingDraft {
         let has_place = jetstream.store_dir.is_some() || self.asked_jetstream.is_some();
         if !self.settings.is_in_memory && !has_place {
             return Err("streaming: the file store needs a directory: set dir, or --dir".into());
+        }
+        if !has_place {
+            // Several servers with memory stores may run on one machine.
+            let own = format!("streaming-{}-{port}", self.settings.cluster_id);
+            jetstream.store_dir = Some(jetstream.directory().join(own));
         }
         self.lend_key(&mut jetstream.keys);
         match (self.own_key(), &jetstream.keys.key) {

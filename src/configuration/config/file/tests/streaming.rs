@@ -216,6 +216,12 @@ fn the_directory_of_jetstream_wins() {
 }
 
 #[test]
+fn memory_stores_on_two_ports_have_two_directories() {
+    let [one, other] = ["port: 5001, streaming {}", "port: 5002, streaming {}"].map(options);
+    assert_ne!(directory(&one), directory(&other));
+}
+
+#[test]
 fn the_key_becomes_that_of_jetstream() {
     let variable = ("NATS_STREAMING_ENCRYPTION_KEY", "outer");
     let keys = |line, machine: &[_]| started(line, machine).jetstream.expect("JetStream").keys;
