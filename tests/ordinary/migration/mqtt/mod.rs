@@ -9,7 +9,9 @@ use super::{LATEST, files, nats, text_of, trunkline};
 use crate::mqtt::device::{QOS_1, RETAIN, contains};
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::{ClosedPort, Folder, Launch};
-use scene::{assert_retained, assert_sessions, connect, describe, fill, subscriber};
+use scene::{
+    assert_retained, assert_sessions, await_retained, connect, describe, fill, subscriber,
+};
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
@@ -183,7 +185,9 @@ fn clients_go_on_with_nats_server_after_an_export() {
 
     let mut again = Brokers::plan(trunkline(), 1);
     store_command(&["import"], &[theirs.store(), again.store()], 0);
-    assert_all(theirs.start(), false);
+    let address = theirs.start();
+    await_retained(address);
+    assert_all(address, false);
     assert_all(again.start(), false);
 }
 

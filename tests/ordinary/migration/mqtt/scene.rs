@@ -81,6 +81,21 @@ pub(super) fn fill(address: SocketAddr) {
     sender.leave();
 }
 
+/// nats-server reads its retained messages in the background when its first client connects, and
+/// a subscription misses those that it has not read yet.
+pub(super) fn await_retained(address: SocketAddr) {
+    eventually("the retained messages are read", || {
+        let mut reader = subscriber(address, "", &[("keep/#", 0)]);
+        reader.publish(0, "keep/end", "end");
+        let topics = std::iter::repeat_with(|| reader.peek().topic);
+        let found: Vec<String> = topics.take_while(|it| it != "keep/end").collect();
+        match found.len() {
+            2 => Ok(()),
+            _ => Err(format!("{found:?}")),
+        }
+    });
+}
+
 pub(super) fn assert_retained(address: SocketAddr) {
     let mut reader = subscriber(address, "", &[("keep/#", 1)]);
     let mut found = [(); 2].map(|()| describe(&reader.peek()));
