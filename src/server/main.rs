@@ -54,7 +54,9 @@ fn main() -> ExitCode {
         Action::Store(words) => {
             let say = &mut |line: &str| println!("{line}");
             let program = &identity.program;
-            ExitCode::from(command::run(program, &words, &ProcessSurroundings, say))
+            let configure = &|flags: &[String]| migrate_command::configure(&identity, flags);
+            let code = command::run(program, &words, &ProcessSurroundings, configure, say);
+            ExitCode::from(code)
         }
         Action::Migrate(words) => {
             let say = &mut |line: &str| println!("{line}");

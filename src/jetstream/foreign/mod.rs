@@ -10,6 +10,7 @@
 //! | [`sources`] | `sources.db`: how far the sources are |
 //! | [`sealing`] | `*.key`: encryption |
 //! | [`mqtt`] | the messages of the streams for MQTT |
+//! | [`streaming`] | the files of nats-streaming-server |
 //!
 //! Invariant: the files may be damaged or may lie. No count or length from a file is used before
 //! it has been compared with what is left.
@@ -21,6 +22,7 @@ pub mod mqtt;
 pub mod progress;
 pub mod sealing;
 pub mod sources;
+pub mod streaming;
 pub mod survey;
 
 use crate::codec::{Put, Take};

@@ -1,12 +1,12 @@
-//! `trunkline migrate`: converts the store of a stopped nats-server in its place, or back.
-//! *Control path*, in a process that is no broker.
+//! `trunkline migrate`: converts the store of a stopped nats-server in its place, or back. It also
+//! converts that of nats-streaming-server. *Control path*, in a process that is no broker.
 //!
 //! It takes the flags of a server, so that it finds the store and the port as that server does.
 
 use super::config_file::{self, ProcessSurroundings};
 use crate::runtime::listener;
 use crate::runtime::store::command::exit_code;
-use crate::runtime::store::directory::has_nats_store;
+use crate::runtime::store::directory::foreign_writer;
 use crate::runtime::store::transfer::Transfer;
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -20,9 +20,9 @@ pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> 
 /// What `-t` says if the start would refuse the store.
 pub fn warning(options: &Options) -> Option<String> {
     let directory = options.jetstream.as_ref()?.directory();
-    has_nats_store(directory).then(|| {
+    foreign_writer(directory).map(|writer| {
         format!(
-            "the store in {} was written by nats-server: run `trunkline migrate` before the start",
+            "the store in {} was written by {writer}: run `trunkline migrate` before the start",
             directory.display()
         )
     })
@@ -39,7 +39,7 @@ fn migrate(
     let options = configure(identity, &words)?;
     let jetstream = options.jetstream.as_ref();
     let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
-    transfer.keys = jetstream.keys.clone();
+    transfer.adopt(&options);
     if transfer.domain.is_empty() {
         transfer.domain.clone_from(&jetstream.domain);
     }
@@ -68,7 +68,11 @@ fn migrate(
     Ok(is_done)
 }
 
-fn configure(identity: &Identity, words: &[String]) -> Result<Options, String> {
+/// The options of a server with these flags.
+///
+/// # Errors
+/// If they are wrong, with a text for the operator.
+pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, String> {
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
     match parse_command_line(identity, &arguments, &ProcessSurroundings)
         .map_err(|error| error.to_string())?

@@ -1,9 +1,10 @@
-//! The readers of nats-server's files and of archives get any bytes, also behind good checksums and
-//! good compression. There is no panic and no endless loop, and what is read can be written and
+//! The readers of other servers' files and of archives get any bytes, also behind good checksums
+//! and good compression. There is no panic and no endless loop, and what is read can be written and
 //! read again. The first byte chooses the reader.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
+use std::io::Cursor;
 use trunkline::config::{StoreCipher, StoreKeys};
 use trunkline::jetstream::archive::{self, Next};
 use trunkline::jetstream::config::StreamConfig;
@@ -11,6 +12,12 @@ use trunkline::jetstream::consumer::config::ConsumerConfig;
 use trunkline::jetstream::foreign::block::{self, Content, Records};
 use trunkline::jetstream::foreign::index::Index;
 use trunkline::jetstream::foreign::sealing::{Owner, Seed};
+use trunkline::jetstream::foreign::streaming::ServerInfo;
+use trunkline::jetstream::foreign::streaming::durables::Durables;
+use trunkline::jetstream::foreign::streaming::records::{Crc, VERSION};
+use trunkline::jetstream::foreign::streaming::sealing::{ChannelKey, seems_sealed};
+use trunkline::jetstream::foreign::streaming::slice::{Item, Slice};
+use trunkline::jetstream::json::Time;
 use trunkline::jetstream::foreign::survey::Survey;
 use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
 use trunkline::jetstream::stream::SourcePositions;
@@ -112,6 +119,53 @@ fn read_sealed(file: &[u8]) {
     }
 }
 
+/// A `.dat` file of nats-streaming-server whose whole records have good checksums.
+fn with_checksums(records: &[u8], crc: &Crc) -> Vec<u8> {
+    let mut records = records.to_vec();
+    let mut rest = &mut records[..];
+    while let Some(&mut [a, b, c, _, ref mut sum @ ..]) = rest.split_off_mut(..8)
+        && let Some(body) = rest.split_off_mut(..u32::from_le_bytes([a, b, c, 0]) as usize)
+    {
+        sum.copy_from_slice(&crc.of(body).to_le_bytes());
+    }
+    [&VERSION[..], &records].concat()
+}
+
+/// The count of the entries of an index, these entries, and records.
+fn read_slice(bytes: &[u8]) -> Option<()> {
+    let (count, bytes) = bytes.split_first()?;
+    let (entries, records) = bytes.split_at_checked(usize::from(count % 8) * 28)?;
+    let crc = Crc::new(Crc::KNOWN[usize::from(count >> 7)]);
+    let mut index = VERSION.to_vec();
+    for entry in entries.chunks(28) {
+        index.extend([entry, &crc.of(entry).to_le_bytes()].concat());
+    }
+    let file = Cursor::new(with_checksums(records, &crc));
+    let mut slice = Slice::open(file, Some(Cursor::new(index)), &crc).unwrap();
+    loop {
+        match slice.read_next().unwrap() {
+            Item::Message(message, _) => {
+                seems_sealed(&message.data, message.sequence);
+                assert!(ChannelKey::new("key", "a").open(&message.data).is_none());
+            }
+            Item::Lost(..) => {}
+            Item::End(_) => return Some(()),
+        }
+    }
+}
+
+fn read_durables(records: &[u8]) {
+    let crc = Crc::new(Crc::KNOWN[0]);
+    let file = with_checksums(records, &crc);
+    let _ = ServerInfo::read(Cursor::new(&file), &crc).unwrap();
+    let (durables, _) = Durables::read(Cursor::new(&file), &crc).unwrap();
+    for consumer in durables.consumers(2, Time::default()).into_values() {
+        let mut read = consumer.progress.unwrap();
+        read.fit(&consumer.config, 100);
+        assert_eq!(progress::read(&progress::write(&read, 3)), Some(read));
+    }
+}
+
 /// The entries and files of an archive that comes in pieces, and whether it is whole.
 fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
     let (mut reader, mut pieces) = (archive::Reader::default(), archive.chunks(piece));
@@ -130,7 +184,7 @@ fuzz_target!(|input: &[u8]| {
     let Some((reader, bytes)) = input.split_first() else {
         return;
     };
-    match reader % 10 {
+    match reader % 12 {
         0 => read_block(bytes.to_vec()),
         1 => read_block([b"cmp\x01\x7f\xff\x06\0\0S2sTwO", bytes].concat()),
         2 => drop(read_index(bytes)),
@@ -139,6 +193,8 @@ fuzz_target!(|input: &[u8]| {
         5 => drop(read_meta(bytes)),
         6 => read_sealed(bytes),
         7 => drop(entries(bytes, 64)),
+        10 => drop(read_slice(bytes)),
+        11 => read_durables(bytes),
         _ => {
             let archive = packed(bytes);
             assert_eq!(entries(&archive, 7), entries(&archive, usize::MAX));

@@ -1,10 +1,14 @@
 //! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
 
+use super::directory::is_streaming_store;
 use super::transfer::{Transfer, repair};
 use super::{check, detach};
 use std::path::Path;
-use trunkline_configuration::config::StoreKeys;
 use trunkline_configuration::config::language::Surroundings;
+use trunkline_configuration::config::{Options, StoreKeys};
+
+/// Makes the options of a server from its flags.
+type Configure<'a> = dyn Fn(&[String]) -> Result<Options, String> + 'a;
 
 /// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
 /// exit code: 0 if all is good, 1 if something is damaged, 2 if the command could not do its work.
@@ -12,9 +16,10 @@ pub fn run(
     program: &str,
     words: &[String],
     surroundings: &dyn Surroundings,
+    configure: &Configure<'_>,
     say: &mut dyn FnMut(&str),
 ) -> u8 {
-    let result = run_words(program, words, surroundings, say);
+    let result = run_words(program, words, surroundings, configure, say);
     exit_code(result, say)
 }
 
@@ -34,15 +39,25 @@ fn run_words(
     program: &str,
     words: &[String],
     surroundings: &dyn Surroundings,
+    configure: &Configure<'_>,
     say: &mut dyn FnMut(&str),
 ) -> Result<bool, String> {
     let (mut transfer, mut others) = Transfer::from_words(words)?;
     let has_flags = others.len() < words.len();
     let is_config = |pair: &[String]| pair[0] == "-c" || pair[0] == "--config";
+    let mut server_flags = Vec::new();
     if let Some(at) = others.windows(2).position(is_config) {
         let keys = StoreKeys::read(&others[at + 1], surroundings);
         transfer.keys = keys.map_err(|fault| fault.to_string())?;
-        others.drain(at..at + 2);
+        server_flags.extend(others.drain(at..at + 2));
+    }
+    // The files of nats-streaming-server do not have its limits.
+    if matches!(&others[..], [command, from, _, ..] if command == "import" && is_streaming_store(from.as_ref()))
+    {
+        server_flags.extend(others.drain(3..));
+        if !server_flags.is_empty() {
+            transfer.adopt(&configure(&server_flags)?);
+        }
     }
     let (words, keys): (Vec<&str>, _) =
         (others.iter().map(String::as_str).collect(), &transfer.keys);
@@ -70,6 +85,8 @@ fn usage(program: &str) -> String {
         "Usage: {program} store check|repair|detach DIR [-c FILE]\n       {program} store \
          import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
          --domain NAME is the JetStream domain of the nats-server that gets MQTT sessions\n\
-         -c names the configuration with the key of an encrypted store"
+         -c names the configuration with the key of an encrypted store\n\
+         For the files of nats-streaming-server, add its flags, and perhaps --crc-poly NUMBER or \
+         --not-encrypted"
     )
 }

@@ -3,7 +3,7 @@
 //! - The file `trunkline` says which format the store has. The server locks it while it runs, so
 //!   that no second server writes into the same files.
 //! - nats-server uses the same names for its directories. A store that it has written is refused
-//!   and not touched.
+//!   and not touched. So is the directory of nats-streaming-server, until it is converted.
 //! - The store of a server in a cluster has a format of its own, and belongs to one `server_name`.
 //! - What the store does not know stays as it is.
 //!
@@ -17,14 +17,16 @@ use super::layers::{LogFile, StoreKey};
 use super::removal::{self, DELETED, DELETED_FILE};
 use super::{names, server_name};
 use crate::runtime::files::ownership;
+use crate::runtime::files::regular_file;
 use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
+use trunkline_jetstream::foreign::streaming::records::VERSION;
 use trunkline_jetstream::mqtt;
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
@@ -104,6 +106,14 @@ impl StoreDirectory {
             return Err(format!(
                 "The store_dir {} has the files of a store itself. They belong into {shown}: move \
                  them there",
+                parent.display()
+            ));
+        }
+        if is_new && is_streaming_store(parent) {
+            return Err(format!(
+                "The directory {} was written by nats-streaming-server. To take its channels along, \
+                 run `trunkline migrate` with the flags of this server, or `trunkline store import \
+                 FROM TO`. Otherwise use another directory",
                 parent.display()
             ));
         }
@@ -547,11 +557,26 @@ fn sync_ancestors(store: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a start with the `store_dir` `parent` would meet streams of nats-server.
-pub fn has_nats_store(parent: &Path) -> bool {
+/// The name of the other server whose files a start with the `store_dir` `parent` would refuse.
+pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     let store = parent.join("jetstream");
     let has_streams = |path: &Path| is_of_nats_server(path).unwrap_or(false);
-    !is_store(&store) && (has_streams(&store) || has_streams(parent))
+    if is_store(&store) {
+        None
+    } else if is_streaming_store(parent) {
+        Some("nats-streaming-server")
+    } else {
+        (has_streams(&store) || has_streams(parent)).then_some("nats-server")
+    }
+}
+
+/// Whether nats-streaming-server has its files in this directory.
+pub(super) fn is_streaming_store(directory: &Path) -> bool {
+    ["server.dat", "clients.dat"].iter().any(|name| {
+        let (file, mut start) = (regular_file::open(&directory.join(name)), [0; 4]);
+        let read = file.and_then(|mut file| file.read_exact(&mut start));
+        read.is_ok() && start == VERSION
+    })
 }
 
 /// Whether nats-server has streams here: they have a file `meta.inf`.

@@ -1,9 +1,11 @@
 //! Converts a store of nats-server into one of ours, or back: `trunkline store import`, `store
-//! export` and `trunkline migrate`. *In a process of its own.*
+//! export` and `trunkline migrate`. An import also takes the files of nats-streaming-server. *In a
+//! process of its own.*
 //!
 //! | file | what it does |
 //! |---|---|
 //! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
+//! | `streaming_store`, `streaming_reader`, `streaming_slices` | the files of nats-streaming-server: all, a channel, and its messages |
 //! | `own` | reads and writes our logs |
 //! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
 //! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
@@ -24,8 +26,11 @@ mod own;
 pub(super) mod repair;
 mod report;
 mod staging;
+mod streaming_reader;
+mod streaming_slices;
+mod streaming_store;
 
-use super::directory::{self, StoreDirectory};
+use super::directory::{self, StoreDirectory, is_streaming_store};
 use crate::runtime::files::ownership;
 use crate::runtime::machine::capacity;
 use mqtt::{Joined, Split};
@@ -39,8 +44,12 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use streaming_reader::ChannelReader;
+use streaming_store::StreamingStore;
 use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::config::StoreKeys;
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_configuration::config::{Options, StoreKeys};
 use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
@@ -63,6 +72,12 @@ pub struct Transfer {
     pub keys: StoreKeys,
     /// The JetStream domain of the nats-server that is to find MQTT sessions, or empty.
     pub domain: String,
+    /// The options of the nats-streaming-server whose files are read, if they are known.
+    streaming: Option<Arc<Streaming>>,
+    /// Its `file_crc_poly`.
+    crc_polynomial: Option<u32>,
+    /// None of its payloads is encrypted, whatever they look like.
+    is_plain: bool,
 }
 
 /// The directory of one stream.
@@ -103,6 +118,7 @@ trait Writer {
 enum Store {
     /// With its directory `jetstream`.
     Nats(PathBuf),
+    Streaming(StreamingStore),
     Own(OwnStore),
 }
 
@@ -127,6 +143,15 @@ impl Transfer {
             match (word.as_str(), word.strip_prefix("--skip=")) {
                 ("--dry-run", _) => transfer.is_dry_run = true,
                 ("--accept-loss", _) => transfer.accepts_loss = true,
+                ("--not-encrypted", _) => transfer.is_plain = true,
+                ("--crc-poly", _) => {
+                    let number = words.next().and_then(|it| match it.strip_prefix("0x") {
+                        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+                        None => it.parse().ok(),
+                    });
+                    transfer.crc_polynomial =
+                        Some(number.ok_or("flag needs a number: --crc-poly")?);
+                }
                 ("--skip", _) => {
                     let name = words.next().ok_or("flag needs an argument: --skip")?;
                     transfer.skipped.push(name.clone());
@@ -145,12 +170,23 @@ impl Transfer {
         Ok((transfer, others))
     }
 
+    /// Takes the keys of a server, and how it serves NATS Streaming.
+    pub fn adopt(&mut self, options: &Options) {
+        if let Some(jetstream) = &options.jetstream {
+            self.keys = jetstream.keys.clone();
+        }
+        self.streaming.clone_from(&options.streaming);
+    }
+
     /// Writes the streams of the `store_dir` `from` into a new store in `to`. `say` gets the lines
     /// of the report. Returns `false` if a stream cannot move: then nothing is written.
     ///
     /// # Errors
     /// When it cannot do its work, with a text for the operator.
     pub fn copy(&self, from: &Path, to: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+        if !self.is_export && is_streaming_store(from) {
+            return self.import_channels(from, to, say);
+        }
         // The logs of both servers show the directory below `store_dir`.
         let absolute = std::path::absolute(from).map_err(failure(from))?;
         let is_store_itself = absolute.ends_with(STORE) && !from.join(STORE).exists();
@@ -178,6 +214,9 @@ impl Transfer {
     pub fn replace(&self, directory: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
         let (root, brand) = (directory.join(STORE), self.brand());
         let shown = root.display();
+        if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
+            return self.import_channels(directory, directory, say);
+        }
         if root.is_dir() && !self.is_dry_run {
             staging::settle(directory)?;
         }
@@ -185,6 +224,9 @@ impl Transfer {
             let is_done = !self.is_export || directory::is_of_nats_server(&root).unwrap_or(false);
             if is_done {
                 say(&format!("{shown} is a store of {brand} already"));
+                if !self.is_export && is_streaming_store(directory) {
+                    say("To convert the files of nats-streaming-server anew, move it away first");
+                }
                 return Ok(true);
             }
         }
@@ -199,6 +241,31 @@ impl Transfer {
                 "{shown} is a store of {brand} now. The old one is {}: remove it when you no \
                  longer need it",
                 kept.display()
+            ));
+            Ok(())
+        })
+    }
+
+    /// Converts the files of nats-streaming-server. The new store may stand beside them.
+    fn import_channels(
+        &self,
+        from: &Path,
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        match from.canonicalize().ok() == to.canonicalize().ok() {
+            true => staging::check_empty(to).map_err(|why| {
+                format!("{why}. Use `trunkline store import` with another directory")
+            })?,
+            false => staging::check_free(from, to)?,
+        }
+        let source = Store::Streaming(StreamingStore::open(from, self, say)?);
+        self.convert(&source, to, say, |staging, say| {
+            say(&format!(
+                "{} is a store of Trunkline. The old files in {} are unchanged: remove them when \
+                 you no longer need them",
+                staging.publish()?.display(),
+                from.display()
             ));
             Ok(())
         })
@@ -222,7 +289,10 @@ impl Transfer {
         } else if root.try_exists().map_err(failure(&root))? {
             Ok(Store::Nats(root))
         } else {
-            Err(format!("{} has no store of nats-server", parent.display()))
+            Err(format!(
+                "{} has no store of nats-server or nats-streaming-server",
+                parent.display()
+            ))
         }
     }
 
@@ -234,7 +304,7 @@ impl Transfer {
         say: &mut dyn FnMut(&str),
         finish: impl FnOnce(&Staging, &mut dyn FnMut(&str)) -> Result<(), String>,
     ) -> Result<bool, String> {
-        let before = Fingerprint::of(source.root());
+        let before = source.fingerprints()?;
         let entries = self.select(source, say)?;
         if self.is_dry_run {
             return self.try_all(source, &entries, to, say);
@@ -245,7 +315,7 @@ impl Transfer {
         let staging = Staging::create(to)?;
         let is_whole = self.check_configurations(source, &entries, say)
             && self.copy_all(source, &entries, &staging, say)?;
-        if Fingerprint::of(source.root()) != before {
+        if source.fingerprints()? != before {
             return Err(format!(
                 "{} has changed meanwhile: stop its server first. Nothing was written",
                 source.root().display()
@@ -265,6 +335,7 @@ impl Transfer {
     fn select(&self, source: &Store, say: &mut dyn FnMut(&str)) -> Result<Vec<Entry>, String> {
         let (mut entries, others) = match source {
             Store::Nats(root) => nats_reader::list(root)?,
+            Store::Streaming(store) => store.list()?,
             Store::Own(store) => store.list()?,
         };
         entries.sort_by(|one, other| (&one.account, &one.name).cmp(&(&other.account, &other.name)));
@@ -417,6 +488,7 @@ impl Transfer {
                 let name = &stream.config.name;
                 Some(Box::new(NatsWriter::new(root, account, name, &self.keys)?))
             }
+            Some(Store::Streaming(_)) => unreachable!("no store of this kind is written"),
             None => None,
         };
         let mut tally = Tally::default();
@@ -485,6 +557,9 @@ impl Transfer {
         findings: &mut Findings,
     ) -> Result<Option<Box<dyn Reader + 'a>>, Failure> {
         Ok(match store {
+            Store::Streaming(store) => {
+                Some(Box::new(ChannelReader::open(self, store, entry, findings)?))
+            }
             Store::Nats(_) if !entry.origins.is_empty() => Joined::open(self, entry, findings)?
                 .map(|reader| Box::new(reader) as Box<dyn Reader>),
             Store::Own(store) if !entry.origins.is_empty() => (store.open(entry, findings)?)
@@ -502,8 +577,22 @@ impl Store {
     fn root(&self) -> &Path {
         match self {
             Store::Nats(root) => root,
+            Store::Streaming(store) => &store.root,
             Store::Own(store) => store.root(),
         }
+    }
+
+    fn fingerprints(&self) -> Result<Vec<Fingerprint>, String> {
+        Ok(match self {
+            // The new store may be written beside the channels.
+            Store::Streaming(store) => store
+                .list()?
+                .0
+                .iter()
+                .flat_map(Entry::fingerprints)
+                .collect(),
+            _ => vec![Fingerprint::of(self.root())],
+        })
     }
 }
 
@@ -519,7 +608,10 @@ impl Entry {
     }
 
     fn is_named(&self, name: &str) -> bool {
-        name == self.name || name.rsplit_once('/') == Some((&self.account, &self.name))
+        // A directory of nats-streaming-server has the name of its channel.
+        name == self.name
+            || self.path.file_name() == Some(name.as_ref())
+            || name.rsplit_once('/') == Some((&self.account, &self.name))
     }
 }
 
@@ -529,6 +621,11 @@ impl Tally {
         let parts = [message.subject.as_bytes(), message.headers, message.payload];
         // Only digests of one process are compared, so its key will do.
         self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
+        self.count(sequence, message)
+    }
+
+    /// The same without the digest.
+    fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
         self.messages += 1;

@@ -9,7 +9,7 @@ use super::{EachMessage, Entry, Failure, Findings, Reader, failure};
 use crate::runtime::clock::unix_seconds;
 use crate::runtime::files::regular_file;
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
@@ -411,7 +411,7 @@ fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
 }
 
 /// What is in a directory, in order. Nothing, if there is no such directory.
-fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
+pub(super) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed.map_err(failure(directory))?,
@@ -427,10 +427,17 @@ fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
 }
 
 /// `None` if there is no such file.
+pub(super) fn open_file(path: &Path) -> Result<Option<File>, String> {
+    match regular_file::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        file => file.map(Some).map_err(failure(path)),
+    }
+}
+
+/// `None` if there is no such file.
 fn read_file(path: &Path, bytes_max: usize) -> Result<Option<Vec<u8>>, String> {
-    let file = match regular_file::open(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(failure(path))?,
+    let Some(file) = open_file(path)? else {
+        return Ok(None);
     };
     let length = file.metadata().map_err(failure(path))?.len();
     let fitting = usize::try_from(length).ok().filter(|own| *own <= bytes_max);

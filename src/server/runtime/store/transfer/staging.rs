@@ -32,15 +32,20 @@ pub(super) struct Staging {
     lock: Option<File>,
 }
 
-/// Checks that `to` has no store, and that writing there leaves the store `source` alone.
-pub(super) fn check_free(source: &Path, to: &Path) -> Result<(), String> {
+/// Checks that `to` has no store.
+pub(super) fn check_empty(to: &Path) -> Result<(), String> {
     let root = to.join(STORE);
     match fs::read_dir(&root).map(|mut entries| entries.next()) {
-        Ok(Some(_)) => return Err(format!("{} exists, and is not empty", root.display())),
-        Ok(None) => check_movable(to)?,
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(failure(&root)(error)),
+        Ok(Some(_)) => Err(format!("{} exists, and is not empty", root.display())),
+        Ok(None) => check_movable(to),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(failure(&root)(error)),
     }
+}
+
+/// Checks that `to` has no store, and that writing there leaves the store `source` alone.
+pub(super) fn check_free(source: &Path, to: &Path) -> Result<(), String> {
+    check_empty(to)?;
     let source = source.canonicalize().map_err(failure(source))?;
     let absolute = std::path::absolute(to).map_err(failure(to))?;
     let existing = absolute.ancestors().find_map(|up| up.canonicalize().ok());

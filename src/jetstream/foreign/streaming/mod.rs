@@ -1,0 +1,44 @@
+//! The file store of nats-streaming-server: `server.dat`, `clients.dat`, and a directory with the
+//! name of each channel. A file may be larger than memory, so each is read a record at a time.
+//!
+//! | file | what is in it |
+//! |---|---|
+//! | [`records`] | the framing of all `.dat` files |
+//! | [`slice`](mod@slice) | `msgs.N.dat` and `msgs.N.idx`: some messages of a channel |
+//! | [`durables`] | `subs.dat`: subscriptions, and what they have got and acknowledged |
+//! | [`sealing`] | encrypted payloads |
+
+pub mod durables;
+pub mod records;
+pub mod sealing;
+pub mod slice;
+
+use prost::Message;
+use records::{Crc, Flaw, Framing, Records};
+use std::io::{self, Read, Seek};
+
+/// The one record of `server.dat`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ServerInfo {
+    #[prost(string, tag = "1")]
+    pub cluster_id: String,
+    /// Empty unless the server is a node of a cluster.
+    #[prost(string, tag = "9")]
+    pub node_id: String,
+}
+
+impl ServerInfo {
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<Result<ServerInfo, Flaw>> {
+        let mut records = Records::open(file, Framing::Plain, crc)?;
+        Ok(match records.read_next()? {
+            Ok(Some(record)) => record.decode(),
+            Ok(None) => Err(Flaw::Unfinished),
+            Err(flaw) => Err(flaw),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

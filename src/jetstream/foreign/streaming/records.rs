@@ -1,0 +1,258 @@
+//! The framing of the `.dat` files. Numbers are little endian, and bodies are protobuf.
+//!
+//! ```text
+//! u32 version (1) | each: u32 size, u32 CRC-32 of the body, body
+//! ```
+//!
+//! The server writes a checksum even if it is told not to check any.
+
+use crate::store::MESSAGE_BYTES_MAX;
+use prost::Message;
+use std::fmt;
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+
+/// How each file begins.
+pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();
+pub(super) const HEAD_BYTES: u64 = 8;
+
+/// A payload, and the other fields of its message.
+const BODY_BYTES_MAX: u64 = MESSAGE_BYTES_MAX as u64 + (64 << 10);
+pub(super) const BUFFER_BYTES: usize = 256 << 10;
+
+/// One file.
+#[derive(Debug)]
+pub struct Records<'a, R> {
+    file: BufReader<R>,
+    framing: Framing,
+    crc: &'a Crc,
+    length: u64,
+    /// Where the file is read, and where the next record begins.
+    position: u64,
+    next: u64,
+    body: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Framing {
+    Plain,
+    /// The top byte of the size is the kind of the record.
+    WithKinds,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Record<'a> {
+    pub kind: u8,
+    pub body: &'a [u8],
+}
+
+/// Why there is no record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// The file ends within it, or has only zeros from here on. A crash can leave both.
+    Unfinished,
+    Version,
+    Size,
+    Checksum,
+    Content,
+    /// The sequence of a message is not behind that of the one before.
+    Order,
+}
+
+/// CRC-32 with the polynomial that the server was given.
+#[derive(Clone, Debug)]
+pub struct Crc {
+    polynomial: u32,
+    table: Box<[u32; 256]>,
+}
+
+impl<'a, R: Read + Seek> Records<'a, R> {
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn open(mut file: R, framing: Framing, crc: &'a Crc) -> io::Result<Records<'a, R>> {
+        let length = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
+        Ok(Records {
+            file: BufReader::with_capacity(BUFFER_BYTES, file),
+            framing,
+            crc,
+            length,
+            position: 0,
+            next: 0,
+            body: Vec::new(),
+        })
+    }
+
+    /// Where the next record begins. A flaw does not move it.
+    pub fn offset(&self) -> u64 {
+        self.next
+    }
+
+    pub fn bytes_left(&self) -> u64 {
+        self.length.saturating_sub(self.next)
+    }
+
+    /// `None` at the end of the file.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn read_next(&mut self) -> io::Result<Result<Option<Record<'_>>, Flaw>> {
+        if let Err(flaw) = self.pass_version()? {
+            return Ok(Err(flaw));
+        }
+        if self.bytes_left() == 0 {
+            return Ok(Ok(None));
+        }
+        Ok(self.read_record(None)?.map(Some))
+    }
+
+    /// Reads the record that an index names. The next one begins behind it, even if it has a flaw.
+    pub(super) fn read_at(
+        &mut self,
+        offset: u64,
+        size: u32,
+    ) -> io::Result<Result<Record<'_>, Flaw>> {
+        let end = offset.saturating_add(HEAD_BYTES + u64::from(size));
+        let flaw = match self.pass_version()? {
+            Ok(()) if end > self.length => Some(Flaw::Unfinished),
+            Ok(()) => {
+                self.next = offset;
+                self.read_record(Some(size))?.err()
+            }
+            Err(flaw) => Some(flaw),
+        };
+        self.next = end;
+        let body = &self.body;
+        Ok(flaw.map_or(Ok(Record { kind: 0, body }), Err))
+    }
+
+    fn pass_version(&mut self) -> io::Result<Result<(), Flaw>> {
+        if self.next == 0 {
+            if self.length < VERSION.len() as u64 {
+                return Ok(Err(Flaw::Unfinished));
+            }
+            if self.read_array()? != VERSION {
+                return Ok(Err(Flaw::Version));
+            }
+            self.next = self.position;
+        }
+        Ok(Ok(()))
+    }
+
+    fn read_record(&mut self, expected: Option<u32>) -> io::Result<Result<Record<'_>, Flaw>> {
+        let Some(left) = self.bytes_left().checked_sub(HEAD_BYTES) else {
+            return Ok(Err(Flaw::Unfinished));
+        };
+        let [size @ .., top, a, b, c, d]: [u8; 8] = self.read_array()?;
+        let (kind, top) = match self.framing {
+            Framing::Plain => (0, top),
+            Framing::WithKinds => (top, 0),
+        };
+        let size = u32::from_le_bytes([size[0], size[1], size[2], top]);
+        let sum = u32::from_le_bytes([a, b, c, d]);
+        if expected.is_some_and(|own| own != size) || u64::from(size) > BODY_BYTES_MAX {
+            return Ok(Err(Flaw::Size));
+        }
+        if size == 0 {
+            let is_blank = expected.is_none() && (kind, sum) == (0, 0) && self.has_only_zeros()?;
+            return Ok(Err(if is_blank {
+                Flaw::Unfinished
+            } else {
+                Flaw::Size
+            }));
+        }
+
+        self.body.clear();
+        let mut body = self.file.by_ref().take(left.min(size.into()));
+        let read = body.read_to_end(&mut self.body)? as u64;
+        self.position += read;
+        if read < size.into() {
+            // If a shorter body has this checksum, the record is whole and its size lies.
+            return Ok(Err(match self.crc.fits_a_prefix(&self.body, sum) {
+                true => Flaw::Size,
+                false => Flaw::Unfinished,
+            }));
+        }
+        if self.crc.of(&self.body) != sum {
+            return Ok(Err(Flaw::Checksum));
+        }
+        self.next = self.position;
+        let body = &self.body;
+        Ok(Ok(Record { kind, body }))
+    }
+
+    /// Reads the first bytes at `next`, which the file has.
+    fn read_array<const BYTES: usize>(&mut self) -> io::Result<[u8; BYTES]> {
+        if self.position != self.next {
+            let distance = self.next.wrapping_sub(self.position).cast_signed();
+            self.file.seek_relative(distance)?;
+        }
+        let mut bytes = [0; BYTES];
+        self.file.read_exact(&mut bytes)?;
+        self.position = self.next + BYTES as u64;
+        Ok(bytes)
+    }
+
+    fn has_only_zeros(&mut self) -> io::Result<bool> {
+        loop {
+            let bytes = self.file.fill_buf()?;
+            if bytes.is_empty() || bytes.iter().any(|byte| *byte != 0) {
+                return Ok(bytes.is_empty());
+            }
+            let count = bytes.len();
+            self.file.consume(count);
+            self.position += count as u64;
+        }
+    }
+}
+
+impl Record<'_> {
+    pub(super) fn decode<T: Message + Default>(self) -> Result<T, Flaw> {
+        T::decode(self.body).map_err(|_| Flaw::Content)
+    }
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Flaw::Unfinished => "the file is cut",
+            Flaw::Version => "the file does not begin with version 1",
+            Flaw::Size => "the size of a record is wrong",
+            Flaw::Checksum => "the checksum of a record is wrong",
+            Flaw::Content => "the content of a record is not valid",
+            Flaw::Order => "an earlier message has this sequence, or a higher one",
+        })
+    }
+}
+
+impl Crc {
+    /// The polynomials that Go has names for, with the lowest bit first: IEEE, which is the
+    /// default, Castagnoli and Koopman.
+    pub const KNOWN: [u32; 3] = [0xedb8_8320, 0x82f6_3b78, 0xeb31_d82e];
+
+    pub fn new(polynomial: u32) -> Crc {
+        let shift = |sum: u32, _| (sum >> 1) ^ (polynomial * (sum & 1));
+        let mut table = Box::new([0; 256]);
+        for (byte, entry) in (0..).zip(table.iter_mut()) {
+            *entry = (0..8).fold(byte, shift);
+        }
+        Crc { polynomial, table }
+    }
+
+    pub fn of(&self, bytes: &[u8]) -> u32 {
+        match self.polynomial == Crc::KNOWN[0] {
+            true => crc32fast::hash(bytes),
+            false => self.of_prefixes(bytes).last().unwrap_or(0),
+        }
+    }
+
+    fn fits_a_prefix(&self, bytes: &[u8], sum: u32) -> bool {
+        self.of_prefixes(bytes).any(|own| own == sum)
+    }
+
+    fn of_prefixes(&self, bytes: &[u8]) -> impl Iterator<Item = u32> {
+        bytes.iter().scan(u32::MAX, |sum, byte| {
+            *sum = self.table[usize::from(sum.to_le_bytes()[0] ^ byte)] ^ (*sum >> 8);
+            Some(!*sum)
+        })
+    }
+}

@@ -1,0 +1,59 @@
+//! The encryption of payloads. Nothing else is encrypted, and no file says whether they are.
+//!
+//! ```text
+//! 1 (AES-256-GCM) or 2 (ChaCha20-Poly1305) | nonce: 4 random bytes, u64 counter | ciphertext | tag
+//! ```
+//!
+//! The counter is big endian. It begins with the channel's next sequence at each start. A store may
+//! have both ciphers, and plain payloads from the time before its key.
+
+use crate::store::Sequence;
+use aws_lc_rs::aead::{
+    AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
+};
+use sha2::{Digest, Sha256};
+
+const TAG_BYTES: usize = 16;
+/// A write that fails uses a nonce, and no sequence.
+const COUNTER_LEAD_MAX: u64 = 1 << 16;
+
+/// The key of one channel, for each cipher.
+#[derive(Debug)]
+pub struct ChannelKey([LessSafeKey; 2]);
+
+impl ChannelKey {
+    pub fn new(key: &str, channel: &str) -> ChannelKey {
+        let secret = [&Sha256::digest(key)[..], b".", channel.as_bytes()].concat();
+        // The server hashes as many zeros before it.
+        let key = Sha256::digest([vec![0; secret.len()], secret].concat());
+        ChannelKey([&AES_256_GCM, &CHACHA20_POLY1305].map(|cipher| {
+            LessSafeKey::new(UnboundKey::new(cipher, &key).expect("SHA-256 has 32 bytes"))
+        }))
+    }
+
+    /// `None` unless this key has sealed the payload.
+    pub fn open(&self, payload: &[u8]) -> Option<Vec<u8>> {
+        let (cipher, nonce, sealed) = parts(payload)?;
+        let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.to_vec());
+        let plain = self.0[cipher].open_in_place(nonce, Aad::empty(), &mut bytes);
+        let length = plain.ok()?.len();
+        bytes.truncate(length);
+        Some(bytes)
+    }
+}
+
+/// Whether a payload has the form of an encrypted one, with a counter that fits its sequence.
+pub fn seems_sealed(payload: &[u8], sequence: Sequence) -> bool {
+    parts(payload).is_some_and(|(_, [_, _, _, _, counter @ ..], _)| {
+        (1..=sequence.saturating_add(COUNTER_LEAD_MAX)).contains(&u64::from_be_bytes(counter))
+    })
+}
+
+/// The position of the cipher in a [`ChannelKey`], the nonce, and the rest.
+fn parts(payload: &[u8]) -> Option<(usize, [u8; NONCE_LEN], &[u8])> {
+    let (code @ (1 | 2), rest) = payload.split_first()? else {
+        return None;
+    };
+    let (nonce, sealed) = rest.split_first_chunk()?;
+    (sealed.len() > TAG_BYTES).then_some((usize::from(code - 1), *nonce, sealed))
+}
