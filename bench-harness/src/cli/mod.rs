@@ -5,7 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm`, `failover`, `idle`, `leaves` and `mqtt`: clusters in turns |
+//! | `trial` | `storm`, `failover`, `idle`, `leaves`, `mqtt` and `streaming`: clusters in turns |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -72,6 +72,8 @@ enum Command {
     Leaves(Box<trial::LeavesArguments>),
     /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
     Mqtt(Box<trial::MqttArguments>),
+    /// Measure a publisher and a durable subscriber of NATS Streaming
+    Streaming(Box<trial::StreamingArguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -149,6 +151,7 @@ pub fn main() -> ExitCode {
         Command::Idle(arguments) => trial::idle(&arguments),
         Command::Leaves(arguments) => trial::leaves(&arguments),
         Command::Mqtt(arguments) => trial::mqtt(&arguments),
+        Command::Streaming(arguments) => trial::streaming(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

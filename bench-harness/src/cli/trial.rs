@@ -1,4 +1,5 @@
-//! `storm`, `failover`, `idle`, `leaves` and `mqtt`: servers in turns, new ones for each trial.
+//! `storm`, `failover`, `idle`, `leaves`, `mqtt` and `streaming`: servers in turns, new ones for
+//! each trial.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::run::Place;
@@ -10,7 +11,8 @@ use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
 use crate::trial::{
-    self, Failover, Idle, IdleDevices, LeaderLoss, Leaves, Plan, Retained, Sessions, Storm, Trial,
+    self, Failover, Idle, IdleDevices, LeaderLoss, Leaves, Plan, Retained, Sessions, Storm,
+    Streaming, Trial,
 };
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -25,6 +27,8 @@ const STREAMS_MAX: u32 = 1_000_000;
 /// Each needs a port of its own on 127.0.0.1.
 const LEAVES_MAX: u32 = 25_000;
 const MQTT_COUNT_MAX: u32 = 1_000_000;
+/// A channel keeps a million messages by default, and the trial adds two.
+const STREAMING_COUNT_MAX: u32 = 999_000;
 /// The files of the generator, or of a server, that are not devices.
 const OTHER_FILES: u64 = 256;
 
@@ -135,6 +139,19 @@ enum MqttTrial {
     Sessions,
     /// Retained messages that are read one by one, and all at once
     Retained,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("first", |first| first.default_value("trunkline-streaming")))]
+pub(super) struct StreamingArguments {
+    /// Number of messages
+    #[arg(long, value_name = "COUNT", default_value = "500k", value_parser = streaming_count)]
+    count: u32,
+    /// Publishes that wait for their acks, and deliveries that do
+    #[arg(long, value_name = "COUNT", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..))]
+    window: u16,
+    #[command(flatten)]
+    rounds: Rounds,
 }
 
 #[derive(Debug, clap::Args)]
@@ -250,6 +267,11 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     rounds.run(trial, 1)
 }
 
+pub(super) fn streaming(arguments: &StreamingArguments) -> Result<ExitCode, Failure> {
+    let (count, window) = (arguments.count, arguments.window);
+    arguments.rounds.run(&Streaming { count, window }, 1)
+}
+
 impl Rounds {
     fn run(&self, trial: &dyn Trial, cluster_size: u16) -> Result<ExitCode, Failure> {
         self.run_with(trial, cluster_size, Topology::Routes)
@@ -303,6 +325,10 @@ fn leaf_nodes(text: &str) -> Result<u32, String> {
 
 fn mqtt_count(text: &str) -> Result<u32, String> {
     count(text, MQTT_COUNT_MAX, "use 1 to 1M")
+}
+
+fn streaming_count(text: &str) -> Result<u32, String> {
+    count(text, STREAMING_COUNT_MAX, "use 1 to 999k messages")
 }
 
 fn time(text: &str) -> Result<Duration, String> {

@@ -19,11 +19,12 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 9] = [
+pub const TRUNKLINES: [&str; 10] = [
     TRUNKLINE,
     "trunkline-epoll",
     "trunkline-mqtt",
     "trunkline-mqtt-sync-2m",
+    "trunkline-streaming",
     "trunkline-sync-2m",
     "trunkline-tls",
     "trunkline-unix",
@@ -407,6 +408,7 @@ mod tests {
             "nats-server-tls",
             "nats-server-ws",
             "nats-server-wss",
+            "nats-streaming-server",
             "redis",
             "redis-always",
             "simplest-broker",
@@ -414,6 +416,7 @@ mod tests {
             "trunkline-epoll",
             "trunkline-mqtt",
             "trunkline-mqtt-sync-2m",
+            "trunkline-streaming",
             "trunkline-sync-2m",
             "trunkline-tls",
             "trunkline-unix",

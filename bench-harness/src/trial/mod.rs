@@ -11,6 +11,7 @@
 //! | `fake_leaves` | these leaf nodes |
 //! | `devices` | many MQTT clients: idle ones, and persistent sessions |
 //! | `retained` | many retained messages of MQTT |
+//! | `streaming` | a publisher and a durable subscriber of NATS Streaming |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
 //! | `requests` | many requests, each repeated until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
@@ -30,6 +31,7 @@ mod probes;
 mod requests;
 mod retained;
 mod storm;
+mod streaming;
 mod table;
 mod writer;
 
@@ -51,6 +53,7 @@ pub use leader_loss::LeaderLoss;
 pub use leaves::Leaves;
 pub use retained::Retained;
 pub use storm::Storm;
+pub use streaming::Streaming;
 pub use table::text;
 
 /// One kind of trial.

@@ -12,6 +12,7 @@ pub mod nats;
 pub mod resp;
 pub mod resp_streams;
 mod signer;
+pub(crate) mod streaming;
 
 use std::fmt;
 

@@ -29,4 +29,5 @@ mod report_files;
 mod report_html;
 mod report_markdown;
 mod servers_start;
+mod streaming;
 mod streams;

@@ -1,0 +1,312 @@
+//! NATS Streaming: one client publishes to a channel without waiting, and then reads all of it
+//! with a durable subscription and acks.
+//!
+//! Each message must be acknowledged once, and arrive in order and unchanged. At the end, the
+//! durable must resume behind the last one, so a server cannot save by ignoring acks.
+
+use super::devices::timed;
+use super::{Figure, Stage, Trial, Values};
+use crate::load::SingleClient;
+use crate::report::quantity::counted;
+use crate::wire::streaming::{
+    Ack, Close, Connect, Connected, DISCOVER, Delivery, FROM_FIRST, Publish, PublishAck, Subscribe,
+    Subscribed,
+};
+use prost::Message;
+use std::error::Error;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+const PUBLISH: Figure = Figure::new("publish_ns", "publishing, time for each message");
+const PUBLISH_CPU: Figure = Figure::new("publish_cpu_ns", "CPU for that");
+const CONSUME: Figure = Figure::new("consume_ns", "consuming, time for each message");
+const CONSUME_CPU: Figure = Figure::new("consume_cpu_ns", "CPU for that");
+
+const CLIENT: &str = "bench";
+const CHANNEL: &str = "bench";
+const PAYLOAD_BYTES: usize = 128;
+/// The subjects on which the client listens.
+const ALL: &str = "_INBOX.bench.*";
+const ANSWERS: &str = "_INBOX.bench.answers";
+const HEARTBEATS: &str = "_INBOX.bench.heartbeats";
+const ACKS: &str = "_INBOX.bench.acks";
+const DELIVERIES: &str = "_INBOX.bench.deliveries";
+
+/// Publishes between two reads.
+const AT_A_TIME: u64 = 256;
+const TICK: Duration = Duration::from_millis(50);
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// A server accepts connections before it serves NATS Streaming.
+const READY_WITHIN: Duration = Duration::from_secs(10);
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+#[derive(Debug)]
+pub struct Streaming {
+    pub count: u32,
+    /// Publishes without an ack, and deliveries without an ack.
+    pub window: u16,
+}
+
+impl Trial for Streaming {
+    fn about(&self) -> String {
+        let messages = counted(self.count as usize, "message");
+        format!(
+            "{messages} of {PAYLOAD_BYTES} bytes through NATS Streaming, with {} in flight.",
+            self.window
+        )
+    }
+
+    fn figures(&self) -> &'static [Figure] {
+        &[PUBLISH, PUBLISH_CPU, CONSUME, CONSUME_CPU]
+    }
+
+    fn measure(&self, stage: &mut Stage<'_>) -> Outcome<Values> {
+        let mut client = Client::connect(stage, self.window)?;
+        let (count, last) = (f64::from(self.count), u64::from(self.count) + 1);
+        // The first message creates the channel.
+        client.publish(1, 1)?;
+        let ((), publish_ns, publish_cpu_ns) = timed(stage, || client.publish(2, last))?;
+        let ((), consume_ns, consume_cpu_ns) = timed(stage, || client.consume(1, last))?;
+        client.publish(last + 1, last + 1)?;
+        client.consume(last + 1, last + 1)?;
+        Ok(vec![
+            (PUBLISH, publish_ns / count),
+            (PUBLISH_CPU, publish_cpu_ns / count),
+            (CONSUME, consume_ns / (count + 1.0)),
+            (CONSUME_CPU, consume_cpu_ns / (count + 1.0)),
+        ])
+    }
+}
+
+struct Client<'a> {
+    nats: SingleClient,
+    subjects: Connected,
+    window: u16,
+    stop: &'a AtomicBool,
+    /// When a message has last come that the client was waiting for.
+    heard: Instant,
+    /// Deliveries that have come before the answer to a request.
+    early: Vec<Delivery>,
+}
+
+impl<'a> Client<'a> {
+    fn connect(stage: &Stage<'a>, window: u16) -> Outcome<Client<'a>> {
+        let mut client = Client {
+            nats: SingleClient::open(&stage.cluster.target, CLIENT, vec![ALL.to_owned()])?,
+            subjects: Connected::default(),
+            window,
+            stop: stage.stop,
+            heard: Instant::now(),
+            early: Vec::new(),
+        };
+        let request = Connect {
+            client: CLIENT.into(),
+            heartbeat_inbox: HEARTBEATS.into(),
+            protocol: 1,
+            connection: CLIENT.into(),
+        };
+        let begun = Instant::now();
+        while begun.elapsed() < READY_WITHIN {
+            if let Some(answer) = client.try_request::<Connected>(DISCOVER, &request)? {
+                accepted("the client", &answer.error)?;
+                client.subjects = answer;
+                return Ok(client);
+            }
+            client.turn(ANSWERS, &mut |_| Ok(()))?;
+        }
+        Err("it does not serve NATS Streaming with the cluster id test-cluster".into())
+    }
+
+    /// Publishes the messages that get these sequences, and waits for their acks.
+    fn publish(&mut self, first: u64, last: u64) -> Outcome<()> {
+        let subject = format!("{}.{CHANNEL}", self.subjects.publish_prefix);
+        let mut message = Publish {
+            client: CLIENT.into(),
+            channel: CHANNEL.into(),
+            connection: CLIENT.into(),
+            ..Publish::default()
+        };
+        let (mut next, mut acknowledged, mut bytes) = (first, first - 1, Vec::new());
+        while acknowledged < last {
+            let end = (acknowledged + u64::from(self.window)).min(last);
+            let burst = next..=end.min(next + AT_A_TIME - 1);
+            for sequence in burst {
+                (message.guid, message.data) = (guid(sequence), payload(sequence).into());
+                bytes.clear();
+                message.encode(&mut bytes)?;
+                self.nats.publish(subject.as_bytes(), Some(ACKS), &bytes);
+                next += 1;
+            }
+            let wait = if next <= end { Duration::ZERO } else { TICK };
+            self.turn_within(wait, ACKS, &mut |bytes| {
+                let ack = PublishAck::decode(bytes)?;
+                accepted("a message", &ack.error)?;
+                acknowledged += 1;
+                match ack.guid == guid(acknowledged) {
+                    true => Ok(()),
+                    false => Err(format!("ack {acknowledged} is for {:?}", ack.guid).into()),
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Opens the durable, which must get these messages, and closes it. The answer to a close comes
+    /// after the acks before it are handled.
+    fn consume(&mut self, first: u64, last: u64) -> Outcome<()> {
+        let request = Subscribe {
+            client: CLIENT.into(),
+            channel: CHANNEL.into(),
+            inbox: DELIVERIES.into(),
+            window: self.window.into(),
+            ack_wait_s: 600,
+            durable: CLIENT.into(),
+            start: FROM_FIRST,
+        };
+        let subject = self.subjects.subscribe_subject.clone();
+        let ack_inbox = self.request(&subject, &request)?.ack_inbox;
+        let mut ack = Ack {
+            channel: CHANNEL.into(),
+            sequence: first - 1,
+        };
+        let (mut arrived, mut bytes) = (std::mem::take(&mut self.early), Vec::new());
+        loop {
+            for delivery in arrived.drain(..) {
+                ack.sequence += 1;
+                check(&delivery, ack.sequence)?;
+                bytes.clear();
+                ack.encode(&mut bytes)?;
+                self.nats.publish(ack_inbox.as_bytes(), None, &bytes);
+            }
+            if ack.sequence >= last {
+                break;
+            }
+            self.turn(DELIVERIES, &mut |bytes| {
+                arrived.push(Delivery::decode(bytes)?);
+                Ok(())
+            })?;
+        }
+        let request = Close {
+            client: CLIENT.into(),
+            channel: CHANNEL.into(),
+            ack_inbox,
+        };
+        let subject = self.subjects.close_subscription_subject.clone();
+        self.request(&subject, &request).map(drop)
+    }
+
+    /// A request about the subscription.
+    fn request(&mut self, subject: &str, request: &impl Message) -> Outcome<Subscribed> {
+        let answer: Option<Subscribed> = self.try_request(subject, request)?;
+        let answer = answer.ok_or_else(|| format!("{subject} has no responders"))?;
+        accepted("the subscription", &answer.error).map(|()| answer)
+    }
+
+    /// `None` if there are no responders.
+    fn try_request<T: Message + Default>(
+        &mut self,
+        subject: &str,
+        request: &impl Message,
+    ) -> Outcome<Option<T>> {
+        let request = request.encode_to_vec();
+        self.nats
+            .publish(subject.as_bytes(), Some(ANSWERS), &request);
+        let (mut answer, mut early) = (None, Vec::new());
+        while answer.is_none() {
+            self.receive(TICK, &mut |message| {
+                if message.subject == ANSWERS.as_bytes() {
+                    let is_answered = !message.is_no_responders;
+                    answer = Some(
+                        is_answered
+                            .then(|| T::decode(message.payload))
+                            .transpose()?,
+                    );
+                } else if message.subject == DELIVERIES.as_bytes() {
+                    early.push(Delivery::decode(message.payload)?);
+                }
+                Ok(())
+            })?;
+        }
+        self.early.append(&mut early);
+        Ok(answer.flatten())
+    }
+
+    fn turn(&mut self, subject: &str, each: &mut dyn FnMut(&[u8]) -> Outcome<()>) -> Outcome<()> {
+        self.turn_within(TICK, subject, each)
+    }
+
+    /// Sends what waits, and reads once. Only messages on `subject` are expected.
+    fn turn_within(
+        &mut self,
+        wait: Duration,
+        subject: &str,
+        each: &mut dyn FnMut(&[u8]) -> Outcome<()>,
+    ) -> Outcome<()> {
+        self.receive(
+            wait,
+            &mut |message| match message.subject == subject.as_bytes() {
+                true => each(message.payload),
+                false => Err(format!("{} is unexpected", message.subject.escape_ascii()).into()),
+            },
+        )
+    }
+
+    /// Answers heartbeats, and passes on all other messages.
+    fn receive(
+        &mut self,
+        wait: Duration,
+        each: &mut dyn FnMut(&crate::wire::Message<'_>) -> Outcome<()>,
+    ) -> Outcome<()> {
+        let (mut result, mut heartbeat, mut has_heard) = (Ok(()), None, false);
+        self.nats.turn(wait, &mut |message| {
+            if message.subject == HEARTBEATS.as_bytes() {
+                heartbeat = message.reply.map(<[u8]>::to_vec);
+            } else if result.is_ok() {
+                (result, has_heard) = (each(message), true);
+            }
+        })?;
+        if let Some(reply) = heartbeat {
+            self.nats.publish(&reply, None, b"");
+        }
+        if has_heard {
+            self.heard = Instant::now();
+        } else if self.heard.elapsed() > SILENCE_MAX {
+            return Err(format!("it has sent nothing for {SILENCE_MAX:?}").into());
+        }
+        match self.stop.load(Relaxed) {
+            true => Err("interrupted".into()),
+            false => result,
+        }
+    }
+}
+
+fn accepted(what: &str, error: &str) -> Outcome<()> {
+    match error {
+        "" => Ok(()),
+        _ => Err(format!("it refuses {what}: {error}").into()),
+    }
+}
+
+fn check(delivery: &Delivery, expected: u64) -> Outcome<()> {
+    match delivery.sequence {
+        sequence if sequence != expected => {
+            Err(format!("message {sequence} has come in place of {expected}").into())
+        }
+        _ if delivery.data != payload(expected) => {
+            Err(format!("message {expected} has another payload").into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// As long as those of client libraries.
+fn guid(sequence: u64) -> String {
+    format!("{sequence:022}")
+}
+
+fn payload(sequence: u64) -> [u8; PAYLOAD_BYTES] {
+    let mut bytes = [b'x'; PAYLOAD_BYTES];
+    bytes[..8].copy_from_slice(&sequence.to_le_bytes());
+    bytes
+}
