@@ -5,6 +5,7 @@
 pub(super) mod draft;
 
 use crate::subject::matches;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The block `streaming`. Its defaults are those of nats-streaming-server.
@@ -17,6 +18,8 @@ pub struct Streaming {
     /// The name of the account whose clients it serves.
     pub account: String,
     pub is_in_memory: bool,
+    /// `dir`, where nats-streaming-server may have its files. The store is JetStream's.
+    pub directory: Option<PathBuf>,
     pub replicas: u8,
     pub heartbeat_interval: Duration,
     pub heartbeat_timeout: Duration,
@@ -50,6 +53,7 @@ impl Default for Streaming {
             subject_prefix: "STAN".into(),
             account: "$G".into(),
             is_in_memory: true,
+            directory: None,
             replicas: 1,
             heartbeat_interval: Duration::from_secs(30),
             heartbeat_timeout: Duration::from_secs(10),

@@ -7,6 +7,7 @@ use super::config_file::{self, ProcessSurroundings};
 use crate::runtime::listener;
 use crate::runtime::store::command::exit_code;
 use crate::runtime::store::directory::foreign_writer;
+use crate::runtime::store::old_channels;
 use crate::runtime::store::transfer::Transfer;
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -19,6 +20,9 @@ pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> 
 
 /// What `-t` says if the start would refuse the store.
 pub fn warning(options: &Options) -> Option<String> {
+    if let Err(refusal) = old_channels::check(options) {
+        return Some(refusal);
+    }
     let directory = options.jetstream.as_ref()?.directory();
     foreign_writer(directory).map(|writer| {
         format!(
@@ -58,7 +62,10 @@ fn migrate(
             "The port {port} is in use: stop the server first. Only --dry-run works beside it"
         ));
     }
-    let is_done = transfer.replace(directory, say)?;
+    let is_done = match old_channels::unconverted(&options).filter(|_| !transfer.is_export) {
+        Some(old) => transfer.take_channels(old, directory, say)?,
+        None => transfer.replace(directory, say)?,
+    };
     if options.cluster.is_some() && !transfer.is_export {
         say(
             "A cluster adopts the newest copy of each stream, and waits 60 s for the servers in its \

@@ -20,6 +20,7 @@ use crate::runtime::password_worker::PasswordWorkers;
 use crate::runtime::progress;
 use crate::runtime::store::directory::StoreDirectory;
 use crate::runtime::store::figures::StoreFigures;
+use crate::runtime::store::old_channels;
 use crate::runtime::store::recovery::{Recovered, recover};
 use crate::runtime::store::unlisted::list_later;
 use crate::runtime::store::workers::StoreWorkers;
@@ -197,6 +198,7 @@ impl OpenStore {
             .server_name
             .as_deref()
             .filter(|_| options.is_replicated());
+        old_channels::check(options)?;
         let Some(options) = options.jetstream.clone() else {
             return Ok(None);
         };

@@ -3,6 +3,7 @@
 mod bad_input;
 mod content;
 mod mqtt;
+mod streaming;
 mod ways;
 
 use crate::support::jetstream::ApiClient;

@@ -18,7 +18,7 @@ const KEY_VARIABLE: &str = "NATS_STREAMING_ENCRYPTION_KEY";
 #[derive(Debug, Default)]
 pub(in crate::config) struct StreamingDraft {
     pub is_on: bool,
-    /// Without the account, and without the limits of channels.
+    /// Without the account and the directory, and without the limits of channels.
     pub settings: Streaming,
     pub limits: WrittenLimits,
     pub channels: Vec<(String, WrittenLimits)>,
@@ -133,6 +133,7 @@ impl StreamingDraft {
         let limits = self.limits.or(self.settings.limits);
         Ok(Streaming {
             account,
+            directory: self.directory,
             limits,
             channels: inherit(self.channels, limits),
             ..self.settings

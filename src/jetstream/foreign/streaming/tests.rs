@@ -1,5 +1,5 @@
 //! What a crash, damage or a lie makes of the files. Those of the real server are in
-//! `tests/ordinary/migration/streaming`.
+//! `tests/store/streaming.tar.gz`.
 
 use super::durables::{Durables, Event, Subscription};
 use super::records::{Crc, Flaw, VERSION};

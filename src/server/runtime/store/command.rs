@@ -1,6 +1,6 @@
 //! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
 
-use super::directory::is_streaming_store;
+use super::old_channels::is_streaming_store;
 use super::transfer::{Transfer, repair};
 use super::{check, detach};
 use std::path::Path;
@@ -52,7 +52,9 @@ fn run_words(
         server_flags.extend(others.drain(at..at + 2));
     }
     // The files of nats-streaming-server do not have its limits.
-    if matches!(&others[..], [command, from, _, ..] if command == "import" && is_streaming_store(from.as_ref()))
+    if let [command, from, _, ..] = &others[..]
+        && command == "import"
+        && is_streaming_store(from.as_ref())
     {
         server_flags.extend(others.drain(3..));
         if !server_flags.is_empty() {

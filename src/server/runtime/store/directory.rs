@@ -14,19 +14,18 @@ use super::format::{self, Format};
 use super::layers::keys::{self, Unlocked};
 use super::layers::rewriting::UNFINISHED;
 use super::layers::{LogFile, StoreKey};
+use super::old_channels::{self, is_streaming_store};
 use super::removal::{self, DELETED, DELETED_FILE};
 use super::{names, server_name};
 use crate::runtime::files::ownership;
-use crate::runtime::files::regular_file;
 use crate::runtime::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
-use trunkline_jetstream::foreign::streaming::records::VERSION;
 use trunkline_jetstream::mqtt;
 use trunkline_jetstream::store::{FileNumber, StreamDirectory};
 
@@ -110,12 +109,7 @@ impl StoreDirectory {
             ));
         }
         if is_new && is_streaming_store(parent) {
-            return Err(format!(
-                "The directory {} was written by nats-streaming-server. To take its channels along, \
-                 run `trunkline migrate` with the flags of this server, or `trunkline store import \
-                 FROM TO`. Otherwise use another directory",
-                parent.display()
-            ));
+            return Err(old_channels::refusal(parent, parent));
         }
         // The operator may have named the directory that nats-server shows, or the one above it.
         let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
@@ -568,15 +562,6 @@ pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     } else {
         (has_streams(&store) || has_streams(parent)).then_some("nats-server")
     }
-}
-
-/// Whether nats-streaming-server has its files in this directory.
-pub(super) fn is_streaming_store(directory: &Path) -> bool {
-    ["server.dat", "clients.dat"].iter().any(|name| {
-        let (file, mut start) = (regular_file::open(&directory.join(name)), [0; 4]);
-        let read = file.and_then(|mut file| file.read_exact(&mut start));
-        read.is_ok() && start == VERSION
-    })
 }
 
 /// Whether nats-server has streams here: they have a file `meta.inf`.

@@ -24,6 +24,7 @@
 //! | [`command`] | `trunkline store` |
 //! | `check` | verifies a store, without a server |
 //! | `detach` | makes the store of a cluster's server that of a single one |
+//! | [`old_channels`] | finds files of nats-streaming-server that are not converted |
 //! | [`transfer`] | converts a store of nats-server into ours and back, and repairs streams |
 //! | [`measure`] | what the disk can do |
 
@@ -41,6 +42,7 @@ mod journal;
 mod layers;
 pub mod measure;
 mod names;
+pub mod old_channels;
 mod raft_logs;
 pub mod recovery;
 mod removal;

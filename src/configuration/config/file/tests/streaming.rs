@@ -102,6 +102,7 @@ fn keys_and_flags_mean_the_same() {
     let expected = Streaming {
         cluster_id: "c".into(),
         is_in_memory: false,
+        directory: Some("/d".into()),
         heartbeat_interval: Duration::from_secs(1),
         heartbeat_timeout: Duration::from_secs(2),
         heartbeat_failures_max: 0,

@@ -30,7 +30,8 @@ mod streaming_reader;
 mod streaming_slices;
 mod streaming_store;
 
-use super::directory::{self, StoreDirectory, is_streaming_store};
+use super::directory::{self, StoreDirectory};
+use super::old_channels::{self, is_streaming_store};
 use crate::runtime::files::ownership;
 use crate::runtime::machine::capacity;
 use mqtt::{Joined, Split};
@@ -215,7 +216,7 @@ impl Transfer {
         let (root, brand) = (directory.join(STORE), self.brand());
         let shown = root.display();
         if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
-            return self.import_channels(directory, directory, say);
+            return self.take_channels(directory, directory, say);
         }
         if root.is_dir() && !self.is_dry_run {
             staging::settle(directory)?;
@@ -246,6 +247,22 @@ impl Transfer {
         })
     }
 
+    /// Converts the files of nats-streaming-server for the server whose `store_dir` is `to`.
+    ///
+    /// # Errors
+    /// As [`Transfer::copy`].
+    pub fn take_channels(
+        &self,
+        from: &Path,
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        match nats_reader::names_in(&to.join(STORE))?.is_empty() {
+            true => self.import_channels(from, to, say),
+            false => Err(old_channels::refusal(from, to)),
+        }
+    }
+
     /// Converts the files of nats-streaming-server. The new store may stand beside them.
     fn import_channels(
         &self,
@@ -254,9 +271,7 @@ impl Transfer {
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
         match from.canonicalize().ok() == to.canonicalize().ok() {
-            true => staging::check_empty(to).map_err(|why| {
-                format!("{why}. Use `trunkline store import` with another directory")
-            })?,
+            true => staging::check_empty(to)?,
             false => staging::check_free(from, to)?,
         }
         let source = Store::Streaming(StreamingStore::open(from, self, say)?);

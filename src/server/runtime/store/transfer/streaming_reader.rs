@@ -7,9 +7,10 @@
 
 use super::nats_reader::open_file;
 use super::streaming_slices::{Slices, report_rest};
-use super::streaming_store::{SUBSCRIPTIONS_FILE, StreamingStore};
+use super::streaming_store::StreamingStore;
 use super::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
 use crate::runtime::clock::unix_seconds;
+use crate::runtime::store::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::Path;
 use trunkline_configuration::config::streaming::ChannelLimits;
 use trunkline_configuration::subject::Subject;

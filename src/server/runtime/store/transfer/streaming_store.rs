@@ -3,6 +3,7 @@
 
 use super::nats_reader::{names_in, open_file};
 use super::{Entry, STORE, Transfer, directory, failure};
+use crate::runtime::store::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::foreign::streaming::ServerInfo;
@@ -10,7 +11,6 @@ use trunkline_jetstream::foreign::streaming::records::{Crc, Flaw};
 use trunkline_jetstream::streaming::mapping;
 
 const SERVER_FILE: &str = "server.dat";
-pub(super) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 
 #[derive(Debug)]
 pub(super) struct StreamingStore {
