@@ -17,9 +17,9 @@ use trunkline::jetstream::foreign::streaming::durables::Durables;
 use trunkline::jetstream::foreign::streaming::records::{Crc, VERSION};
 use trunkline::jetstream::foreign::streaming::sealing::{ChannelKey, seems_sealed};
 use trunkline::jetstream::foreign::streaming::slice::{Item, Slice};
-use trunkline::jetstream::json::Time;
 use trunkline::jetstream::foreign::survey::Survey;
 use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
+use trunkline::jetstream::json::Time;
 use trunkline::jetstream::stream::SourcePositions;
 use trunkline::wire::s2::S2;
 
