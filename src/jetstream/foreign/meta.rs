@@ -76,6 +76,15 @@ pub fn read_consumer(
     if config.num_replicas > 1 {
         config.num_replicas = 0;
     }
+    new_consumer(config, created, stream)
+}
+
+/// A consumer with the defaults and checks that a request for it would get.
+pub(super) fn new_consumer(
+    mut config: ConsumerConfig,
+    created: Time,
+    stream: &StreamConfig,
+) -> Result<PortableConsumer, String> {
     let around = Surroundings {
         stream,
         account: &AccountLimits::default(),

@@ -159,7 +159,8 @@ fn read_durables(records: &[u8]) {
     let file = with_checksums(records, &crc);
     let _ = ServerInfo::read(Cursor::new(&file), &crc).unwrap();
     let (durables, _) = Durables::read(Cursor::new(&file), &crc).unwrap();
-    for consumer in durables.consumers(2, Time::default()).into_values() {
+    let consumers = durables.consumers(&StreamConfig::default(), 2, Time::default());
+    for consumer in consumers.unwrap_or_default().into_values() {
         let mut read = consumer.progress.unwrap();
         read.fit(&consumer.config, 100);
         assert_eq!(progress::read(&progress::write(&read, 3)), Some(read));

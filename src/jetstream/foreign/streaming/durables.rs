@@ -1,14 +1,17 @@
 //! `subs.dat`: a log of the subscriptions of one channel. Each member of a group has its own
 //! records. A compaction writes the present state with the same kinds of record.
 
+use super::super::meta::new_consumer;
 use super::records::{Crc, Flaw, Framing, Record, Records};
 use super::slice::Rest;
+use crate::config::StreamConfig;
 use crate::consumer::{PortablePending, PortableProgress, Progress};
 use crate::json::Time;
 use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
 use crate::stream::PortableConsumer;
 use crate::streaming::mapping::Identity;
 use prost::Message;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Seek};
 use std::time::Duration;
@@ -109,24 +112,33 @@ impl Durables {
 
     /// The consumers of a channel whose first message is `first`. A group gets the pending messages
     /// of all its members, and the ack wait of the newest one. Pending messages are due at once.
-    pub fn consumers(&self, first: Sequence, created: Time) -> BTreeMap<String, PortableConsumer> {
+    ///
+    /// # Errors
+    /// Why JetStream refuses one of them.
+    pub fn consumers(
+        &self,
+        stream: &StreamConfig,
+        first: Sequence,
+        created: Time,
+    ) -> Result<BTreeMap<String, PortableConsumer>, String> {
         let mut consumers = BTreeMap::new();
         for (own, pending) in self.0.values().rev() {
             let identity = own.identity();
             let name = identity.consumer_name().expect("it is durable");
-            let consumer = consumers.entry(name).or_insert_with_key(|name| {
-                let window = own.window.max(1).unsigned_abs();
-                let wait = Duration::from_secs(own.ack_wait_seconds.max(1).unsigned_abs().into());
-                PortableConsumer {
-                    config: identity.consumer_config(name, window, wait),
-                    created,
-                    progress: None,
+            let consumer = match consumers.entry(name) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let window = own.window.max(1).unsigned_abs();
+                    let wait =
+                        Duration::from_secs(own.ack_wait_seconds.max(1).unsigned_abs().into());
+                    let config = identity.consumer_config(entry.key(), window, wait);
+                    entry.insert(new_consumer(config, created, stream)?)
                 }
-            });
+            };
             let progress = consumer.progress.get_or_insert_default();
             add_member(progress, own.last_sent, pending.range(first..));
         }
-        consumers
+        Ok(consumers)
     }
 }
 

@@ -5,8 +5,10 @@ use super::durables::{Durables, Event, Subscription};
 use super::records::{Crc, Flaw, VERSION};
 use super::slice::{Item, Slice};
 use crate::json::Time;
+use crate::streaming::mapping::channel_config;
 use prost::Message;
 use std::io::Cursor;
+use trunkline_configuration::config::streaming::Streaming;
 use trunkline_protocols::protocol::streaming::Delivery;
 
 fn crc() -> Crc {
@@ -137,10 +139,12 @@ fn the_members_of_a_durable_group_share_a_consumer() {
 
     let (durables, rest) = Durables::read(Cursor::new(file), &crc()).unwrap();
     assert_eq!(rest.map(|rest| rest.flaw), Some(Flaw::Content));
-    let consumers = durables.consumers(3, Time::default());
+    let stream = channel_config("a", &Streaming::default());
+    let consumers = durables.consumers(&stream, 3, Time::default()).unwrap();
     assert_eq!(consumers.keys().collect::<Vec<_>>(), ["q~d~g:h"]);
     let consumer = &consumers["q~d~g:h"];
     assert_eq!(consumer.config.ack_wait.duration().as_secs(), 2);
+    assert!(consumer.config.max_waiting > 0);
     let progress = consumer.progress.as_ref().unwrap();
     assert_eq!(progress.pending.keys().collect::<Vec<_>>(), [&5, &6]);
     let marks = [progress.floor, progress.delivered].map(|it| it.stream_sequence);

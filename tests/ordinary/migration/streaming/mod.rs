@@ -134,14 +134,13 @@ fn assert_streams(server: &Server) {
         (ORDERS, "q~left~g", &[1, 3, 4, 5]),
         ("STAN_few", "d~a~closed", &[16]),
     ] {
-        let messages = client.fetch(stream, consumer, expected.len(), PATIENCE);
-        let texts = messages
-            .iter()
-            .map(|it| String::from_utf8_lossy(it.payload()));
-        let numbers: Vec<u64> = texts
-            .filter_map(|text| text.split_once(' ')?.1.parse().ok())
-            .collect();
-        assert_eq!(numbers, expected, "{consumer}");
+        for number in expected {
+            let messages = client.fetch(stream, consumer, 1, PATIENCE);
+            let message = messages.first().expect("a message");
+            let text = String::from_utf8_lossy(message.payload());
+            assert!(text.ends_with(&format!(" {number}")), "{consumer}: {text}");
+            client.ack(message, "+ACK");
+        }
     }
 }
 
@@ -192,7 +191,7 @@ fn a_store_with_other_streams_does_not_hide_the_old_channels() {
     let new = site.separate();
     let launch = trunkline().flags(["-js", "-sd", &new.to_string_lossy()]);
     let server = launch.start().expect("it starts");
-    ApiClient::join(&server, "").add_stream("OTHER", "");
+    ApiClient::join(&server, "").add_stream("OTHER", r#""subjects":["other"]"#);
     stop(server, "INT");
 
     let before = files(&new);

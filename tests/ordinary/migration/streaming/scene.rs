@@ -110,7 +110,7 @@ pub(super) fn deliveries(address: SocketAddr) -> String {
                 if text == "end" {
                     break lines.push('\n');
                 }
-                let (time, reply, again) = (own.timestamp, &own.reply, own.redelivered);
+                let (time, reply, again) = (own.timestamp, &own.reply, own.is_redelivered);
                 _ = writeln!(lines, " at {time}, reply {reply:?}, redelivered {again}");
             }
         }

@@ -150,8 +150,7 @@ impl<'a> ChannelReader<'a> {
             if (1..needed).contains(limit) {
                 findings.notes.push(format!(
                     "its {name} is {needed} and not {limit}, so that all messages stay. New ones \
-                     remove the oldest. A start with other limits or replicas applies the \
-                     configured {name}"
+                     remove the oldest. A start with other limits applies the configured {name}"
                 ));
                 *limit = needed;
             }
@@ -205,7 +204,8 @@ impl Reader for ChannelReader<'_> {
         self.raise_limits(moved, findings);
         let stream = &mut self.stream;
         stream.last = last;
-        stream.consumers = durables.consumers(moved.first.unwrap_or(last + 1), stream.created);
+        let first = moved.first.unwrap_or(last + 1);
+        stream.consumers = durables.consumers(&stream.config, first, stream.created)?;
         if let Some((oldest, newest)) = times {
             (stream.created, stream.last_time) = (Time::since_epoch(oldest), newest);
         }
