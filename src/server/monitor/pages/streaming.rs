@@ -30,7 +30,7 @@ pub(super) fn root(context: &MonitorContext) -> Result<Reply, Refusal> {
     options(context).map(|_| index::page(context))
 }
 
-/// Only the active server of a fault tolerance group answers with 200, and there are no such groups.
+/// 200 is for the active server of a fault tolerance group, and there are no such groups.
 pub(super) fn is_ft_active(context: &MonitorContext) -> Result<Reply, Refusal> {
     options(context).map(|_| plain(StatusCode::NO_CONTENT, String::new()))
 }
