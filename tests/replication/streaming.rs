@@ -2,6 +2,7 @@
 
 use super::client::EMPTY;
 use crate::support::cluster::{Cluster, eventually};
+
 use crate::support::streaming::*;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -142,4 +143,21 @@ fn a_closed_durable_keeps_its_position_on_the_next_leader() {
         let subscription = client.subscribe(named("a", "d", group));
         assert_eq!(client.next(&subscription).sequence, last + 1);
     }
+}
+
+/// The frozen server has got the publishes too, and reads them when it wakes.
+#[test]
+fn a_leader_that_was_frozen_stores_nothing_again() {
+    let (cluster, mut program) = Program::start();
+    program.goes_on();
+    cluster[0].signal("STOP");
+    program.publish();
+    let last = |cluster: &Cluster| {
+        let info = cluster[1].client().api("STREAM.INFO.STAN_a", EMPTY);
+        info["state"]["last_seq"].as_u64().expect("a sequence")
+    };
+    let before = last(&cluster);
+    cluster[0].signal("CONT");
+    cluster.settled(CLIENTS, 3);
+    assert_eq!(last(&cluster), before);
 }

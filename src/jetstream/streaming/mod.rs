@@ -16,6 +16,7 @@
 //! | `delivering` | pulls, deliveries and acks |
 //! | `windows` | which member of a group gets a message |
 //! | `calls` | requests to the JetStream API, repeated until they are answered |
+//! | `lease` | keeps a deposed leader from acting |
 //! | `timers`, `report` | what is due; what the monitor shows |
 //!
 //! Invariants
@@ -29,6 +30,7 @@ mod clients;
 mod delivering;
 mod founder;
 mod groups;
+mod lease;
 pub mod mapping;
 mod publishing;
 mod records;
@@ -46,6 +48,7 @@ use channels::Channels;
 use clients::Clients;
 pub use founder::{Finding, Founder};
 use groups::Groups;
+use lease::Lease;
 use publishing::Publishes;
 use records::Records;
 use report::Counts;
@@ -94,6 +97,7 @@ pub struct Adapter {
     /// About the memory of its clients, channels and subscriptions.
     bytes: u64,
     wants: VecDeque<Want>,
+    lease: Lease,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,6 +152,7 @@ impl Adapter {
             counts: Counts::default(),
             bytes: 0,
             wants: VecDeque::new(),
+            lease: Lease::default(),
         })
     }
 
@@ -189,11 +194,18 @@ impl Adapter {
             Line::Advisories => self.take_advisory(message.subject.as_bytes()),
             Line::Presence => {}
         }
+        self.lease.review(io.log, self.time.now, self.wants.len());
     }
 
     /// Does one slice of the work that is left.
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         self.time = io.time;
+        let rest = self.run_slice(io);
+        self.lease.review(io.log, self.time.now, self.wants.len());
+        rest
+    }
+
+    fn run_slice(&mut self, io: &mut Io<'_>) -> Rest {
         if let Stage::Loading(from) = self.stage {
             match self.load_some(from, io) {
                 Rest::Idle => self.probe(io),
@@ -263,8 +275,9 @@ impl Adapter {
         self.begin_heartbeats();
     }
 
-    /// Returns what is left to do for its host: its last messages, and the end of its subscriptions.
+    /// Returns what is left to do for its host: the end of its subscriptions.
     pub fn end(mut self) -> VecDeque<Want> {
+        self.wants.retain(|want| !matches!(want, Want::Send(_)));
         let lines = Line::FIXED.into_iter().chain(self.groups.lines());
         let ends = lines.map(|line| Want::Listen(stream::Line::Streaming(line), None));
         self.wants.extend(ends);
@@ -273,7 +286,8 @@ impl Adapter {
 
     #[inline]
     pub fn next_want(&mut self) -> Option<Want> {
-        self.wants.pop_front()
+        self.wants
+            .pop_front_if(|_| self.lease.lets_pass(self.time.now))
     }
 
     /// When [`Adapter::run`] has something to do, if no event comes first.

@@ -95,7 +95,7 @@ fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence 
 impl Adapter {
     /// Whether something waits until the log is durable.
     pub fn awaits_log(&self) -> bool {
-        !self.records.placed.is_empty()
+        !self.records.placed.is_empty() || self.lease.awaits_log()
     }
 
     /// Reads one slice of the records.
