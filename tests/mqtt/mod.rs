@@ -1,6 +1,7 @@
 //! MQTT with real processes. A test with [`BOTH`] also runs on nats-server, which has only 3.1.1.
 
 pub(crate) mod device;
+mod floods;
 mod logins;
 mod malformed;
 mod messages;
