@@ -187,9 +187,11 @@ impl Adapter {
         }
         let reply = headers::iter(message.headers).find(|it| it.0 == REPLY_HEADER.as_bytes());
         let count = numbers.deliveries.saturating_sub(1);
+        let channel = &mut self.channels.get_mut(group.channel).name;
         let delivery = Delivery {
             sequence: numbers.stream_sequence,
-            channel: self.channels.get(group.channel).name.clone(),
+            // It is lent, not copied.
+            channel: std::mem::take(channel),
             reply: reply.map_or_else(String::new, |it| String::from_utf8_lossy(it.1).into()),
             data: message.payload.to_vec(),
             timestamp: i64::try_from(numbers.time).unwrap_or(i64::MAX),
@@ -197,6 +199,7 @@ impl Adapter {
             redelivery_count: u32::try_from(count).unwrap_or(u32::MAX),
         };
         let encoded = delivery.encode_to_vec();
+        *channel = delivery.channel;
         (group.windows).hold(delivery.sequence, numbers.time, encoded, self.time.now);
         self.deliver(number, delivery.is_redelivered, io);
     }

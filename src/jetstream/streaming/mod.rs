@@ -194,7 +194,6 @@ impl Adapter {
             Line::Advisories => self.take_advisory(message.subject.as_bytes()),
             Line::Presence => {}
         }
-        self.lease.review(io.log, self.time.now, self.wants.len());
     }
 
     /// Does one slice of the work that is left.

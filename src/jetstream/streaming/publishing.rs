@@ -26,6 +26,9 @@ const WAITING_BYTES_MAX: u64 = 128 << 20;
 /// What a publish takes while it waits, beside its own bytes.
 const PUBLISH_BYTES: usize = 192;
 
+/// The buffers of a larger publish are freed.
+const REUSED_BYTES_MAX: usize = 64 << 10;
+
 /// Libraries wait so long for an ack.
 const ACK_WAIT: Duration = Duration::from_secs(30);
 
@@ -35,6 +38,9 @@ pub(super) struct Publishes {
     sent: BTreeMap<u64, Receipt>,
     /// Of these, and of the unsent ones of all channels.
     bytes: u64,
+    /// Of the last publish: its reply subject, which is checked, and its buffers.
+    last_reply: Vec<u8>,
+    last: Publish,
 }
 
 /// What the answer to a publish needs.
@@ -61,10 +67,29 @@ impl Adapter {
     }
 
     pub(super) fn publish(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
-        let to = self.reply_of(message);
-        let Ok(publish) = Publish::decode(message.payload) else {
-            return self.acknowledge(to, String::new(), INVALID);
-        };
+        if self.publishes.last_reply != message.reply {
+            self.publishes.last_reply = self.reply_of(message);
+        }
+        let to = self.publishes.last_reply.clone();
+        let mut publish = std::mem::take(&mut self.publishes.last);
+        publish.clear();
+        match publish.merge(message.payload) {
+            Ok(()) => self.accept(&mut publish, to, message, io),
+            Err(_) => self.acknowledge(to, String::new(), INVALID),
+        }
+        if message.payload.len() <= REUSED_BYTES_MAX {
+            self.publishes.last = publish;
+        }
+    }
+
+    fn accept(
+        &mut self,
+        publish: &mut Publish,
+        to: Vec<u8>,
+        message: &Publication<'_>,
+        io: &mut Io<'_>,
+    ) {
+        let guid = std::mem::take(&mut publish.guid);
         let known = self.channels.find(&publish.channel);
         // Otherwise the permission for one channel would open all.
         let named = message
@@ -73,18 +98,18 @@ impl Adapter {
             .get(self.subjects.publishes.len()..);
         if named != Some(publish.channel.as_bytes())
             || known.is_none() && !is_channel(&publish.channel)
-            || !(1..=TEXT_BYTES_MAX).contains(&publish.guid.len())
+            || !(1..=TEXT_BYTES_MAX).contains(&guid.len())
             || publish.reply.len() > TEXT_BYTES_MAX
             || publish.reply.contains(['\r', '\n'])
             || !(self.clients).knows(&publish.connection_id, &publish.client_id)
         {
-            return self.acknowledge(to, publish.guid, INVALID);
+            return self.acknowledge(to, guid, INVALID);
         }
         if self.publishes.bytes > WAITING_BYTES_MAX {
-            return self.acknowledge(to, publish.guid, &STREAM_TOO_MANY_REQUESTS.description);
+            return self.acknowledge(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
         }
         if known.is_none() && self.channels.are_at(self.options.max_channels) {
-            return self.acknowledge(to, publish.guid, TOO_MANY_CHANNELS);
+            return self.acknowledge(to, guid, TOO_MANY_CHANNELS);
         }
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;
@@ -94,7 +119,7 @@ impl Adapter {
         let unsent = Unsent {
             receipt: Receipt {
                 to,
-                guid: publish.guid,
+                guid,
                 bytes,
                 came_at: self.time.now,
             },
@@ -102,7 +127,7 @@ impl Adapter {
                 "" => String::new(),
                 reply => format!("NATS/1.0\r\n{REPLY_HEADER}: {reply}\r\n\r\n"),
             },
-            data: publish.data,
+            data: std::mem::take(&mut publish.data),
         };
         let number = known.unwrap_or_else(|| self.channel_for(&publish.channel));
         let is_heard = self.is_heard(number, io);

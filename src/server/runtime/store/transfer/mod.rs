@@ -5,7 +5,8 @@
 //! | file | what it does |
 //! |---|---|
 //! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
-//! | `streaming_store`, `streaming_reader`, `streaming_slices` | the files of nats-streaming-server: all, a channel, and its messages |
+//! | `streaming_store` | the files of nats-streaming-server |
+//! | `streaming_reader`, `streaming_slices` | those of one channel, and its messages |
 //! | `own` | reads and writes our logs |
 //! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
 //! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
